@@ -28,7 +28,16 @@ from engine.drivers.interfaces.peers import Credentials
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.peers import TlsNetwork
 from engine.peers import certificates
-from engine.peers.frames import HEARTBEAT_S, JOIN_REPLY, ORDERS, AskToJoin, Frames, Report, SessionHello, TasksHello
+from engine.peers.frames import (
+    HEARTBEAT_S,
+    JOIN_REPLY,
+    SESSION_MESSAGE,
+    AskToJoin,
+    Frames,
+    Report,
+    SessionHello,
+    TasksHello,
+)
 from engine.peers.secure import dial
 from engine.peers.task_frames import TO_NODE, ItemChanges
 from engine.planning.swarm.assignment.items import Assigned, TaskItem
@@ -160,7 +169,7 @@ async def many_workers(managers: Hosts) -> None:
     workers: list[Worker] = []
     assigned = set[str]()
 
-    async def at_rest(what: str, seconds: float = 2 * HEARTBEAT_S) -> None:
+    async def wait_until_settled(what: str, seconds: float = 2 * HEARTBEAT_S) -> None:
         before = [cpu_s(engine) for engine in managers.engines]
         await trio.sleep(seconds)
         print(f"{what} (the leader first):")
@@ -183,14 +192,14 @@ async def many_workers(managers: Hosts) -> None:
                 for _ in range(20):
                     joining.start_soon(join, token)
         await trio.sleep(2)
-        await at_rest(f"with {NODES} nodes in its log")
+        await wait_until_settled(f"with {NODES} nodes in its log")
         manager.cli("swarm", "update", "--dispatcher-heartbeat", f"{HEARTBEAT_S}s")
         for worker in workers:
             await nursery.start(worker.keep_session)
-        await at_rest("with their sessions")
+        await wait_until_settled("with their sessions")
         for number, worker in enumerate(workers):
             await nursery.start(worker.take_assignments, number, assigned)
-        await at_rest("with their assignments too")
+        await wait_until_settled("with their assignments too")
         began, used = time.monotonic(), cpu_s(manager)
         manager.post("/services/create", msgspec.to_builtins(spec_of(replicas=1000)))
         while len(assigned) < 1000:
@@ -205,7 +214,7 @@ async def many_workers(managers: Hosts) -> None:
             while len(assigned) < wanted:
                 await trio.sleep(0.02)
             show(f"{replicas} more on one network (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - began)
-        await at_rest("with tasks on a network")
+        await wait_until_settled("with tasks on a network")
         nursery.cancel_scope.cancel()
 
 
@@ -219,21 +228,21 @@ class Worker:
     async def _open_session(self) -> Frames:
         frames = (await self._dial(self._managers[0])).frames
         await frames.send(SessionHello())
-        await frames.receive(ORDERS)
+        await frames.receive(SESSION_MESSAGE)
         return frames
 
     async def introduce(self) -> None:
         """Put the node's description into the log, which every manager keeps with or without a session."""
         async with contextlib.aclosing(await self._open_session()) as frames:
             await frames.send(self._report)
-            await frames.receive(ORDERS)
+            await frames.receive(SESSION_MESSAGE)
 
     async def keep_session(self, task_status: trio.TaskStatus[None]) -> None:
         frames = await self._open_session()
         task_status.started()
         while True:
             await frames.send(self._report)
-            await trio.sleep((await frames.receive(ORDERS)).next_s)
+            await trio.sleep((await frames.receive(SESSION_MESSAGE)).next_s)
 
     async def take_assignments(self, first: int, assigned: set[str], task_status: trio.TaskStatus[None]) -> None:
         for turn in itertools.count(first):

@@ -384,7 +384,7 @@ def _networking(
                 host_filters=config.filter_published_ports,
             ),
             forwarding=config.ip_forward,
-            drops_strangers=not config.ip_forward_no_drop,
+            forward_policy_drop=not config.ip_forward_no_drop,
             relays=config.userland_proxy,
             id_map=id_map,
             prepared=False,

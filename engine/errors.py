@@ -1,7 +1,7 @@
 """The engine's errors.
 
-There are three kinds. `Rejected`: a rule refused a command before anything happened. `PortError`: the kernel, the disk
-or a remote host refused during an effect. Anything else is a bug: the task fails, and the log stays consistent.
+There are three kinds. `Rejected`: a rule refused a command before anything happened. `DriverError`: the kernel, the
+disk or a remote host refused during an effect. Anything else is a bug: the task fails, and the log stays consistent.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class Rejected(Exception):  # noqa: N818 - "Rejected" is the word of the archite
         self.message = message
 
 
-class Fault(enum.Enum):
-    """The kind of a PortError; engine/api/http/errors.py maps it to a status code."""
+class ErrorKind(enum.Enum):
+    """The kind of a DriverError; engine/api/http/errors.py maps it to a status code."""
 
     SYSTEM = "system"  # 500
     INVALID = "invalid"  # 400: the request cannot work on this host
@@ -48,7 +48,7 @@ class Fault(enum.Enum):
     DISK_FULL = "disk full"  # 500, as Docker has no code for it
 
 
-class PortError(Exception):
+class DriverError(Exception):
     """The system or a remote host refused. `operation`: what was attempted. `errno`: the kernel's number, or 0.
     `retriable`: whether the same call may succeed later without a change."""
 
@@ -57,7 +57,7 @@ class PortError(Exception):
         operation: str,
         message: str,
         *,
-        fault: Fault = Fault.SYSTEM,
+        kind: ErrorKind = ErrorKind.SYSTEM,
         errno: int = 0,
         retriable: bool = False,
         exit_code: int = 0,
@@ -65,37 +65,37 @@ class PortError(Exception):
         super().__init__(message)
         self.operation = operation
         self.message = message
-        self.fault = fault
+        self.kind = kind
         self.errno = errno
         self.retriable = retriable
         self.exit_code = exit_code
         """For a failed start: 126 (not executable), 127 (not found), 128 (anything else); otherwise 0."""
 
-    def again(self) -> PortError:
+    def again(self) -> DriverError:
         """Return a copy to raise in another task, because an exception collects the traceback of each task that raises
         it."""
         return type(self)(
             self.operation,
             self.message,
-            fault=self.fault,
+            kind=self.kind,
             errno=self.errno,
             retriable=self.retriable,
             exit_code=self.exit_code,
         )
 
 
-class LogDamaged(PortError):  # noqa: N818 - it says what the log is
+class LogDamaged(DriverError):  # noqa: N818 - it says what the log is
     """The log can not be opened because what it holds is not what was written: nothing may be appended to it."""
 
 
 @contextlib.contextmanager
 def ungrouped() -> Iterator[None]:
-    """Raise the first PortError of a group alone: nurseries wrap what their tasks raise. A group with anything else in
-    it is raised as it is. If the block was cancelled at the same moment, only the cancellation goes on."""
+    """Raise the first DriverError of a group alone: nurseries wrap what their tasks raise. A group with anything else
+    in it is raised as it is. If the block was cancelled at the same moment, only the cancellation goes on."""
     try:
         yield
     except BaseExceptionGroup as group:
-        refused, rest = group.split(PortError)
+        refused, rest = group.split(DriverError)
         if rest is not None and rest.subgroup(Exception) is None:
             raise rest from None
         error: BaseException | None = refused if rest is None else None

@@ -1,4 +1,4 @@
-"""The dependencies of the routes, as one record with names: the application, the projections, the ports.
+"""The dependencies of the routes, as one record with names: the application, the projections, the drivers.
 
 Most of them are Protocols with what the API uses, so the API knows no concrete driver, and tests can pass their own
 implementations. daemon/engine.py creates the record.
@@ -262,7 +262,7 @@ class VolumeMounts(Protocol):
     """Mounts volumes with a device while they are in use."""
 
     def looking(self, state: ContainerState) -> AbstractAsyncContextManager[None]:
-        """Mount the volumes of a stopped container for the length of the block. Raises PortError."""
+        """Mount the volumes of a stopped container for the length of the block. Raises DriverError."""
         ...
 
 
@@ -292,7 +292,7 @@ class SwarmManager(Protocol):
     def read_logs(
         self, service_id: str, task_id: str, query: LogQuery, nursery: trio.Nursery
     ) -> AsyncGenerator[list[LogEntry]]:
-        """Yield the lines of a service's tasks, or of one, from all nodes. Raises PortError if some are missing."""
+        """Yield the lines of a service's tasks, or of one, from all nodes. Raises DriverError if some are missing."""
         ...
 
     def seal(self, value: bytes) -> EncryptedValue: ...
@@ -374,20 +374,20 @@ class ContainerAdjuster(Protocol):
     async def adjust(
         self, container_id: str, name: str, config: ContainerConfig, host: HostConfig
     ) -> tuple[ContainerConfig, HostConfig]:
-        """Return the settings of a new container with their changes. Raises PortError."""
+        """Return the settings of a new container with their changes. Raises DriverError."""
         ...
 
 
 @dataclasses.dataclass(kw_only=True)
 class ApiContext:
-    """The dependencies of routes. `ports`: the drivers by name (`ports.streams`, `ports.registry`). A reload replaces
-    `config`, `facts` and `nri`; the rest never changes."""
+    """The dependencies of routes. `drivers`: the drivers by name (`drivers.streams`, `drivers.registry`). A reload
+    replaces `config`, `facts` and `nri`; the rest never changes."""
 
     application: Application
     pump: Pump
     vault: Vault
     views: Views
-    ports: Drivers
+    drivers: Drivers
     config: DaemonConfig
     clock: Clock
     entropy: Entropy

@@ -31,7 +31,7 @@ _ENDPOINT_MAC_SINCE, _SYSCTLS_SINCE, _PRIORITY_SINCE, _NO_CONTAINER_MAC_SINCE = 
 _EMPTY_BINDINGS_TOLD_SINCE = (1, 52)
 
 
-class NetworkWishes(msgspec.Struct, frozen=True, kw_only=True):
+class NetworkRequests(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of a request about networks, and warnings for the client."""
 
     config: ContainerConfig
@@ -42,7 +42,7 @@ class NetworkWishes(msgspec.Struct, frozen=True, kw_only=True):
 
 def networks_as_meant(
     config: ContainerConfig, host: HostConfig, networking: NetworkingConfig, version: ApiVersion
-) -> NetworkWishes:
+) -> NetworkRequests:
     """Raises Rejected(INVALID) for settings that do not belong to a network."""
     endpoints = {name: each or EndpointConfig() for name, each in (networking.endpoints_config or {}).items()}
     if host.network_mode in ("", DEFAULT):
@@ -56,7 +56,7 @@ def networks_as_meant(
     host, port_warnings = _with_port_bindings(host, version)
     if config.network_disabled:  # It overrides every mode, also `host`: moby daemon/oci_linux.go.
         host, endpoints = replace(host, network_mode="none"), {}
-    return NetworkWishes(
+    return NetworkRequests(
         config=config,
         host=host,
         networking=replace(networking, endpoints_config=endpoints or None),

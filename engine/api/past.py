@@ -20,7 +20,7 @@ from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
 from engine.api.http.request import EngineRequest
 from engine.api.params import Query
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.eventlog.derived.past import views_at
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
@@ -105,7 +105,7 @@ class _Forgiving:
     def open(self, sealed: EncryptedValue) -> bytes:
         try:
             return bytes(self._vault.open(sealed))
-        except PortError as error:
-            if error.fault is not Fault.NOT_FOUND:
+        except DriverError as error:
+            if error.kind is not ErrorKind.NOT_FOUND:
                 raise
             return ERASED

@@ -18,7 +18,7 @@ from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks, log_failure, retry_until_done
 from engine.drivers.interfaces.build_trees import is_layer
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.facade import Images
 
 if TYPE_CHECKING:
@@ -33,10 +33,10 @@ class Builder:
     """Call `recover` at the start, then start `run` in the root nursery. `processes.ended` must be called with the
     exits of steps."""
 
-    def __init__(self, context: ReactorContext, images: Images, network: ContainerNetwork, guests: FindGuests) -> None:
+    def __init__(self, context: EngineContext, images: Images, network: ContainerNetwork, guests: FindGuests) -> None:
         self._context = context
         self._images = images
-        self._trees = context.ports.build_trees
+        self._trees = context.drivers.build_trees
         self._builds: Builds | None = None
         self.processes = StepProcesses(context, self._later, network, guests)
 
@@ -77,7 +77,7 @@ class Builder:
         return self._builds
 
     async def has_cache(self) -> bool:
-        """Whether any build may have left something. Raises PortError."""
+        """Whether any build may have left something. Raises DriverError."""
         return bool(self._builds or self._context.views.steps.all() or await self._trees.cache_mounts())
 
     async def _keep_clean(self) -> None:

@@ -24,7 +24,7 @@ from engine.drivers.interfaces.build_trees import Tree
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.interfaces.repositories import Commit
 from engine.drivers.interfaces.storage import ImportedLayer
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.llb.graph import Vertex, digest_of
 from engine.llb.keys import Key, Selection
 from engine.llb.operations import Input, Platform
@@ -224,7 +224,7 @@ class Build:
         try:
             yield Shown(self.progress, digest, clock)
             error = ""
-        except (Rejected, PortError) as failure:
+        except (Rejected, DriverError) as failure:
             error = failure.message
             raise
         finally:

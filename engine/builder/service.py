@@ -31,9 +31,9 @@ from engine.builder.solver.steps import Steps
 from engine.builder.sources.remote import RemoteSources
 from engine.builder.sources.sources import Sources
 from engine.dockerfile.interface import DOCKERFILE_VERSION
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.llb.operations import Platform as WirePlatform
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.facade import Images
 from engine.operations.image.transfers import first_failure
 from engine.planning.builder.cache_policy import Prune, Record
@@ -56,16 +56,16 @@ class Builds:
     """nursery: for the steps that several builds share. later: see StepProcesses."""
 
     def __init__(
-        self, context: ReactorContext, images: Images, processes: StepProcesses, nursery: trio.Nursery, later: Later
+        self, context: EngineContext, images: Images, processes: StepProcesses, nursery: trio.Nursery, later: Later
     ) -> None:
-        trees, host_platform = context.ports.build_trees, context.host_profile.platform
+        trees, host_platform = context.drivers.build_trees, context.host_profile.platform
         self._context = context
         self.images = images
         self._later = later
         parallel = len(context.host_profile.rules.cpus) or 1
         self.trees = trees
-        self.content = Content(context.ports.blobs, context.ports.layers)
-        self.registry, self.archives = context.ports.registry, context.ports.archives
+        self.content = Content(context.drivers.blobs, context.drivers.layers)
+        self.registry, self.archives = context.drivers.registry, context.drivers.archives
         self.clock, self.span_readers = context.clock, context.span_readers
         self.host = WirePlatform(
             os=host_platform.os, architecture=host_platform.architecture, variant=host_platform.variant
@@ -73,7 +73,7 @@ class Builds:
         self.sessions = Sessions(trees, context.clock, context.entropy)
         self.processes = processes
         remote = RemoteSources(
-            trees, self.sessions, context.ports.registry, context.ports.repositories, context.entropy
+            trees, self.sessions, context.drivers.registry, context.drivers.repositories, context.entropy
         )
         self.sources = Sources(context, images, self.content, self.sessions, remote)
         self.exporters = Exporters(context, self.content, images.additions)
@@ -154,7 +154,7 @@ class Builds:
             labels["snapshotter"] = "overlayfs"
         if addresses := self.processes.host_gateway():
             labels["moby.host-gateway-ip"] = addresses[0]
-        emulated = (WirePlatform(os="linux", architecture=name) for name in self._context.ports.host.emulated())
+        emulated = (WirePlatform(os="linux", architecture=name) for name in self._context.drivers.host.emulated())
         return pb.Worker(
             id="ishmael",
             labels={_LABEL + name: value for name, value in labels.items()},
@@ -234,7 +234,7 @@ class Builds:
             self._under_way.pop(client_id, None)
             self._active.remove(build)
             with trio.CancelScope(shield=True):
-                with suppress(PortError):  # the sweep tries again.
+                with suppress(DriverError):  # the sweep tries again.
                     await self.sessions.kept.release(build)
                     for part in build.temporary:
                         await self.trees.discard(part)
@@ -260,4 +260,4 @@ class Builds:
 
 def _raise_cancelled() -> None:
     """`/build/cancel` was called: the waiting client gets the reason."""
-    raise PortError("build", "build cancelled")
+    raise DriverError("build", "build cancelled")

@@ -22,7 +22,7 @@ from engine.aggregates.values.drift import Outcome
 from engine.cli.reexec import reexec_if_rootless
 from engine.config import options
 from engine.config.daemon import DEFAULT_HOST, ConfigError, DaemonConfig
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.printable import printable, printable_json
 
 BESIDE_DOCKER = "/run/ishmael.sock"
@@ -39,7 +39,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         config = options.load(given)
         outcomes, conditions = _findings(config, given)
-    except (ConfigError, PortError, OSError, http.client.HTTPException, msgspec.DecodeError) as error:
+    except (ConfigError, DriverError, OSError, http.client.HTTPException, msgspec.DecodeError) as error:
         print(printable(str(error)), file=sys.stderr)
         return UNKNOWN
     print(report(outcomes, conditions, given))
@@ -177,7 +177,7 @@ def _request(place: str, method: str, path: str, accepted: tuple[int, ...] = (20
     finally:
         connection.close()
     if answer.status not in accepted:
-        raise PortError(COMMAND, body.decode(errors="replace").strip())
+        raise DriverError(COMMAND, body.decode(errors="replace").strip())
     return body
 
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from engine.config.daemon import DaemonConfig
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.printable import printable
 
 
@@ -38,7 +38,7 @@ def main(arguments: Sequence[str]) -> int:
     except BlockingIOError:
         print(f"an engine runs on {root}: stop it, or remove the containers, which erases their keys", file=sys.stderr)
         return 2
-    except (OSError, PortError) as error:
+    except (OSError, DriverError) as error:
         print(printable(str(error)), file=sys.stderr)
         return 2
     for owner in unknown:

@@ -19,10 +19,10 @@ from engine.cli.migration.importer import import_docker
 from engine.cli.restore import restore
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon import roots
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.eventlog.cluster_keys import parse_unlock_key
 from engine.eventlog.salvage import salvage
-from engine.planning.swarm.membership import AddressWishes
+from engine.planning.swarm.membership import AddressRequest
 from engine.printable import printable
 from engine.projections.events.feed import EventsFeed
 from engine.projections.views import Views
@@ -48,14 +48,14 @@ def run(name: str, given: argparse.Namespace, config: DaemonConfig) -> None:
 
 async def _restore_swarm(options: argparse.Namespace, config: DaemonConfig) -> list[str]:
     """Raises ConfigError or OSError."""
-    wishes = AddressWishes(
+    wishes = AddressRequest(
         listen=options.listen_addr, advertise=options.advertise_addr, data_path=options.data_path_addr
     )
     unlock_key = _read_unlock_key(Path(options.unlock_key_file)) if options.unlock_key_file else b""
     async with bootstrap.unserved(config) as engine:
         try:
             return await engine.restore_swarm(Path(options.backup), wishes, unlock_key)
-        except (Rejected, PortError) as error:
+        except (Rejected, DriverError) as error:
             message = error.message
         except OSError as error:
             message = f"the backup cannot be copied: {error}"

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 
 import trio
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 logger = logging.getLogger("ishmael.bulkhead")
 RETRY_S_MIN, RETRY_S_MAX = 0.1, 30.0
@@ -70,7 +70,7 @@ class Bulkhead:
         cause = _cause(failure)
         self._seen[cause] += 1
         count = self._seen[cause]
-        if count == 1 and isinstance(failure, PortError) and failure.fault is Fault.DISK_FULL:
+        if count == 1 and isinstance(failure, DriverError) and failure.kind is ErrorKind.DISK_FULL:
             logger.error("%s: %s", self._part, failure.message)
         elif count == 1:
             logger.error("%s: unexpected error, continuing", self._part, exc_info=failure)

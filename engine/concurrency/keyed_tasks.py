@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import trio
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 logger = logging.getLogger("ishmael.reactors")
 T = TypeVar("T")
@@ -74,8 +74,8 @@ class KeyedTasks:
     async def _try(key: Hashable, work: Callable[[], Awaitable[None]]) -> bool:
         try:
             await work()
-        except PortError as error:
-            if not (error.retriable or error.fault is Fault.DISK_FULL):
+        except DriverError as error:
+            if not (error.retriable or error.kind is ErrorKind.DISK_FULL):
                 logger.exception("work %r failed", key)
             else:
                 logger.warning("task %r failed and will be repeated: %s", key, error.message)
@@ -88,23 +88,24 @@ class KeyedTasks:
 
 
 async def retry_until_done(attempt: Callable[[], Awaitable[T]], trouble: str) -> T:
-    """Repeat until there is no PortError, after 0.1 s and then with increasing delays of up to 30 s. Only for
+    """Repeat until there is no DriverError, after 0.1 s and then with increasing delays of up to 30 s. Only for
     operations that may be repeated."""
     delay_s = RETRY_S_MIN
     while True:
         try:
             return await attempt()
-        except PortError as error:
+        except DriverError as error:
             logger.warning("%s: %s; again in %.1f s", trouble, error.message, delay_s)
         await trio.sleep(delay_s)
         delay_s = min(2 * delay_s, RETRY_S_MAX)
 
 
 async def log_failure(work: Callable[[], Awaitable[object]], trouble: str) -> bool:
-    """Return whether the operation succeeded; a PortError is logged. For operations that are repeated later anyway."""
+    """Return whether the operation succeeded; a DriverError is logged. For operations that are repeated later
+    anyway."""
     try:
         await work()
-    except PortError as error:
+    except DriverError as error:
         logger.warning("%s: %s", trouble, error.message)
         return False
     return True

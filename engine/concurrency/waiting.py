@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from engine.errors import PortError, ungrouped
+from engine.errors import DriverError, ungrouped
 
 
 class Notifier:
@@ -21,13 +21,13 @@ class Notifier:
 
 
 async def until_first(*works: Callable[[], Awaitable[object]]) -> None:
-    """Run all until one of them returns, or raises PortError."""
-    errors: list[ExceptionGroup[PortError]] = []
+    """Run all until one of them returns, or raises DriverError."""
+    errors: list[ExceptionGroup[DriverError]] = []
 
     async def run(work: Callable[[], Awaitable[object]]) -> None:
         try:
             await work()
-        except* PortError as group:  # Also from a group with Cancelled, which passes.
+        except* DriverError as group:  # Also from a group with Cancelled, which passes.
             errors.append(group)
         nursery.cancel_scope.cancel()
 

@@ -16,8 +16,8 @@ from engine.aggregates.decider import Cause, Command, Event
 from engine.aggregates.system.daemon import DaemonStarted, ReportDaemonStarted, ReportDaemonStopped
 from engine.api.http.versions import ENGINE_VERSION
 from engine.drivers.interfaces.host import HostFacts
-from engine.errors import PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError
+from engine.operations.context import EngineContext
 
 logger = logging.getLogger("ishmael")
 BEAT_S = 30.0
@@ -26,8 +26,8 @@ FILE = "last-seen"
 CAUSE = Cause(actor="reactor:engine", correlation="start-up")
 
 
-class Chronicle:
-    def __init__(self, context: ReactorContext, data_root: str, host: HostFacts) -> None:
+class DaemonEventRecorder:
+    def __init__(self, context: EngineContext, data_root: str, host: HostFacts) -> None:
         self._context = context
         self._file = Path(data_root) / FILE
         self._host = host
@@ -62,7 +62,7 @@ class Chronicle:
         """Execute the command. A full disk must not prevent the engine from starting or stopping."""
         try:
             committed = await self._context.application.execute(command, cause=CAUSE)
-        except PortError as error:
+        except DriverError as error:
             logger.warning("cannot record the engine's start or stop in the log: %s", error.message)
             return ()
         return tuple(recorded.event for recorded in committed.recorded)

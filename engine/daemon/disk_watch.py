@@ -12,7 +12,7 @@ import trio
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.daemon import DiskUser, ReportDiskFilled
 from engine.api.context import ApiContext
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.disk_space import keep_reserve
 from engine.reactors.conditions.checks import low_space_bytes
 
@@ -28,8 +28,8 @@ async def watch_disk(context: ApiContext) -> None:
     await trio.to_thread.run_sync(keep_reserve, Path(context.config.data_root))
     while True:
         await trio.sleep(INTERVAL_S)
-        with contextlib.suppress(PortError):  # the next round tries again
-            disk = await context.ports.build_trees.disk()
+        with contextlib.suppress(DriverError):  # the next round tries again
+            disk = await context.drivers.build_trees.disk()
             threshold = low_space_bytes(disk.total)
             if disk.free < threshold and not is_recorded:
                 await _record(context, disk.free)
@@ -40,11 +40,11 @@ async def watch_disk(context: ApiContext) -> None:
 
 
 async def _record(context: ApiContext, free_bytes: int) -> None:
-    """Raises PortError."""
+    """Raises DriverError."""
     now = context.clock.now_ns()
     users = [DiskUser(what=f"volume {state.name}", size=size) for state, size in await context.sizes.volumes()]
     for state, size in await context.sizes.containers():
-        log_size = await trio.to_thread.run_sync(_size_of, context.ports.folders.path(state.container_id))
+        log_size = await trio.to_thread.run_sync(_size_of, context.drivers.folders.path(state.container_id))
         users.append(DiskUser(what=f"the files of container {state.name}", size=size))
         users.append(DiskUser(what=f"the log of container {state.name}", size=log_size))
     largest = sorted((user for user in users if user.size >= 1 << 20), key=lambda user: -user.size)[:USERS_MAX]

@@ -36,7 +36,7 @@ from engine.clock import Clock
 from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
-from engine.daemon.daemon_events import Chronicle
+from engine.daemon.daemon_events import DaemonEventRecorder
 from engine.daemon.disk_watch import watch_disk
 from engine.daemon.nri import NriService
 from engine.daemon.reactors import Reactors
@@ -52,10 +52,10 @@ from engine.eventlog.vault import Vault
 from engine.eventlog.write.application import Application
 from engine.monitoring.service import start_tracing, start_webhooks
 from engine.operations.container.networking.joins import spec_of
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.host_profile import HostProfile
 from engine.planning.container.create import Request
-from engine.planning.swarm.membership import AddressWishes
+from engine.planning.swarm.membership import AddressRequest
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.events.store import FeedStore
@@ -83,7 +83,7 @@ class Engine:
     app: EngineApp
     metrics_app: Callable[[], EngineApp]
     """Counting begins with the first call."""
-    reactor_context: ReactorContext
+    reactor_context: EngineContext
     conditions: ConditionMonitor
     config: DaemonConfig
     """The current configuration; `reload` replaces it."""
@@ -115,7 +115,7 @@ class Engine:
                 await self._serve_read_only(stack, damaged.message)
                 yield self
                 return
-            chronicle = Chronicle(self.reactor_context, self.config.data_root, self._drivers.host.facts())
+            chronicle = DaemonEventRecorder(self.reactor_context, self.config.data_root, self._drivers.host.facts())
             await chronicle.begin()
             await start_webhooks(self.reactor_context, nursery)
             await self._reactors.start(nursery)
@@ -184,13 +184,13 @@ class Engine:
         return self._drivers.plugin_files.metrics_listener()
 
     def _assemble(self, log: Application, views: Views, vault: Vault) -> None:
-        self.reactor_context = ReactorContext(
+        self.reactor_context = EngineContext(
             application=log,
             views=views,
             vault=vault,
             clock=self._clock,
             entropy=self._entropy,
-            ports=self._drivers,
+            drivers=self._drivers,
             host_profile=self._host_profile,
             config=self.config,
             engine_id=engine_id(self.config.data_root, self._entropy),
@@ -199,7 +199,7 @@ class Engine:
         self._reactors = Reactors(self.reactor_context, self._describe_node, self._create_container)
         self.conditions = self._monitor_conditions(self.reactor_context)
 
-    def _monitor_conditions(self, context: ReactorContext) -> ConditionMonitor:
+    def _monitor_conditions(self, context: EngineContext) -> ConditionMonitor:
         in_memory = (
             partial(checks.damage, context, lambda: self.damage),
             partial(checks.network, self._reactors.drift.unrepaired),
@@ -307,7 +307,7 @@ class Engine:
         await self._drivers.networks.teardown()
         await self._drivers.end_processes()
 
-    async def restore_swarm(self, backup: Path, wishes: AddressWishes, unlock_key: bytes) -> list[str]:
+    async def restore_swarm(self, backup: Path, wishes: AddressRequest, unlock_key: bytes) -> list[str]:
         """See `SwarmService.restore`."""
         cause = Cause(actor="ishmaeld restore-swarm", correlation="restore")
         return await self._reactors.swarm.restore(backup, wishes, unlock_key, cause)
@@ -355,7 +355,7 @@ class Engine:
             pump=reactor_context.pump,
             vault=reactor_context.vault,
             views=reactor_context.views,
-            ports=drivers,
+            drivers=drivers,
             config=self.config,
             clock=reactor_context.clock,
             entropy=reactor_context.entropy,

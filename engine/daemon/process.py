@@ -15,7 +15,7 @@ from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import left_alone, log_level
 from engine.daemon import memory
 from engine.daemon.engine import Engine
-from engine.errors import PortError
+from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael")
 PRESSED_MAX = 3
@@ -53,7 +53,7 @@ async def reload(
             tls.load()
         read = reread()
         await engine.reload(read)
-    except (ConfigError, PortError) as error:
+    except (ConfigError, DriverError) as error:
         logger.error("SIGHUP: the configuration is not reloaded: %s", error)  # noqa: TRY400 - a slip, not a bug
         return
     logging.getLogger().setLevel(log_level(engine.config))

@@ -19,7 +19,7 @@ from engine.drivers.interfaces.drift import Inspector
 from engine.drivers.interfaces.runtime import Exit
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.volume_mounts import VolumeMounts
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.facade import Images
 from engine.operations.plugin.manager import PluginService
 from engine.reactors.container.group import ContainerService
@@ -45,7 +45,7 @@ class Reactors:
     """See the module. `start` runs them."""
 
     def __init__(
-        self, context: ReactorContext, describe_node: Callable[[], NodeDescription], create: ContainerMaker
+        self, context: EngineContext, describe_node: Callable[[], NodeDescription], create: ContainerMaker
     ) -> None:
         """describe_node, create: see `TaskSupport`."""
         self._context = context
@@ -63,7 +63,7 @@ class Reactors:
             create=create, images=self.images, network=network, plugins=self.plugins, describe=describe_node
         )
         self.swarm: SwarmService = SwarmService(
-            context, Path(context.config.data_root), context.ports.networks, support
+            context, Path(context.config.data_root), context.drivers.networks, support
         )
         self.in_order: tuple[Reactor, ...] = (
             self.images,
@@ -90,13 +90,13 @@ class Reactors:
         context = self._context
         return (
             LeaseInspector(context),
-            ProcessInspector(context.ports.runtime),
-            *context.ports.inspectors,
-            StorageInspector(context.ports, self.images.collect_unused),
+            ProcessInspector(context.drivers.runtime),
+            *context.drivers.inspectors,
+            StorageInspector(context.drivers, self.images.collect_unused),
         )
 
     async def start(self, nursery: trio.Nursery) -> None:
-        """Recover, and then start the packages one after the other. Raises ConfigError, Rejected or PortError."""
+        """Recover, and then start the packages one after the other. Raises ConfigError, Rejected or DriverError."""
         await self.plugins.recover()
         await self.reconcile.run()
         await self.images.recover()

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from engine.config.daemon import ConfigError
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 
-_KNOWN = (ConfigError, PortError, Rejected, OSError)
+_KNOWN = (ConfigError, DriverError, Rejected, OSError)
 
 
 @contextmanager
@@ -37,7 +37,7 @@ def reason_of(error: BaseException) -> ConfigError | None:
     match error:
         case ConfigError():
             return error
-        case PortError():
+        case DriverError():
             return ConfigError(f"failed to start the engine: {error.message}")
         case Rejected():
             return ConfigError(f"failed to start the engine: {error.message}")

@@ -9,7 +9,7 @@ import msgspec
 from engine.dockerfile import lint
 from engine.dockerfile.lint import Linter
 from engine.dockerfile.stages import Command, Conversion, StageState
-from engine.dockerfile.syntax.errors import Fault, Ranges
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.dockerfile.syntax.shell_words import Rules, expand
 from engine.gocompat.text import nearest
 from engine.llb.ignore import Matcher
@@ -39,7 +39,7 @@ class Applying(msgspec.Struct, frozen=True, kw_only=True):
         """Replace variables and remove quotes; unknown variables are reported. rules: instead of the file's."""
         try:
             found = expand(text, self.state.environment, rules or self.conversion.rules)
-        except Fault as fault:
+        except DockerfileSyntaxError as fault:
             self.report_unknown(fault.unmatched)
             raise
         self.report_unknown(found.unmatched)
@@ -74,7 +74,7 @@ class Applying(msgspec.Struct, frozen=True, kw_only=True):
         """Return the text with its variables replaced, or unchanged if that fails."""
         try:
             return self.conversion.expand(text, self.state.environment).text
-        except Fault:
+        except DockerfileSyntaxError:
             return text
 
     def report_repeated(self, what: str) -> None:

@@ -14,7 +14,7 @@ from engine.aggregates.values.container.signals import parse_signal
 from engine.dockerfile.lint import Choice, Linter
 from engine.dockerfile.ports import exposed_ports
 from engine.dockerfile.syntax import instructions, lines
-from engine.dockerfile.syntax.errors import Fault, Ranges
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.dockerfile.syntax.shell_words import Expansion, Rules, expand
 from engine.errors import Reason, Rejected
 from engine.gocompat.slash_paths import join
@@ -39,7 +39,7 @@ def apply_changes(config: ContainerConfig, changes: Sequence[str]) -> ContainerC
         editor = _Editor(config, Rules(escape=parsed.escape))
         for line in parsed.lines:
             editor.apply(line)
-    except Fault as fault:
+    except DockerfileSyntaxError as fault:
         raise Rejected(Reason.INVALID, fault.message) from fault
     return editor.config
 
@@ -57,7 +57,7 @@ class _Editor:
 
     def apply(self, line: lines.Line) -> None:
         if line.keyword.upper() not in KEYWORDS:
-            raise Fault(f"{line.keyword} is not a valid change command")
+            raise DockerfileSyntaxError(f"{line.keyword} is not a valid change command")
         self.config = self._changed(instructions.parse_instruction(line, self._linter))
 
     def _changed(self, instruction: instructions.Instruction) -> ContainerConfig:
@@ -80,7 +80,7 @@ class _Editor:
             case instructions.Volume():
                 paths = [self._expand(path).text for path in instruction.paths]
                 if not all(paths):
-                    raise Fault("VOLUME specified can not be an empty string")
+                    raise DockerfileSyntaxError("VOLUME specified can not be an empty string")
                 return replace(config, volumes={**(config.volumes or {}), **{path: {} for path in paths}})
             case instructions.Healthcheck():
                 return replace(config, healthcheck=instruction.health)
@@ -118,4 +118,4 @@ class _Editor:
     def _spend(self, characters: int, ranges: Ranges) -> None:
         self._characters_left -= characters
         if self._characters_left < 0:
-            raise Fault(f"the changes expand to more than {EXPANDED_MAX} characters", ranges)
+            raise DockerfileSyntaxError(f"the changes expand to more than {EXPANDED_MAX} characters", ranges)

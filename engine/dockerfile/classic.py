@@ -12,33 +12,35 @@ from engine.dockerfile.interface import Listed, Listing
 from engine.dockerfile.options import PROXIES
 from engine.dockerfile.stages import Conversion, StageState
 from engine.dockerfile.steps import assemble_all
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import Instruction, Stage
 from engine.llb.graph import Graph, SourceFile
 
 _FOR_THE_BUILDER = ("BUILDKIT_", "SOURCE_DATE_EPOCH")
 
 
-class InstructionFault(Fault):
+class InstructionSyntaxError(DockerfileSyntaxError):
     """A well-formed instruction that cannot be applied. heading: see `Listed`."""
 
-    def __init__(self, fault: Fault, heading: str) -> None:
+    def __init__(self, fault: DockerfileSyntaxError, heading: str) -> None:
         super().__init__(fault.message, *fault.places)
         self.heading = heading
 
 
-def with_heading(fault: Fault, conversion: Conversion) -> Fault:
+def with_heading(fault: DockerfileSyntaxError, conversion: Conversion) -> DockerfileSyntaxError:
     """Return an error of the conversion as that of its instruction, if it has one."""
     for instruction, heading in _headings(conversion):
         if instruction.ranges in fault.places:
-            return InstructionFault(fault, heading)
+            return InstructionSyntaxError(fault, heading)
     return fault
 
 
 def listed_graph(conversion: Conversion, target: StageState, file: SourceFile) -> tuple[Graph, Listing]:
-    """Return the graph of all stages up to the target, and its listing. Raises Fault."""
+    """Return the graph of all stages up to the target, and its listing. Raises DockerfileSyntaxError."""
     if target.output is None and not (target.base_config or target.base or target.commands or target.image.labels):
-        raise with_heading(Fault("No image was generated. Is your Dockerfile empty?", target.ranges), conversion)
+        raise with_heading(
+            DockerfileSyntaxError("No image was generated. Is your Dockerfile empty?", target.ranges), conversion
+        )
     stages = [*conversion.before(target), target]
     graph, results = assemble_all([state.output for state in stages], file)
     by_line: dict[int, list[Digest]] = {}

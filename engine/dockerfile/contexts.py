@@ -25,7 +25,7 @@ from engine.dockerfile.interface import (
     Unresolved,
 )
 from engine.dockerfile.steps import Graft, Later, Output, Step, assemble, named
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.errors import Reason, Rejected
 from engine.gocompat.slash_paths import clean, join
 from engine.gocompat.text import quoted
@@ -132,7 +132,7 @@ class Contexts:
         files = yield ReadFiles(graph=graph, paths=tuple(paths))
         found = next((files[path] for path in (name, *paths[2:]) if path in files), None)
         if found is None:
-            raise Fault(f"failed to read dockerfile: open {name}: no such file or directory")
+            raise DockerfileSyntaxError(f"failed to read dockerfile: open {name}: no such file or directory")
         if paths[1] in files:
             self._ignore, self._ignore_name = files[paths[1]], paths[1]
         file = SourceFile(filename=name, data=found, definition=to_definition(graph), language="Dockerfile")
@@ -158,7 +158,9 @@ class Contexts:
         try:
             return ignore.parse_ignore_file(self._ignore or b"")
         except Rejected as error:
-            raise Fault(f"failed to read dockerignore patterns: failed parsing {self._ignore_name}: {error}") from error
+            raise DockerfileSyntaxError(
+                f"failed to read dockerignore patterns: failed parsing {self._ignore_name}: {error}"
+            ) from error
 
     def main(self, paths: Iterable[str]) -> Output:
         """Return the part of the main context that is needed for these paths. Call `ignored` before."""
@@ -191,13 +193,13 @@ class Contexts:
     # -- contexts by name ----------------------------------------------------------------------------------------------
 
     def find(self, name: str, platform: Platform) -> NamedContext | None:
-        """Return the context that replaces a stage or an image. Raises Fault."""
+        """Return the context that replaces a stage or an image. Raises DockerfileSyntaxError."""
         if name.lower() in (SCRATCH, "context"):
             return None
         try:
             familiar = references.parse(name).familiar.removesuffix(":latest")
         except Rejected as error:
-            raise Fault(f"invalid context name {name}: {error}") from error
+            raise DockerfileSyntaxError(f"invalid context name {name}: {error}") from error
         for label in (f"{familiar}::{platforms.spelled(platforms.normalized(platform))}", familiar):
             if f"context:{label}" in self._options:
                 return NamedContext(name=familiar, label=label, value=self._options[f"context:{label}"])
@@ -206,10 +208,10 @@ class Contexts:
     def load(
         self, context: NamedContext, platform: Platform, mode: str, paths: Iterable[str]
     ) -> Generator[Question, Any, LoadedContext]:
-        """paths: those that are read, used when the graph is assembled. Raises Fault."""
+        """paths: those that are read, used when the graph is assembled. Raises DockerfileSyntaxError."""
         kind, colon, rest = context.value.partition(":")
         if not colon:
-            raise Fault(f"invalid context specifier {context.value} for {context.label}")
+            raise DockerfileSyntaxError(f"invalid context specifier {context.value} for {context.label}")
         if kind == "docker-image":
             return (yield from self._load_image(context, rest.removeprefix("//"), platform, mode, paths))
         if kind == "oci-layout":
@@ -225,8 +227,8 @@ class Contexts:
             source = Source(identifier=context.value, attributes={"http.filename": "context"})
             return LoadedContext(output=_source(source, f"[context {context.label}] {context.value}"))
         if kind == "git" or kind.startswith("git@"):
-            raise Fault(f"invalid git context {context.value}")
-        raise Fault(f"unsupported context source {kind} for {context.label}")
+            raise DockerfileSyntaxError(f"invalid git context {context.value}")
+        raise DockerfileSyntaxError(f"unsupported context source {kind} for {context.label}")
 
     def _load_image(
         self, context: NamedContext, name: str, platform: Platform, mode: str, paths: Iterable[str]
@@ -239,7 +241,7 @@ class Contexts:
         (resolved,) = yield ResolveImages(images=(query,))
         if isinstance(resolved, Unresolved):
             if resolved.converted is None:
-                raise Fault(resolved.message)
+                raise DockerfileSyntaxError(resolved.message)
             kind, _, local_name = resolved.converted.identifier.partition("://")
             if kind == "local":
                 return (yield from self._load_local(context, local_name, paths))
@@ -253,7 +255,7 @@ class Contexts:
         store, at, digest = name.partition("@")
         store = store.partition(":")[0]  # without the tag, which the client has resolved
         if not at:
-            raise Fault(f"oci-layout reference {quoted(name)} has no digest")
+            raise DockerfileSyntaxError(f"oci-layout reference {quoted(name)} has no digest")
         reference = str(msgspec.structs.replace(_reference(context.name), digest=digest))
         shown = f"[context {context.label}]"
         query = ImageQuery(
@@ -278,7 +280,7 @@ class Contexts:
         try:
             excluded = ignore.parse_ignore_file(files.get(IGNORE_FILE, b""))
         except Rejected as error:
-            raise Fault(f"failed parsing {IGNORE_FILE}: {error}") from error
+            raise DockerfileSyntaxError(f"failed parsing {IGNORE_FILE}: {error}") from error
         key = hint + self._options.get(f"sharedkey:localdir:{context.label}", "")
 
         def make() -> Output:
@@ -291,7 +293,7 @@ class Contexts:
         """Return the result of an earlier build of the client, with its image's configuration."""
         graph = self._request.inputs.get(name)
         if graph is None:
-            raise Fault(f"invalid input {name} for {context.label}")
+            raise DockerfileSyntaxError(f"invalid input {name} for {context.label}")
         output = Output(Graft(graph)) if graph.result else None
         metadata = self._options.get(f"input-metadata:{name}")
         if metadata is None:
@@ -300,14 +302,14 @@ class Contexts:
             config = msgspec.json.decode(metadata, type=dict[str, bytes]).get("containerimage.config", b"")
             image = ImageDraft.parse(config) if config else None
         except (msgspec.DecodeError, Rejected) as error:
-            raise Fault(f"failed to parse input metadata {metadata}: {error}") from error
+            raise DockerfileSyntaxError(f"failed to parse input metadata {metadata}: {error}") from error
         return LoadedContext(output=output, image=image, config=config)
 
 
 def _resolve(query: ImageQuery) -> Generator[Question, Any, ResolvedImage]:
     (answer,) = yield ResolveImages(images=(query,))
     if isinstance(answer, Unresolved):
-        raise Fault(answer.message)
+        raise DockerfileSyntaxError(answer.message)
     resolved: ResolvedImage = answer
     return resolved
 
@@ -316,14 +318,14 @@ def _loaded(resolved: ResolvedImage, output: Output) -> LoadedContext:
     try:
         return LoadedContext(output=output, image=ImageDraft.parse(resolved.config), config=resolved.config)
     except Rejected as error:
-        raise Fault(f"failed to parse image config: {error}") from error
+        raise DockerfileSyntaxError(f"failed to parse image config: {error}") from error
 
 
 def _reference(name: str) -> references.Reference:
     try:
         return references.parse(name)
     except Rejected as error:
-        raise Fault(str(error)) from error
+        raise DockerfileSyntaxError(str(error)) from error
 
 
 def _source(source: Source, name: str, platform: Platform | None = None) -> Output:

@@ -21,7 +21,7 @@ from engine.dockerfile.ports import exposed_ports
 from engine.dockerfile.run import apply_run
 from engine.dockerfile.stages import Conversion, StageState, declare
 from engine.dockerfile.steps import Output, Step, owner
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import (
     Arg,
     Env,
@@ -56,7 +56,8 @@ _HARMLESS = regexp.compile(r"(?i)(?:_|^)(?:public|file|version)(?:_|$)")
 
 
 def convert(conversion: Conversion, is_all: bool = False) -> Generator[Question, Any, StageState]:
-    """Convert the target and the stages that it needs, or all stages. Return the target. Raises Fault."""
+    """Convert the target and the stages that it needs, or all stages. Return the target. Raises
+    DockerfileSyntaxError."""
     conversion.make_stages()
     target = conversion.target()
     conversion.connect()
@@ -67,7 +68,7 @@ def convert(conversion: Conversion, is_all: bool = False) -> Generator[Question,
     try:
         ignored = Matcher(patterns)
     except Rejected as error:
-        raise Fault(str(error)) from error
+        raise DockerfileSyntaxError(str(error)) from error
     for state in conversion.stages:
         if state in wanted and (is_all or not state.is_ready):
             _convert_stage(conversion, state, ignored)
@@ -109,7 +110,7 @@ def _convert_stage(conversion: Conversion, state: StageState, ignored: Matcher) 
         context = Applying(conversion=conversion, state=state, command=command, linter=linter, ignored=ignored)
         try:
             _APPLY[type(instruction)](context, instruction)
-        except Fault as fault:
+        except DockerfileSyntaxError as fault:
             raise fault.at(instruction.ranges) from None
     conversion.context_paths |= state.context_paths
 
@@ -238,7 +239,7 @@ def _user(context: Applying, instruction: User) -> None:
 def _volume(context: Applying, instruction: Volume) -> None:
     paths = [context.expand(path) for path in instruction.paths]
     if not all(paths):
-        raise Fault("VOLUME specified can not be an empty string")
+        raise DockerfileSyntaxError("VOLUME specified can not be an empty string")
     context.state.image.volumes |= dict.fromkeys(paths)
     # The classic builder's containers mount the volumes, so a later RUN finds the folders.
     later = (
@@ -257,7 +258,7 @@ def _stop_signal(context: Applying, instruction: StopSignal) -> None:
     try:
         parse_signal(name)
     except Rejected as error:
-        raise Fault(str(error)) from error
+        raise DockerfileSyntaxError(str(error)) from error
     context.state.image.stop_signal = name
     context.record(f"STOPSIGNAL {name}")
 

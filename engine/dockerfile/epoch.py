@@ -10,7 +10,7 @@ from engine.dockerfile.git import parse_git
 from engine.dockerfile.interface import Question, ReadTime
 from engine.dockerfile.stages import Conversion
 from engine.dockerfile.steps import Output, assemble
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import Arg, Stage, Transfer
 from engine.gocompat import regexp
 from engine.llb.operations import Source
@@ -20,7 +20,7 @@ _SECONDS_MAX = 253_402_300_799  # the last second of the year 9999, the limit of
 
 
 def resolve_epoch(conversion: Conversion) -> Generator[Question, Any, int | None]:
-    """Return Unix seconds, or None. The arguments then contain the number. Raises Fault."""
+    """Return Unix seconds, or None. The arguments then contain the number. Raises DockerfileSyntaxError."""
     text = conversion.options.arguments.get(_NAME, conversion.globals.get(_NAME, ""))
     if not text:
         return None
@@ -43,10 +43,10 @@ def _source(conversion: Conversion, text: str) -> Generator[Question, Any, tuple
         if stage.name and stage.name == text.lower():
             try:
                 source = _added(conversion, stage)
-            except Fault as fault:
+            except DockerfileSyntaxError as fault:
                 raise fault.at(stage.ranges) from None
             return source, f"[internal] resolve SOURCE_DATE_EPOCH source stage {stage.name}"
-    raise Fault(f"invalid SOURCE_DATE_EPOCH: {text}")
+    raise DockerfileSyntaxError(f"invalid SOURCE_DATE_EPOCH: {text}")
 
 
 def _only_source(output: Output | None) -> Source | None:
@@ -58,7 +58,7 @@ def _only_source(output: Output | None) -> Source | None:
 def _added(conversion: Conversion, stage: Stage) -> Source:
     """Return the source of the stage's only ADD."""
     if conversion.expand(stage.base, conversion.globals).text != "scratch":
-        raise Fault("SOURCE_DATE_EPOCH stage must use FROM scratch")
+        raise DockerfileSyntaxError("SOURCE_DATE_EPOCH stage must use FROM scratch")
     values = {name: value for name, value in conversion.globals.items() if name != _NAME}
     added = []
     for one in stage.instructions:
@@ -72,17 +72,17 @@ def _added(conversion: Conversion, stage: Stage) -> Source:
             added.append(one)
         else:
             keyword = one.line.keyword
-            raise Fault(
+            raise DockerfileSyntaxError(
                 f"SOURCE_DATE_EPOCH stage does not meet source-only requirements: unsupported {keyword} instruction"
             )
     if len(added) != 1:
-        raise Fault("SOURCE_DATE_EPOCH stage must contain exactly one remote ADD")
+        raise DockerfileSyntaxError("SOURCE_DATE_EPOCH stage must contain exactly one remote ADD")
     if added[0].contents or len(added[0].sources) != 1:
-        raise Fault("SOURCE_DATE_EPOCH stage must contain exactly one remote ADD source")
+        raise DockerfileSyntaxError("SOURCE_DATE_EPOCH stage must contain exactly one remote ADD source")
     address = conversion.expand(added[0].sources[0], values).text
     git = parse_git(address)
     if git is not None and not git.is_path:
         return git.source(keep_git=bool(added[0].keep_git), checksum=conversion.expand(added[0].checksum, values).text)
     if not address.startswith(("http://", "https://")):
-        raise Fault("SOURCE_DATE_EPOCH stage source must be a single HTTP(S) or Git ADD")
+        raise DockerfileSyntaxError("SOURCE_DATE_EPOCH stage source must be a single HTTP(S) or Git ADD")
     return Source(identifier=address, attributes={"http.filename": address.rpartition("/")[2] or "__unnamed__"})

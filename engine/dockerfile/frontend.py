@@ -30,7 +30,7 @@ from engine.dockerfile.options import Options, parse_options
 from engine.dockerfile.stages import Conversion, StageState
 from engine.dockerfile.steps import Output, assemble
 from engine.dockerfile.syntax import directives, lines
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.errors import lines as line_ranges
 from engine.dockerfile.syntax.instructions import Dockerfile, read
 from engine.dockerfile.validate import validate_base_images, validate_casing, validate_stage_names
@@ -60,9 +60,9 @@ def build(request: Request) -> Frontend:
             return external
         _check_capabilities(capabilities)
         return (yield from _answer(request, options, contexts, file, vertex))
-    except classic.InstructionFault as fault:
+    except classic.InstructionSyntaxError as fault:
         raise InstructionError(fault.message, fault.heading) from fault
-    except Fault as fault:
+    except DockerfileSyntaxError as fault:
         raise DockerfileError(fault.message, fault.places, file) from fault
 
 
@@ -112,7 +112,7 @@ def _answer(
             try:
                 linter = Linter(_choice(options, file.data))
                 yield from _converted(request, options, contexts, file.data, linter, is_all=not options.target)
-            except Fault as found:
+            except DockerfileSyntaxError as found:
                 fault = found
             return Outcome(metadata=outline.check(linter.findings, fault, file))
     raise UnsupportedError("unsupported request", "Subrequest", wanted)
@@ -135,7 +135,7 @@ def _warning(work: Generator[Question, Any, T], linter: Linter, vertex: str) -> 
     fault = None
     try:
         result = yield from work
-    except Fault as found:
+    except DockerfileSyntaxError as found:
         fault = found
     if linter.findings:
         warnings = (
@@ -203,16 +203,16 @@ def _converted(
     conversion.epoch_s = yield from resolve_epoch(conversion)
     try:
         target = yield from convert(conversion, is_all)
-    except Fault as fault:
+    except DockerfileSyntaxError as fault:
         raise (classic.with_heading(fault, conversion) if options.is_classic else fault) from None
     return target, conversion
 
 
 def _read(data: bytes, linter: Linter) -> Dockerfile:
     if not data:
-        raise Fault("the Dockerfile cannot be empty")
+        raise DockerfileSyntaxError("the Dockerfile cannot be empty")
     if len(data) > SIZE_MAX:
-        raise Fault(f"the Dockerfile is larger than {SIZE_MAX} bytes")
+        raise DockerfileSyntaxError(f"the Dockerfile is larger than {SIZE_MAX} bytes")
     parsed = lines.parse(data)
     for number in parsed.empty_continuations:
         linter.report(NO_EMPTY_CONTINUATION, line_ranges(number, number))
@@ -226,5 +226,5 @@ def _choice(options: Options, data: bytes) -> Choice:
     found = directives.directive("check", data)
     try:
         return parse_choice(found.value.partition(" ")[0]) if found else Choice()
-    except Fault as fault:
+    except DockerfileSyntaxError as fault:
         raise fault.within("failed to parse check options") from None

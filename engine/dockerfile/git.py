@@ -10,7 +10,7 @@ from urllib.parse import SplitResult, parse_qs, urlsplit
 
 import msgspec
 
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.gocompat import regexp
 from engine.gocompat.slash_paths import join
 from engine.gocompat.strconv import boolean
@@ -63,7 +63,7 @@ class GitReference(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_git(text: str) -> GitReference | None:
-    """Return None if the text is not a git reference. Raises Fault for one with an invalid query."""
+    """Return None if the text is not a git reference. Raises DockerfileSyntaxError for one with an invalid query."""
     if text.startswith(("./", "../")):
         return None
     if text.startswith("github.com/"):
@@ -122,12 +122,14 @@ def _with_query(reference: GitReference, query: str) -> GitReference:
                 changes["by_commit"] = _boolean(name, value)
             case "mtime":
                 if value not in ("checkout", "commit"):
-                    raise Fault(f'invalid mtime value: {quoted(value)} (must be "checkout" or "commit")')
+                    raise DockerfileSyntaxError(
+                        f'invalid mtime value: {quoted(value)} (must be "checkout" or "commit")'
+                    )
                 changes["times"] = value
             case "ref" | "tag" | "branch" | "subdir":
                 pass
             case _:
-                raise Fault(f"unexpected query {quoted(name)}")
+                raise DockerfileSyntaxError(f"unexpected query {quoted(name)}")
     changes["folder"] = _agreed("subdir", reference.folder, given.get("subdir", ""))
     changes["reference"] = _named_reference(reference.reference, given)
     return msgspec.structs.replace(reference, **changes)
@@ -136,7 +138,7 @@ def _with_query(reference: GitReference, query: str) -> GitReference:
 def _named_reference(name: str, given: Mapping[str, str]) -> str:
     name = _agreed("ref", name, given.get("ref", ""))
     if "tag" in given and "branch" in given:
-        raise Fault("branch conflicts with tag")
+        raise DockerfileSyntaxError("branch conflicts with tag")
     for kind, prefix in (("tag", "refs/tags/"), ("branch", "refs/heads/")):
         if kind in given:
             name = _agreed("ref", name, prefix + given[kind].removeprefix(prefix))
@@ -145,15 +147,15 @@ def _named_reference(name: str, given: Mapping[str, str]) -> str:
 
 def _single(name: str, values: list[str]) -> str:
     if len(values) > 1:
-        raise Fault(f"query {quoted(name)} has multiple values")
+        raise DockerfileSyntaxError(f"query {quoted(name)} has multiple values")
     if not values[0] and name not in ("submodules", "keep-git-dir", "fetch-by-commit"):
-        raise Fault(f"query {quoted(name)} has no value")
+        raise DockerfileSyntaxError(f"query {quoted(name)} has no value")
     return values[0]
 
 
 def _agreed(what: str, one: str, other: str) -> str:
     if one and other and one != other:
-        raise Fault(f"{what} conflicts: {quoted(one)} vs {quoted(other)}")
+        raise DockerfileSyntaxError(f"{what} conflicts: {quoted(one)} vs {quoted(other)}")
     return one or other
 
 
@@ -161,4 +163,4 @@ def _boolean(name: str, value: str) -> bool:
     try:
         return boolean(value or "true")
     except ValueError:
-        raise Fault(f"invalid {name} value: {quoted(value)}") from None
+        raise DockerfileSyntaxError(f"invalid {name} value: {quoted(value)}") from None

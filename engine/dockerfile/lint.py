@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from engine.dockerfile.syntax.directives import DirectiveReader
-from engine.dockerfile.syntax.errors import Fault, Ranges
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.gocompat.strconv import boolean
 from engine.gocompat.text import quoted
 
@@ -83,7 +83,7 @@ class Linter:
             if directive is not None and directive.name == "check":
                 try:
                     choice = parse_choice(directive.value.partition(" ")[0])
-                except Fault:
+                except DockerfileSyntaxError:
                     return self
                 return Linter(self.choice.merged(choice), self.findings)
         return self
@@ -93,20 +93,20 @@ class Linter:
             self.findings.append(Finding(rule=rule, detail=rule.text.format(*about), ranges=ranges))
 
     def raise_if_demanded(self) -> None:
-        """Raise Fault if findings are errors."""
+        """Raise DockerfileSyntaxError if findings are errors."""
         if self.choice.is_error and self.findings:
             names = dict.fromkeys(finding.rule.name for finding in self.findings)
-            raise Fault(f"lint violation found for rules: {', '.join(names)}")
+            raise DockerfileSyntaxError(f"lint violation found for rules: {', '.join(names)}")
 
 
 def parse_choice(text: str) -> Choice:
-    """`skip=A,B;experimental=all;error=true`. Raises Fault."""
+    """`skip=A,B;experimental=all;error=true`. Raises DockerfileSyntaxError."""
     choice: dict[str, frozenset[str] | bool] = {}
     for part in text.strip().split(";", 2) if text.strip() else ():
         key, equals, value = part.partition("=")
         key, value = key.strip(), value.strip()
         if not equals:
-            raise Fault(f"invalid check option {quoted(part)}")
+            raise DockerfileSyntaxError(f"invalid check option {quoted(part)}")
         names = frozenset(name.strip() for name in value.split(","))
         if key == "skip":
             choice |= {"skips_all": True} if value == "all" else {"skipped": names}
@@ -116,9 +116,9 @@ def parse_choice(text: str) -> Choice:
             try:
                 choice["is_error"] = boolean(value)
             except ValueError as error:
-                raise Fault(f"failed to parse check option {quoted(part)}: {error}") from error
+                raise DockerfileSyntaxError(f"failed to parse check option {quoted(part)}: {error}") from error
         else:
-            raise Fault(f"invalid check option {quoted(key)}")
+            raise DockerfileSyntaxError(f"invalid check option {quoted(key)}")
     return msgspec.convert(choice, Choice)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.gocompat import regexp
 from engine.gocompat.strconv import binary_bytes, boolean
 from engine.gocompat.text import csv_fields, quoted, suggestion
@@ -38,19 +38,19 @@ class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def mounted_stage(text: str) -> str:
-    """Return the value of `from`, which must be known before variables are. Raises Fault."""
+    """Return the value of `from`, which must be known before variables are. Raises DockerfileSyntaxError."""
     stage = ""
     for field in _fields(text):
         key, equals, value = field.partition("=")
         if equals and key.lower() == "from":
             if "$" in value[:-1]:
-                raise Fault("'from' doesn't support variable expansion, define alias stage instead")
+                raise DockerfileSyntaxError("'from' doesn't support variable expansion, define alias stage instead")
             stage = value
     return stage
 
 
 def parse_mount(text: str, expand: Callable[[str], str]) -> MountOptions:
-    """Raises Fault."""
+    """Raises DockerfileSyntaxError."""
     reader = _Reader()
     for field in _fields(text):
         key, equals, value = field.partition("=")
@@ -63,7 +63,7 @@ def _fields(text: str) -> tuple[str, ...]:
     try:
         return csv_fields(text)
     except ValueError as error:
-        raise Fault(f"failed to parse csv mounts: {error}") from error
+        raise DockerfileSyntaxError(f"failed to parse csv mounts: {error}") from error
 
 
 class _Reader:
@@ -78,10 +78,10 @@ class _Reader:
         name = _SAME.get(key, key)
         if value is None:
             if name not in ("readonly", "readwrite", "required"):
-                raise Fault(f"invalid field '{field}' must be a key=value pair")
+                raise DockerfileSyntaxError(f"invalid field '{field}' must be a key=value pair")
             value = "true"
         if key not in _KEYS:
-            raise Fault(f"unexpected key '{key}' in '{field}'" + suggestion(key, _KEYS))
+            raise DockerfileSyntaxError(f"unexpected key '{key}' in '{field}'" + suggestion(key, _KEYS))
         match name:
             case "type":
                 self.type = _one_of(value, _TYPES, "mount type")
@@ -102,7 +102,7 @@ class _Reader:
 
     def _only_for(self, key: str, *types: str) -> None:
         if self.type not in types:
-            raise Fault(f"unexpected key '{key}' for mount type '{self.type}'")
+            raise DockerfileSyntaxError(f"unexpected key '{key}' for mount type '{self.type}'")
 
 
 def _checked(reader: _Reader) -> MountOptions:
@@ -112,24 +112,24 @@ def _checked(reader: _Reader) -> MountOptions:
     if kind in ("bind", "tmpfs"):
         for name in ("mode", "uid", "gid"):
             if getattr(mount, name) is not None:
-                raise Fault(f"{name} not allowed for {quoted(kind)} type mounts")
+                raise DockerfileSyntaxError(f"{name} not allowed for {quoted(kind)} type mounts")
     if kind == "secret":
         if mount.stage:
-            raise Fault("secret mount should not have a from")
+            raise DockerfileSyntaxError("secret mount should not have a from")
         if mount.sharing:
-            raise Fault("secret mount should not define sharing")
+            raise DockerfileSyntaxError("secret mount should not define sharing")
         if not (mount.source or mount.target or mount.id):
-            raise Fault("invalid secret mount. one of source, target required")
+            raise DockerfileSyntaxError("invalid secret mount. one of source, target required")
         if mount.source and mount.id:
-            raise Fault("both source and id can't be set")
+            raise DockerfileSyntaxError("both source and id can't be set")
     if mount.sharing and kind != "cache":
-        raise Fault(f"invalid cache sharing set for {kind} mount")
+        raise DockerfileSyntaxError(f"invalid cache sharing set for {kind} mount")
     return mount
 
 
 def _one_of(value: str, options: tuple[str, ...], what: str) -> str:
     if value.lower() not in options:
-        raise Fault(f"unsupported {what} {quoted(value)}" + suggestion(value, options))
+        raise DockerfileSyntaxError(f"unsupported {what} {quoted(value)}" + suggestion(value, options))
     return value.lower()
 
 
@@ -137,21 +137,21 @@ def _boolean(key: str, value: str) -> bool:
     try:
         return boolean(value)
     except ValueError:
-        raise Fault(f"invalid value for {key}: {value}") from None
+        raise DockerfileSyntaxError(f"invalid value for {key}: {value}") from None
 
 
 def _size(key: str, value: str) -> int:
     try:
         return binary_bytes(value)
     except ValueError:
-        raise Fault(f"invalid value for {key}: {value}") from None
+        raise DockerfileSyntaxError(f"invalid value for {key}: {value}") from None
 
 
 def _number(name: str, value: str, base: int) -> int:
     """Return an unsigned 32-bit number."""
     digits = "[0-7]{1,20}" if base == 8 else "[0-9]{1,20}"
     if not regexp.fullmatch(digits, value) or int(value, base) >= 1 << 32:
-        raise Fault(f"invalid value {value} for {name}")
+        raise DockerfileSyntaxError(f"invalid value {value} for {name}")
     return int(value, base)
 
 
@@ -163,11 +163,11 @@ class DeviceOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_device(text: str) -> DeviceOptions:
-    """Raises Fault."""
+    """Raises DockerfileSyntaxError."""
     try:
         fields = csv_fields(text)
     except ValueError as error:
-        raise Fault(f"failed to parse csv devices: {error}") from error
+        raise DockerfileSyntaxError(f"failed to parse csv devices: {error}") from error
     name, required = "", False
     for field in fields:
         key, equals, value = field.partition("=")
@@ -176,12 +176,12 @@ def parse_device(text: str) -> DeviceOptions:
             required = _boolean(key, value) if equals else True
         elif key == "name" and equals:
             if name:
-                raise Fault(f"device name already set to {name}")
+                raise DockerfileSyntaxError(f"device name already set to {name}")
             name = value
         elif not name:
             name = field
         elif not equals:
-            raise Fault(f"invalid field '{field}' must be a key=value pair")
+            raise DockerfileSyntaxError(f"invalid field '{field}' must be a key=value pair")
         else:
-            raise Fault(f"unexpected key '{key}' in '{field}'" + suggestion(key, ("name", "required")))
+            raise DockerfileSyntaxError(f"unexpected key '{key}' in '{field}'" + suggestion(key, ("name", "required")))
     return DeviceOptions(name=name, is_required=required)

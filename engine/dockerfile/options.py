@@ -10,7 +10,7 @@ import msgspec
 
 from engine.dockerfile import platforms
 from engine.dockerfile.lint import Choice, parse_choice
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.errors import Rejected
 from engine.gocompat import regexp
 from engine.gocompat.strconv import boolean
@@ -63,7 +63,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_options(given: Mapping[str, str], host: Platform, *, is_classic: bool = False) -> Options:
-    """Raises Fault."""
+    """Raises DockerfileSyntaxError."""
     arguments = _with_prefix(given, "build-arg:")
     wanted = tuple(_platform(text, host) for text in given.get("platform", "").split(",") if given.get("platform"))
     return Options(
@@ -95,7 +95,7 @@ def _platform(text: str, host: Platform) -> Platform:
     try:
         return platforms.normalized(platforms.parse(text, host))
     except Rejected as error:
-        raise Fault(f"failed to parse target platform {text}: {error}") from error
+        raise DockerfileSyntaxError(f"failed to parse target platform {text}: {error}") from error
 
 
 def _multi_platform(given: Mapping[str, str], arguments: Mapping[str, str], is_several: bool) -> bool:
@@ -105,15 +105,15 @@ def _multi_platform(given: Mapping[str, str], arguments: Mapping[str, str], is_s
     try:
         wanted = boolean(text)
     except ValueError:
-        raise Fault(f"invalid boolean value for multi-platform: {text}") from None
+        raise DockerfileSyntaxError(f"invalid boolean value for multi-platform: {text}") from None
     if is_several and not wanted:
-        raise Fault("conflicting config: returning multiple target platforms is not allowed")
+        raise DockerfileSyntaxError("conflicting config: returning multiple target platforms is not allowed")
     return wanted
 
 
 def _choice(known: Mapping[str, T], text: str, what: str) -> T:
     if text not in known:
-        raise Fault(f"invalid {what} {text}")
+        raise DockerfileSyntaxError(f"invalid {what} {text}")
     return known[text]
 
 
@@ -122,11 +122,11 @@ def _hosts(text: str) -> tuple[HostAddress, ...]:
     for field in _fields(text, "failed to parse additional hosts"):
         name, equals, address = field.lower().partition("=")
         if not equals:
-            raise Fault(f"failed to parse additional hosts: invalid key-value pair {field}")
+            raise DockerfileSyntaxError(f"failed to parse additional hosts: invalid key-value pair {field}")
         try:
             found.append(HostAddress(host=name, ip=str(ipaddress.ip_address(address))))
         except ValueError:
-            raise Fault(f"failed to parse additional hosts: failed to parse IP {address}") from None
+            raise DockerfileSyntaxError(f"failed to parse additional hosts: failed to parse IP {address}") from None
     return tuple(found)
 
 
@@ -134,7 +134,7 @@ def _fields(text: str, what: str) -> tuple[str, ...]:
     try:
         return csv_fields(text) if text else ()
     except ValueError as error:
-        raise Fault(f"{what}: {error}") from error
+        raise DockerfileSyntaxError(f"{what}: {error}") from error
 
 
 def _shm_size(text: str) -> int:
@@ -144,7 +144,7 @@ def _shm_size(text: str) -> int:
 def _number(text: str, words: str) -> int:
     """Return a 64-bit integer."""
     if not regexp.fullmatch(r"[+-]?[0-9]{1,19}", text) or abs(int(text)) >= 1 << 63:
-        raise Fault(words.format(quoted(text)))
+        raise DockerfileSyntaxError(words.format(quoted(text)))
     return int(text)
 
 
@@ -154,16 +154,16 @@ def _ulimits(text: str) -> tuple[Ulimit, ...]:
     for field in _fields(text, "failed to parse ulimit"):
         name, equals, limits = field.partition("=")
         if not equals:
-            raise Fault(f"failed to parse ulimit: invalid ulimit argument: {field}")
+            raise DockerfileSyntaxError(f"failed to parse ulimit: invalid ulimit argument: {field}")
         if name not in _ULIMITS:
-            raise Fault(f"failed to parse ulimit: invalid ulimit type: {name}")
+            raise DockerfileSyntaxError(f"failed to parse ulimit: invalid ulimit type: {name}")
         soft, colon, hard = limits.partition(":")
         numbers = [
             _number(one, "failed to parse ulimit: strconv.ParseInt: parsing {}: invalid syntax")
             for one in (soft, hard if colon else soft)
         ]
         if numbers[1] != -1 and (numbers[0] > numbers[1] or numbers[0] == -1):
-            raise Fault(
+            raise DockerfileSyntaxError(
                 "failed to parse ulimit: ulimit soft limit must be less than or equal to hard limit: "
                 f"{numbers[0]} > {numbers[1]}"
             )
@@ -186,7 +186,7 @@ def _resources(given: Mapping[str, str]) -> Resources | None:
             number = _number(text, words.replace("{", "{{").replace("}", "}}"))
             if number <= 0 and not (name == "memswap" and number == -1):
                 wanted = "-1 (unlimited) or > 0" if name == "memswap" else "> 0"
-                raise Fault(f"{words}: must be {wanted}")
+                raise DockerfileSyntaxError(f"{words}: must be {wanted}")
             found[key] = number
     for name, key in (("cpusetcpus", "cpuset_cpus"), ("cpusetmems", "cpuset_mems")):
         if text := given.get(name, ""):
@@ -201,7 +201,7 @@ def _check_cpus(name: str, text: str) -> None:
         numbers = [int(one) if regexp.fullmatch("[0-9]{1,9}", one) else -1 for one in (first, last if dash else first)]
         if not 0 <= numbers[0] <= numbers[1] <= _CPUS_MAX:
             kind = "range" if dash else "element"
-            raise Fault(
+            raise DockerfileSyntaxError(
                 f"failed to parse resource limits: invalid {name} value: {text}: invalid cpuset {kind} {quoted(part)}"
             )
 
@@ -211,5 +211,5 @@ def _checks(arguments: Mapping[str, str]) -> Choice | None:
         return None
     try:
         return parse_choice(arguments["BUILDKIT_DOCKERFILE_CHECK"])
-    except Fault as fault:
+    except DockerfileSyntaxError as fault:
         raise fault.within("failed to parse build-arg:BUILDKIT_DOCKERFILE_CHECK") from None

@@ -12,7 +12,7 @@ from typing import Any
 
 from engine.dockerfile.lint import Finding
 from engine.dockerfile.stages import Asked, Declared, StageState
-from engine.dockerfile.syntax.errors import Fault, Ranges
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.dockerfile.syntax.excerpt import excerpt
 from engine.dockerfile.syntax.instructions import Dockerfile
 from engine.llb.graph import SourceFile
@@ -177,7 +177,7 @@ def _outline_text(document: Mapping[str, Any]) -> str:
 # -- lint --------------------------------------------------------------------------------------------------------------
 
 
-def check(findings: Sequence[Finding], fault: Fault | None, file: SourceFile) -> Mapping[str, bytes]:
+def check(findings: Sequence[Finding], fault: DockerfileSyntaxError | None, file: SourceFile) -> Mapping[str, bytes]:
     """Return the output of `--check`. `result.statuscode` is 1 if there are findings."""
     warnings = [
         {

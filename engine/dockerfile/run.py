@@ -11,7 +11,7 @@ from engine.dockerfile.applying import Applying
 from engine.dockerfile.mounts import MountOptions, parse_mount
 from engine.dockerfile.stages import Asked, StageState, read_everything
 from engine.dockerfile.steps import Output, Step, named
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import Run
 from engine.dockerfile.syntax.lines import Heredoc, parse_heredoc
 from engine.dockerfile.syntax.shell_words import Rules, expand
@@ -114,7 +114,7 @@ def _name(context: Applying, text: str, secrets: list[SecretVariable]) -> str:
     """Variables are shown with their values, and secrets as stars; quotes are kept."""
     shown = {**context.state.environment, **{one.name: "****" for one in secrets}}
     rules = Rules(escape=context.conversion.dockerfile.escape, raw_quotes=True, keep_unset=True)
-    with suppress(Fault):  # the shell may support a syntax that this parser does not
+    with suppress(DockerfileSyntaxError):  # the shell may support a syntax that this parser does not
         text = expand(text, shown, rules).text
     context.conversion.spend(len(text), context.ranges)
     return context.name(text)
@@ -139,7 +139,7 @@ def _command(context: Applying, instruction: Run, mounts: _Mounts) -> tuple[tupl
     try:
         "".join(file.content for file in instruction.files).encode()
     except UnicodeEncodeError:
-        raise Fault("string field contains invalid UTF-8") from None
+        raise DockerfileSyntaxError("string field contains invalid UTF-8") from None
     if _is_heredoc(command[0]):
         shown += f" ({_summary(first.content)})"
         if first.text.startswith("#!") and context.state.image.platform.os != "windows":
@@ -153,7 +153,7 @@ def _command(context: Applying, instruction: Run, mounts: _Mounts) -> tuple[tupl
 def _is_heredoc(text: str) -> bool:
     try:
         return parse_heredoc(text) is not None
-    except Fault:
+    except DockerfileSyntaxError:
         return False
 
 
@@ -191,14 +191,14 @@ def _add_tree(context: Applying, mount: MountOptions, source: StageState, mounts
     tree: Output | None = context.conversion.main_context
     if mount.stage or mount.type == "cache":
         if not source.is_ready:
-            raise Fault(
+            raise DockerfileSyntaxError(
                 f"cannot mount from stage {quoted(mount.stage)} to {quoted(mount.target)}, stage needs to be defined "
                 "before current command"
             )
         tree = source.output
     target = mount.target if clean(mount.target).startswith("/") else join("/", state.directory, mount.target)
     if target == "/":
-        raise Fault(f"invalid mount target {quoted(target)}")
+        raise DockerfileSyntaxError(f"invalid mount target {quoted(target)}")
     more: dict[str, Any] = {}
     if mount.type == "tmpfs":
         tree, more = None, {"type": MountType.TMPFS, "tmpfs": TmpfsOptions(size=mount.size)}
@@ -252,7 +252,7 @@ def _add_secret(context: Applying, mount: MountOptions, mounts: _Mounts) -> None
 
 def _add_agent(context: Applying, mount: MountOptions, mounts: _Mounts) -> None:
     if mount.source:
-        raise Fault("ssh does not support source")
+        raise DockerfileSyntaxError("ssh does not support source")
     _ask(context.state.agents, mount.id or "default", mount, context)
     target = mount.target or f"/run/buildkit/ssh_agent.{len(mounts.agents)}"
     options = _file_options(mount, mount.id, 0o600)

@@ -20,7 +20,7 @@ from engine.dockerfile.interface import ImageQuery, Question, Unresolved
 from engine.dockerfile.lint import Choice, Linter
 from engine.dockerfile.options import Options
 from engine.dockerfile.steps import Later, Output, Step, named
-from engine.dockerfile.syntax.errors import Fault, Ranges
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.dockerfile.syntax.instructions import (
     Arg,
     Argument,
@@ -168,7 +168,9 @@ class Conversion:
         """Limit what a small file can create: history, names and environments repeat the contents of variables."""
         self._left -= characters
         if self._left < 0:
-            raise Fault(f"names, history and environments are longer than {TEXT_MAX} characters", ranges)
+            raise DockerfileSyntaxError(
+                f"names, history and environments are longer than {TEXT_MAX} characters", ranges
+            )
 
     # -- arguments before the first stage ------------------------------------------------------------------------------
 
@@ -187,7 +189,7 @@ class Conversion:
         return {name: self.options.arguments.get(name, value) for name, value in values.items()}
 
     def read_globals(self, given: Mapping[str, str]) -> tuple[dict[str, str], dict[str, Declared]]:
-        """Return the values of global ARGs, with those of the user. Raises Fault."""
+        """Return the values of global ARGs, with those of the user. Raises DockerfileSyntaxError."""
         values = self.given_arguments()
         declared: dict[str, Declared] = {}
         for instruction in self.dockerfile.arguments:
@@ -197,7 +199,7 @@ class Conversion:
                 if value is None and argument.value is not None:
                     try:
                         expansion = self.expand(argument.value, values)
-                    except Fault as fault:
+                    except DockerfileSyntaxError as fault:
                         raise fault.at(instruction.ranges) from None
                     value = expansion.text
                     needs = tuple(one for one in expansion.matched if one != name)
@@ -260,14 +262,14 @@ class Conversion:
     def _base_name(self, stage: Stage, linter: Linter) -> Expansion:
         expansion = self._expanded(stage.base, stage, linter)
         if not expansion.text:
-            raise Fault(f"base name ({stage.base}) should not be blank", stage.ranges)
+            raise DockerfileSyntaxError(f"base name ({stage.base}) should not be blank", stage.ranges)
         return expansion
 
     def _expanded(self, text: str, stage: Stage, linter: Linter, context: str = "") -> Expansion:
         """Replace global arguments; unknown ones are reported."""
         try:
             expansion = self.expand(text, self.globals)
-        except Fault as fault:
+        except DockerfileSyntaxError as fault:
             self._report_undeclared(fault.unmatched, stage, linter)
             raise (fault.within(context) if context else fault).at(stage.ranges) from None
         self._report_undeclared(expansion.unmatched, stage, linter)
@@ -290,12 +292,12 @@ class Conversion:
         hint = next(filter(None, (nearest(name, self.globals) for name in found.unmatched)), "")
         hint = f" (did you mean {hint}?)" if hint else ""
         if not found.text:
-            raise Fault(f"empty platform value from expression {stage.platform}{hint}", stage.ranges)
+            raise DockerfileSyntaxError(f"empty platform value from expression {stage.platform}{hint}", stage.ranges)
         try:
             platform = platforms.parse(found.text, self.host)
         except Rejected as error:
             words = f"failed to parse platform {stage.platform}: {error}{hint}"
-            raise Fault(words, stage.ranges, stage.ranges) from error
+            raise DockerfileSyntaxError(words, stage.ranges, stage.ranges) from error
         if not (found.matched or found.unmatched or platform.os in stage.name or platform.architecture in stage.name):
             linter.report(lint.FROM_PLATFORM_FLAG_CONST_DISALLOWED, stage.ranges, quoted(found.text))
         return platform, found.matched
@@ -306,7 +308,7 @@ class Conversion:
         state = self.by_name.get(self.options.target.lower())
         if state is None:
             words = f"target stage {quoted(self.options.target)} could not be found"
-            raise Fault(words + suggestion(self.options.target, self.names()))
+            raise DockerfileSyntaxError(words + suggestion(self.options.target, self.names()))
         return state
 
     def before(self, state: StageState) -> list[StageState]:
@@ -315,7 +317,7 @@ class Conversion:
     # -- dependencies --------------------------------------------------------------------------------------------------
 
     def connect(self) -> None:
-        """Find the stages that instructions read. Raises Fault for cycles."""
+        """Find the stages that instructions read. Raises DockerfileSyntaxError for cycles."""
         for state in list(self.stages):
             for instruction in state.stage.instructions if state.stage else ():
                 state.commands.append(self._command(state, instruction))
@@ -327,7 +329,7 @@ class Conversion:
         names: Sequence[str] = ()
         if isinstance(instruction, Transfer) and instruction.stage:
             if self.expand(instruction.stage, {}).text != instruction.stage:
-                raise Fault(
+                raise DockerfileSyntaxError(
                     "variable expansion is not supported for --from, define a new stage with FROM using ARG from "
                     "global scope as a workaround"
                 )
@@ -342,7 +344,7 @@ class Conversion:
         """Return a stage by name, or by number for COPY; anything else is an image."""
         if isinstance(instruction, Transfer) and regexp.fullmatch(r"[+-]?[0-9]{1,18}", name):
             if not 0 <= int(name) < len(self.stages):
-                raise Fault(f"invalid stage index {int(name)}")
+                raise DockerfileSyntaxError(f"invalid stage index {int(name)}")
             return self.stages[int(name)]
         known = self.by_name.get(name.lower())
         if known is not None:
@@ -370,7 +372,7 @@ class Conversion:
                 other, ranges = following
                 if other in path:
                     words = f"circular dependency detected on stage: {start.shown_name}"
-                    raise Fault(words, *places, ranges)
+                    raise DockerfileSyntaxError(words, *places, ranges)
                 if other not in done:
                     path[other] = iter(other.needs.items())
                     places.append(ranges)
@@ -401,8 +403,8 @@ class Conversion:
         for trigger in triggers:
             try:
                 commands.append(self._command(state, _inner_instruction(trigger, state.ranges), is_trigger=True))
-            except Fault as fault:
-                raise Fault(fault.message, state.ranges) from None
+            except DockerfileSyntaxError as fault:
+                raise DockerfileSyntaxError(fault.message, state.ranges) from None
         state.commands[:0] = commands
         state.total += len(commands)
         return any(command.sources for command in commands)
@@ -422,7 +424,7 @@ class Conversion:
             else:
                 try:
                     query = yield from self._query(state, state in wanted)
-                except Fault as fault:
+                except DockerfileSyntaxError as fault:
                     raise fault.at(state.ranges) from None
                 if query is not None:
                     queries[state] = query
@@ -431,7 +433,7 @@ class Conversion:
         for state, query in queries.items():
             try:
                 self._use_image(state, query, answers[query.reference, query.platform])
-            except Fault as fault:
+            except DockerfileSyntaxError as fault:
                 raise fault.at(state.ranges) from None
 
     def _query(self, state: StageState, is_wanted: bool) -> Generator[Question, Any, ImageQuery | None]:
@@ -439,7 +441,7 @@ class Conversion:
         try:
             reference = references.parse(state.base_name).with_default_tag()
         except Rejected as error:
-            raise Fault(f"failed to parse stage name {quoted(state.base_name)}: {error}") from error
+            raise DockerfileSyntaxError(f"failed to parse stage name {quoted(state.base_name)}: {error}") from error
         if not is_wanted:
             return None
         platform = state.platform or self.target_platform
@@ -470,12 +472,12 @@ class Conversion:
         given = state.base_name
         if isinstance(answer, Unresolved):
             common = [f"{name}{end}" for name in _COMMON_IMAGES for end in ("", ":latest")]
-            raise Fault(f"{given}: {answer.message}" + suggestion(given, [*self.names(), *common]))
+            raise DockerfileSyntaxError(f"{given}: {answer.message}" + suggestion(given, [*self.names(), *common]))
         try:
             state.image = ImageDraft.parse(answer.config)
             reference = references.parse(answer.reference)
         except Rejected as error:
-            raise Fault(f"failed to parse image config: {error}") from error
+            raise DockerfileSyntaxError(f"failed to parse image config: {error}") from error
         state.base_config = answer.config
         state.platform = query.platform
         if answer.digest:
@@ -542,14 +544,14 @@ class Conversion:
 
 
 def _inner_instruction(trigger: str, ranges: Ranges) -> Instruction:
-    """Return the instruction after an ONBUILD, with the position of the image's name. Raises Fault."""
+    """Return the instruction after an ONBUILD, with the position of the image's name. Raises DockerfileSyntaxError."""
     lines = parse(trigger.encode(errors="surrogateescape")).lines
     if len(lines) != 1:
-        raise Fault("onbuild trigger should be a single expression")
+        raise DockerfileSyntaxError("onbuild trigger should be a single expression")
     line = msgspec.structs.replace(lines[0], start=ranges[0].start.line, end=ranges[-1].end.line, comments=())
     instruction = parse_instruction(line, Linter(Choice(skips_all=True)))
     if isinstance(instruction, Stage):
-        raise Fault("*instructions.Stage is not a command type")
+        raise DockerfileSyntaxError("*instructions.Stage is not a command type")
     return instruction
 
 

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.values.ids import Digest
-from engine.dockerfile.syntax.errors import Fault, Ranges
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.llb.graph import CUSTOM_NAME, MOUNTS_MAX, Graph, Location, Metadata, SourceFile, Vertex, vertex
 from engine.llb.operations import (
     NONE,
@@ -88,7 +88,7 @@ def _user(name: str) -> User:
 
 
 def assemble(root: Output | None, file: SourceFile | None = None) -> Graph:
-    """Create the graph of everything that the root needs. Raises Fault if it would be too large."""
+    """Create the graph of everything that the root needs. Raises DockerfileSyntaxError if it would be too large."""
     return assemble_all((root,), file)[0]
 
 
@@ -161,12 +161,12 @@ class _Assembly:
         try:
             made = vertex(operation, [Input(digest=digest, index=index) for digest, index in inputs], step.platform)
         except UnicodeEncodeError:
-            raise Fault("string field contains invalid UTF-8", step.ranges) from None
+            raise DockerfileSyntaxError("string field contains invalid UTF-8", step.ranges) from None
         except ValueError as error:
-            raise Fault(f"invalid value in the instruction: {error}", step.ranges) from None
+            raise DockerfileSyntaxError(f"invalid value in the instruction: {error}", step.ranges) from None
         self._size += len(made.encoded)
         if self._size > GRAPH_BYTES_MAX:
-            raise Fault(f"the build graph is larger than {GRAPH_BYTES_MAX} bytes", step.ranges)
+            raise DockerfileSyntaxError(f"the build graph is larger than {GRAPH_BYTES_MAX} bytes", step.ranges)
         self._digests[id(step)] = made.digest
         self.vertices[made.digest] = made
         self.metadata[made.digest] = step.metadata
@@ -175,12 +175,14 @@ class _Assembly:
 
 
 def _check_size(step: Step) -> None:
-    """Raise Fault for a step that `from_definition` would refuse when a client sends the graph back."""
+    """Raise DockerfileSyntaxError for a step that `from_definition` would refuse when a client sends the graph back."""
     match step.operation:
         case Exec(mounts=mounts) if len(mounts) > MOUNTS_MAX:
-            raise Fault(f"too many mounts in one instruction: the limit is {MOUNTS_MAX - 1}", step.ranges)
+            raise DockerfileSyntaxError(
+                f"too many mounts in one instruction: the limit is {MOUNTS_MAX - 1}", step.ranges
+            )
         case File(actions=actions) if max(len(actions), len(step.sources)) > MOUNTS_MAX:
-            raise Fault(f"too many sources in one instruction: the limit is {MOUNTS_MAX}", step.ranges)
+            raise DockerfileSyntaxError(f"too many sources in one instruction: the limit is {MOUNTS_MAX}", step.ranges)
 
 
 def _renumbered(operation: Operation, numbers: Sequence[int], inputs: int) -> Operation:

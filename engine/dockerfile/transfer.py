@@ -11,7 +11,7 @@ from engine.dockerfile import lint
 from engine.dockerfile.applying import Applying
 from engine.dockerfile.git import GitReference, parse_git
 from engine.dockerfile.steps import Output, Step, named, owner
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import Transfer
 from engine.dockerfile.syntax.lines import Heredoc
 from engine.dockerfile.syntax.shell_words import Rules
@@ -79,7 +79,7 @@ def _tree(context: Applying, instruction: Transfer) -> Output | None:
         return context.conversion.main_context
     source = context.command.sources[0]
     if not source.is_ready:
-        raise Fault(
+        raise DockerfileSyntaxError(
             f"cannot copy from stage {quoted(instruction.stage)}, it needs to be defined before current stage "
             f"{quoted(context.state.shown_name)}"
         )
@@ -129,9 +129,11 @@ def _mode(text: str) -> tuple[int, str]:
     if regexp.fullmatch("[0-7]{1,20}", text) and int(text, 8) <= 0o7777:
         return int(text, 8), ""
     if text[0].isdecimal():
-        raise Fault(f"invalid chmod parameter: '{text}'. it should be octal string and between 0 and 07777")
+        raise DockerfileSyntaxError(
+            f"invalid chmod parameter: '{text}'. it should be octal string and between 0 and 07777"
+        )
     if not _SYMBOLIC.fullmatch(text):
-        raise Fault("invalid syntax")
+        raise DockerfileSyntaxError("invalid syntax")
     return 0, text
 
 
@@ -139,9 +141,9 @@ def _check_checksum(instruction: Transfer) -> None:
     if not instruction.checksum:
         return
     if len(instruction.sources) != 1:
-        raise Fault("checksum can't be specified for multiple sources")
+        raise DockerfileSyntaxError("checksum can't be specified for multiple sources")
     if not _is_address(instruction.sources[0]) and _as_git(instruction.sources[0]) is None:
-        raise Fault("checksum requires HTTP(S) or Git sources")
+        raise DockerfileSyntaxError("checksum requires HTTP(S) or Git sources")
 
 
 def _is_address(source: str) -> bool:
@@ -162,11 +164,11 @@ def _pieces(
     git = _as_git(source)
     if git is not None:
         if not instruction.is_add:
-            raise Fault("source can't be a git ref for COPY")
+            raise DockerfileSyntaxError("source can't be a git ref for COPY")
         yield _repository(instruction, git, common, name)
     elif _is_address(source):
         if not instruction.is_add:
-            raise Fault("source can't be a URL for COPY")
+            raise DockerfileSyntaxError("source can't be a URL for COPY")
         yield _download(instruction, source, common, name)
     else:
         _report_ignored(context, instruction, source)
@@ -175,9 +177,9 @@ def _pieces(
 
 def _repository(instruction: Transfer, git: GitReference, common: Copy, name: str) -> _Piece:
     if None not in (instruction.keep_git, git.keep_git) and instruction.keep_git != git.keep_git:
-        raise Fault("inconsistent keep-git-dir configuration")
+        raise DockerfileSyntaxError("inconsistent keep-git-dir configuration")
     if instruction.checksum and git.checksum and instruction.checksum != git.checksum:
-        raise Fault(f"checksum mismatch {quoted(instruction.checksum)} != {quoted(git.checksum)}")
+        raise DockerfileSyntaxError(f"checksum mismatch {quoted(instruction.checksum)} != {quoted(git.checksum)}")
     source = git.source(keep_git=bool(instruction.keep_git), checksum=instruction.checksum)
     return Output(Step(operation=source, metadata=named(name))), msgspec.structs.replace(common, src="/")
 
@@ -200,13 +202,13 @@ def _download(instruction: Transfer, source: str, common: Copy, name: str) -> _P
 def _check_digest(text: str) -> None:
     algorithm, _, digits = text.partition(":")
     if not _DIGEST.fullmatch(text):
-        raise Fault("invalid checksum digest format")
+        raise DockerfileSyntaxError("invalid checksum digest format")
     if algorithm not in _DIGEST_LENGTHS:
-        raise Fault("unsupported digest algorithm")
+        raise DockerfileSyntaxError("unsupported digest algorithm")
     if len(digits) != _DIGEST_LENGTHS[algorithm]:
-        raise Fault("invalid checksum digest length")
+        raise DockerfileSyntaxError("invalid checksum digest length")
     if not regexp.fullmatch("[0-9a-f]+", digits):
-        raise Fault("invalid checksum digest format")
+        raise DockerfileSyntaxError("invalid checksum digest format")
 
 
 def _files(instruction: Transfer, source: str, common: Copy) -> Copy:

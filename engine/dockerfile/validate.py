@@ -6,7 +6,7 @@ from engine.aggregates.values.image import reference as references
 from engine.dockerfile import lint
 from engine.dockerfile.lint import Linter
 from engine.dockerfile.stages import Conversion
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import Dockerfile
 from engine.errors import Rejected
 from engine.gocompat.text import quoted
@@ -46,5 +46,5 @@ def validate_base_images(conversion: Conversion) -> None:
                 references.parse(name)
             except Rejected:
                 conversion.linter.report(lint.INVALID_DEFAULT_ARG_IN_FROM, stage.ranges, stage.base)
-    except Fault:
+    except DockerfileSyntaxError:
         return  # the same error occurs again with the user's arguments, and is reported then

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.entropy import Entropy
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 KEY_BYTES = 32
 NONCE_BYTES = 12
@@ -61,11 +61,11 @@ class _File(msgspec.Struct, frozen=True, array_like=True):
     keys: bytes
 
 
-class Locked(PortError):  # noqa: N818 - it says what the keys are
+class Locked(DriverError):  # noqa: N818 - it says what the keys are
     """The keys are locked, and the unlock key is missing or wrong."""
 
     def __init__(self) -> None:
-        super().__init__("read the cluster's keys", "the keys are locked", fault=Fault.FORBIDDEN)
+        super().__init__("read the cluster's keys", "the keys are locked", kind=ErrorKind.FORBIDDEN)
 
 
 class KeyFile:
@@ -76,17 +76,17 @@ class KeyFile:
         self._entropy = entropy
 
     def read(self, unlock_key: bytes = b"") -> NodeKeys:
-        """Raises Locked, and PortError if the file is missing or damaged."""
+        """Raises Locked, and DriverError if the file is missing or damaged."""
         try:
             file = msgspec.msgpack.decode(self._path.read_bytes(), type=_File)
             keys = _decrypted(unlock_key, file.keys) if file.locked else file.keys
             return msgspec.msgpack.decode(keys, type=NodeKeys)
         except (OSError, msgspec.MsgspecError, ValueError) as error:
-            raise PortError("read the cluster's keys", f"{self._path} can not be read: {error}") from error
+            raise DriverError("read the cluster's keys", f"{self._path} can not be read: {error}") from error
 
     def write(self, keys: NodeKeys, unlock_key: bytes = b"") -> None:
         """Replace the file; encrypted if there is an unlock key. The data is on disk when this returns. Raises
-        PortError."""
+        DriverError."""
         plain = msgspec.msgpack.encode(keys)
         if unlock_key:
             nonce = self._entropy.token(NONCE_BYTES)
@@ -95,8 +95,8 @@ class KeyFile:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
             _replace(self._path, msgspec.msgpack.encode(_File(bool(unlock_key), plain)))
         except OSError as error:
-            fault = Fault.DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else Fault.SYSTEM
-            raise PortError("store the cluster's keys", f"{self._path}: {error.strerror}", fault=fault) from error
+            fault = ErrorKind.DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else ErrorKind.SYSTEM
+            raise DriverError("store the cluster's keys", f"{self._path}: {error.strerror}", kind=fault) from error
 
 
 class Sealer:
@@ -111,11 +111,11 @@ class Sealer:
         return EncryptedValue(owner=OWNER, box=nonce + self._cipher.encrypt(nonce, value, OWNER.encode()))
 
     def open(self, sealed: EncryptedValue) -> bytes:
-        """Raises PortError SYSTEM if the value was encrypted with another key or was changed."""
+        """Raises DriverError SYSTEM if the value was encrypted with another key or was changed."""
         try:
             return self._cipher.decrypt(sealed.box[:NONCE_BYTES], sealed.box[NONCE_BYTES:], sealed.owner.encode())
         except (InvalidTag, ValueError) as error:
-            raise PortError("open a sealed value", "a sealed value of the cluster's log is damaged") from error
+            raise DriverError("open a sealed value", "a sealed value of the cluster's log is damaged") from error
 
 
 def readable(unlock_key: bytes) -> str:

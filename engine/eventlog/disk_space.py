@@ -15,7 +15,7 @@ import os
 import tempfile
 from pathlib import Path
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 RESERVE = "reserve"
 RESERVE_BYTES = 2 << 20
@@ -27,7 +27,7 @@ def require_room(database: Path) -> None:
     """Check that a database and its neighbours can be opened, and give up the folder's reserve if that is necessary.
 
     Raises:
-        PortError: The disk is full.
+        DriverError: The disk is full.
     """
     folder = database.parent
     if _can_allocate(folder, _OPENING_BYTES):
@@ -36,7 +36,7 @@ def require_room(database: Path) -> None:
         reserve.truncate()
         os.fsync(reserve.fileno())  # the blocks are free only after the file system's next commit
     if not (_can_allocate(folder, _OPENING_BYTES) or _has_complete_indexes(database)):
-        raise PortError("open", f"cannot open {database}: no space left on device", fault=Fault.DISK_FULL)
+        raise DriverError("open", f"cannot open {database}: no space left on device", kind=ErrorKind.DISK_FULL)
 
 
 def keep_reserve(folder: Path) -> None:

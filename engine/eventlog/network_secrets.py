@@ -19,7 +19,7 @@ async def encrypt_settings(vault: Vault, entropy: Entropy, settings: NetworkSett
     The key's owner is random, because a node's copy of a swarm's network can return with the same id before that.
 
     Raises:
-        PortError: The key cannot be stored.
+        DriverError: The key cannot be stored.
     """
     public, secrets = settings.split_secrets()
     if not secrets:
@@ -31,7 +31,7 @@ async def encrypt_attachment(vault: Vault, container_id: str, attachment: Networ
     """Encrypt an endpoint's options with its container's key.
 
     Raises:
-        PortError: The key cannot be stored.
+        DriverError: The key cannot be stored.
     """
     options = attachment.config.driver_opts or {}
     if masked(options) == options:

@@ -19,7 +19,7 @@ import trio
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Command, Decider, Recorded
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.eventlog import chain
 from engine.eventlog.archive.segment import Commit, Row, SegmentError, leaf_of
 from engine.eventlog.archive.store import FOLDER, Archive
@@ -169,5 +169,5 @@ class ReadOnlyLog:
     def _fold(self, stream: str) -> Fold:
         return Fold(self._deciders[kind_of(stream)].initial(key_of(stream)), 0)
 
-    def _refusal(self) -> PortError:
-        return PortError("read or write the log", self._statement, fault=Fault.UNAVAILABLE)
+    def _refusal(self) -> DriverError:
+        return DriverError("read or write the log", self._statement, kind=ErrorKind.UNAVAILABLE)

@@ -1,5 +1,5 @@
 """Functions for all SQLite files of the engine: private permissions, space in the write-ahead log, errors as
-PortError."""
+DriverError."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _FULL = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_SHMOPEN})
 """SQLite's codes for a full disk: no space for a page, or for the index of the write-ahead log, which is created when a
@@ -23,14 +23,14 @@ _PIECE = bytes(1 << 16)
 
 @contextlib.contextmanager
 def translated(operation: str) -> Iterator[None]:
-    """Convert SQLite's errors to PortError DISK_FULL (retriable) or SYSTEM."""
+    """Convert SQLite's errors to DriverError DISK_FULL (retriable) or SYSTEM."""
     try:
         yield
     except sqlite3.Error as error:
         full = getattr(error, "sqlite_errorcode", 0) in _FULL
         words = "no space left on device" if full else str(error)
-        fault = Fault.DISK_FULL if full else Fault.SYSTEM
-        raise PortError(operation, f"{operation}: {words}", fault=fault, retriable=full) from error
+        fault = ErrorKind.DISK_FULL if full else ErrorKind.SYSTEM
+        raise DriverError(operation, f"{operation}: {words}", kind=fault, retriable=full) from error
 
 
 def create_private(path: Path) -> None:

@@ -23,7 +23,7 @@ from cryptography.exceptions import InvalidTag
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID
 from engine.entropy import Entropy
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.eventlog.disk_space import require_room
 from engine.eventlog.encryption import KEY_BYTES, NONCE_BYTES, decrypt, encrypt
 from engine.eventlog.sqlite import SMALL_CACHE, create_private, translated
@@ -70,7 +70,7 @@ class Vault:
 
     async def seal(self, owner: str, value: bytes) -> EncryptedValue:
         """Encrypt with the owner's key, which is created on first use. Concurrent callers share one write. Raises
-        PortError if a new key cannot be stored."""
+        DriverError if a new key cannot be stored."""
         while (key := self._key(owner)) is None:
             await self._make_keys(owner)
         return encrypt(key, self._entropy.token(NONCE_BYTES), owner, value)
@@ -78,7 +78,7 @@ class Vault:
     async def new_container_id(self) -> ContainerID:
         """Return a random id whose key is on disk already, so that most creations need no write here. The caller erases
         the key if no container gets the id. The next start erases the rest of the stock, as keys without a container.
-        Raises PortError."""
+        Raises DriverError."""
         if not self._stock:
             owners = [f"container:{self._entropy.hex_id()}" for _ in range(STOCK)]
             await self._make_keys(*owners)
@@ -100,14 +100,14 @@ class Vault:
             raise
 
     def open(self, sealed: EncryptedValue) -> bytes:
-        """Decrypt. Raises PortError NOT_FOUND if the key was erased, SYSTEM if the value was changed."""
+        """Decrypt. Raises DriverError NOT_FOUND if the key was erased, SYSTEM if the value was changed."""
         key = self._key(sealed.owner)
         if key is None:
-            raise PortError("open a sealed value", f"the key of {sealed.owner} is erased", fault=Fault.NOT_FOUND)
+            raise DriverError("open a sealed value", f"the key of {sealed.owner} is erased", kind=ErrorKind.NOT_FOUND)
         try:
             return decrypt(key, sealed)
         except (InvalidTag, ValueError) as error:
-            raise PortError("open a sealed value", f"a sealed value of {sealed.owner} is damaged") from error
+            raise DriverError("open a sealed value", f"a sealed value of {sealed.owner} is damaged") from error
 
     def open_if_possible(self, sealed: EncryptedValue) -> bytes | None:
         """Like `open`, but return None if the key was erased or lost. For values that are only displayed."""
@@ -237,5 +237,5 @@ def _check(connection: sqlite3.Connection) -> None:
 
 
 def open_strings(vault: Vault, sealed: EncryptedValue | None) -> tuple[str, ...]:
-    """Decrypt a list of strings, such as a container's environment; () for None. Raises PortError."""
+    """Decrypt a list of strings, such as a container's environment; () for None. Raises DriverError."""
     return () if sealed is None else msgspec.json.decode(vault.open(sealed), type=tuple[str, ...])

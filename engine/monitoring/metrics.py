@@ -24,7 +24,7 @@ from engine.api.http.request import current_request
 from engine.api.http.versions import ENGINE_VERSION
 from engine.api.routes.system.diagnosis import health
 from engine.api.routes.system.info import count_containers
-from engine.operations.context import ReactorContext, follow_log
+from engine.operations.context import EngineContext, follow_log
 from engine.reactors.container.health import HealthReactor
 
 COMMIT_BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
@@ -42,7 +42,7 @@ _BUILD_FAILURES = {
 class Metrics(Collector):
     """recovery_s: how long the engine's start took."""
 
-    def __init__(self, api: ApiContext, context: ReactorContext, probes: HealthReactor, recovery_s: float) -> None:
+    def __init__(self, api: ApiContext, context: EngineContext, probes: HealthReactor, recovery_s: float) -> None:
         self._api, self._context, self._probes, self._recovery_s = api, context, probes, recovery_s
         prometheus.disable_created_metrics()  # type: ignore[no-untyped-call]  # it has no annotations
         registry = self._registry = prometheus.CollectorRegistry()

@@ -14,7 +14,7 @@ import httpx
 import trio
 
 from engine.aggregates.values.traceparent import EXPORT_SPANS
-from engine.errors import PortError, ungrouped
+from engine.errors import DriverError, ungrouped
 from engine.monitoring.posting import DEADLINE_S, post
 from engine.rpc import grpc
 from engine.rpc.http2 import ByteStream, Connection, Gone
@@ -51,7 +51,7 @@ class Collector:
             self._tls.load_cert_chain(setting("CLIENT_CERTIFICATE"), setting("CLIENT_KEY") or None, password="")
 
     async def export(self, request: bytes) -> None:
-        """Send an encoded ExportRequest. Raises PortError."""
+        """Send an encoded ExportRequest. Raises DriverError."""
         if not self._is_grpc:
             async with httpx.AsyncClient(transport=HttpTransport(self._tls)) as client:
                 await post(client, self._url, request, {**self._headers, "Content-Type": "application/x-protobuf"})
@@ -60,7 +60,7 @@ class Collector:
             with trio.fail_after(DEADLINE_S), ungrouped():
                 await self._call(request)
         except (OSError, ValueError, trio.BrokenResourceError, trio.TooSlowError) as error:
-            raise PortError("export", f"the receiver did not answer ({type(error).__name__})") from error
+            raise DriverError("export", f"the receiver did not answer ({type(error).__name__})") from error
 
     async def _call(self, request: bytes) -> None:
         url = urlsplit(self._url)
@@ -79,5 +79,5 @@ class Collector:
                         EXPORT_SPANS, request, tuple((key.lower(), it) for key, it in self._headers.items())
                     )
                 except (grpc.Status, Gone) as error:
-                    raise PortError("export", f"the receiver refused: {error!s:.200}") from error
+                    raise DriverError("export", f"the receiver refused: {error!s:.200}") from error
                 nursery.cancel_scope.cancel()

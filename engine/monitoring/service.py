@@ -10,21 +10,21 @@ import trio
 
 from engine.api.http.app import Middleware
 from engine.concurrency.bulkhead import run_forever
-from engine.errors import PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError
+from engine.operations.context import EngineContext
 
 
-async def start_webhooks(context: ReactorContext, nursery: trio.Nursery) -> None:
+async def start_webhooks(context: EngineContext, nursery: trio.Nursery) -> None:
     for hook in context.config.webhooks:
         from engine.monitoring import webhooks
 
-        with contextlib.suppress(PortError):  # a full disk; `deliver` tries again
+        with contextlib.suppress(DriverError):  # a full disk; `deliver` tries again
             await webhooks.subscribe(context, hook)
         run_forever(nursery, f"webhook {hook.name}", partial(webhooks.deliver, context, hook))
 
 
 def start_tracing(
-    context: ReactorContext, nursery: trio.Nursery, environment: Mapping[str, str]
+    context: EngineContext, nursery: trio.Nursery, environment: Mapping[str, str]
 ) -> tuple[Middleware, ...]:
     """Return the middleware that makes spans, if OpenTelemetry's variables name a collector."""
     base = environment.get("OTEL_EXPORTER_OTLP_ENDPOINT", "").rstrip("/")

@@ -20,10 +20,10 @@ from engine.aggregates.values.traceparent import traceparent
 from engine.api.http.app import Route
 from engine.api.http.request import EngineRequest
 from engine.api.http.versions import ENGINE_VERSION
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.gocompat import regexp
 from engine.monitoring import otlp
-from engine.operations.context import ReactorContext, follow_log
+from engine.operations.context import EngineContext, follow_log
 from engine.rpc.messages import encode, valid_text
 from engine.rpc.proto import otlp_pb2
 
@@ -36,7 +36,7 @@ BATCH_S, AGAIN_S = 1.0, 30.0
 class Tracer:
     """A middleware; `run` sends its spans. environment: has OpenTelemetry's variables."""
 
-    def __init__(self, url: str, environment: Mapping[str, str], context: ReactorContext) -> None:
+    def __init__(self, url: str, environment: Mapping[str, str], context: EngineContext) -> None:
         self._url, self._environment, self._context = url, environment, context
         service = {"service.name": environment.get("OTEL_SERVICE_NAME", "ishmaeld"), "service.version": ENGINE_VERSION}
         named = otlp.pairs(environment.get("OTEL_RESOURCE_ATTRIBUTES", ""))
@@ -132,6 +132,6 @@ class Tracer:
             try:
                 for _ in range(len(self._batches)):
                     await collector.export(self._batches.popleft())
-            except PortError as error:
+            except DriverError as error:
                 logger.warning("spans were dropped: %s", error.message)
                 await trio.sleep(AGAIN_S)

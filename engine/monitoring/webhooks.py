@@ -22,9 +22,9 @@ from engine.api.http.versions import API_VERSION_MAX
 from engine.api.serializers import events as shapes
 from engine.concurrency.keyed_tasks import retry_until_done
 from engine.config.daemon import Webhook
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.monitoring.posting import post
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.sockets.http_transport import HttpTransport
 
 NAME = "webhooks"
@@ -32,15 +32,15 @@ BATCH_S = 0.5
 """The pause after a batch, because each batch appends an event."""
 
 
-async def subscribe(context: ReactorContext, hook: Webhook) -> None:
-    """Let a new webhook begin with the next message. Raises PortError."""
+async def subscribe(context: EngineContext, hook: Webhook) -> None:
+    """Let a new webhook begin with the next message. Raises DriverError."""
     if not context.application.state(CURSOR, OF_WEBHOOK + hook.name).exists:
         await context.report(
             NAME, hook.name, MoveCursor(name=OF_WEBHOOK + hook.name, after=context.views.events.cursor)
         )
 
 
-async def deliver(context: ReactorContext, hook: Webhook) -> None:
+async def deliver(context: EngineContext, hook: Webhook) -> None:
     """Send messages until cancelled."""
     await subscribe(context, hook)
     after, filters = context.application.state(CURSOR, OF_WEBHOOK + hook.name).after, Filters(hook.filters)
@@ -69,14 +69,14 @@ async def _send(client: httpx.AsyncClient, hook: Webhook, batch: Sequence[object
 
 
 def _append(path: str, lines: bytes) -> None:
-    """Open the file anew, because it may have been rotated. Blocks; raises PortError."""
+    """Open the file anew, because it may have been rotated. Blocks; raises DriverError."""
     try:
         with open(os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600), "ab") as file:
             if os.fstat(file.fileno()).st_uid != os.geteuid():
-                raise PortError("append", f"{path} belongs to another user", retriable=True)
+                raise DriverError("append", f"{path} belongs to another user", retriable=True)
             is_torn = os.pread(file.fileno(), 1, max(file.tell() - 1, 0)) not in (b"", b"\n")
             file.write(b"\n" + lines if is_torn else lines)
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
-        raise PortError("append", f"{path}: {error.strerror}", retriable=True) from error
+        raise DriverError("append", f"{path}: {error.strerror}", retriable=True) from error

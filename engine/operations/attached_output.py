@@ -14,7 +14,7 @@ from typing import TypeVar
 import trio
 
 from engine.drivers.interfaces.runtime import Streams
-from engine.errors import PortError
+from engine.errors import DriverError
 
 T = TypeVar("T")
 
@@ -32,10 +32,10 @@ async def run_attached(
 ) -> T:
     """Return the result of `run`, which starts the process and waits for its end. read: reads the output until the
     socket's end; multiplexed: with 8-byte frames. drain_s: how long to wait for the end of the output after the end of
-    the process. stdin: what `read` writes to the socket is the input of the process. Raises PortError."""
+    the process. stdin: what `read` writes to the socket is the input of the process. Raises DriverError."""
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
-    outcome: T | PortError
+    outcome: T | DriverError
     with trio.socket.from_stdlib_socket(ours) as output, theirs:
         async with trio.open_nursery() as nursery:
             has_read = trio.Event()
@@ -63,9 +63,9 @@ async def run_attached(
                 outcome = await run()
                 with trio.move_on_after(drain_s):
                     await has_read.wait()
-            except PortError as error:
+            except DriverError as error:
                 outcome = error  # raised inside the nursery, it would become a group
             nursery.cancel_scope.cancel()
-    if isinstance(outcome, PortError):
+    if isinstance(outcome, DriverError):
         raise outcome
     return outcome

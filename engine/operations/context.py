@@ -34,7 +34,7 @@ from engine.projections.views import Views
 S = TypeVar("S")
 
 
-class ReactorContext(msgspec.Struct, frozen=True, kw_only=True):
+class EngineContext(msgspec.Struct, frozen=True, kw_only=True):
     """The components for a reactor. config: as of the engine's start; reactors that support a reload get the new one
     separately."""
 
@@ -43,7 +43,7 @@ class ReactorContext(msgspec.Struct, frozen=True, kw_only=True):
     vault: Vault
     clock: Clock
     entropy: Entropy
-    ports: Drivers
+    drivers: Drivers
     host_profile: HostProfile
     config: DaemonConfig
     engine_id: str
@@ -89,7 +89,7 @@ class ReactorContext(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def follow_log(
-    context: ReactorContext, part: str, after: int, *topics: str, handle: Callable[[Recorded], None]
+    context: EngineContext, part: str, after: int, *topics: str, handle: Callable[[Recorded], None]
 ) -> None:
     """Pass every event after `after` to `handle`, until cancelled. If `handle` fails, the event is logged and skipped,
     so that one container does not affect the others. topics: see `Pump.subscribe`."""
@@ -106,7 +106,7 @@ async def follow_log(
 
 
 async def follow_states(
-    context: ReactorContext,
+    context: EngineContext,
     decider: Decider[S],
     living: Iterable[S],
     dispatch: Callable[[KeyedTasks, S, str], None],

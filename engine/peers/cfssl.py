@@ -16,7 +16,7 @@ import trio
 
 from engine.aggregates.values.swarm.cluster import ClusterID, NodeID, Role
 from engine.drivers.interfaces.peers import Credentials, PeerGone, PeerNetwork
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.peers import certificates
 from engine.peers.certificates import ROLE_NAMES, BadCertificate, Root
 from engine.planning.swarm.membership import ca_address, join_address
@@ -38,7 +38,7 @@ class _Reply(msgspec.Struct, frozen=True):
 
 
 class ExternalSigner:
-    """urls: tried in order. root: PEM. own: this manager's credentials. Methods raise PortError."""
+    """urls: tried in order. root: PEM. own: this manager's credentials. Methods raise DriverError."""
 
     def __init__(self, network: PeerNetwork, urls: Sequence[str], root: str, own: Credentials) -> None:
         self._network = network
@@ -84,7 +84,7 @@ class ExternalSigner:
                 failure = str(error)[:300]
             # Nodes that join read this, and the rest of the URL may have a password or a token.
             failures.append(f"{join_address(*ca_address(url)[:2])}: {failure}")
-        raise PortError("sign a certificate", f"no external CA has signed ({'; '.join(failures)})")
+        raise DriverError("sign a certificate", f"no external CA has signed ({'; '.join(failures)})")
 
     async def _post(self, url: str, body: bytes) -> bytes:
         host, port, target = ca_address(url)

@@ -16,7 +16,7 @@ from typing import Protocol
 
 import trio
 
-from engine.errors import PortError, ungrouped
+from engine.errors import DriverError, ungrouped
 from engine.peers.frames import CALL_REPLY, OLD_HISTORY, REFUSAL, Answer, Call, CallsHello, Frames, PeerGone, RaftHello
 from engine.peers.secure import SecureStream
 from engine.raft.core.messages import AnyMessage, PeerID
@@ -106,7 +106,7 @@ class PeerConnections:
                 again_at = trio.current_time() + AGAIN_S
                 try:
                     await self._feed(peer, outbox)
-                except PortError as error:
+                except DriverError as error:
                     if error.message == OLD_HISTORY:
                         self.forked.add(peer)
                     if error.message != last_warning:

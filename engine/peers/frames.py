@@ -9,7 +9,8 @@ small. `send` and `receive` have no deadline; their callers set one. Does not kn
 | `AskToJoin` | the same, on a connection that it has verified | `Joined` or `Refused` |
 | `RaftHello` | a manager | lists of Raft's messages, one way |
 | `CallsHello` | a manager | `Call` one way, `Answer` the other, in any order |
-| `SessionHello` | each node, to the leader | `Report` one way, `Orders` or `Heard` back; `Refused` names the leader |
+| `SessionHello` | each node, to the leader | `Report` one way, `SessionMessage` or `Heard` back; `Refused` names the
+leader |
 | `RelayHello` | a follower, to the leader | the frames of another node's session |
 | `TasksHello` | each node, to any manager | assignments one way, reports of tasks the other (task_frames.py) |
 | `LogsWanted` | a manager | nothing |
@@ -207,7 +208,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """None from an earlier version."""
 
 
-class Orders(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class SessionMessage(msgspec.Struct, frozen=True, array_like=True, tag="Orders"):
     """The data for a node, sent after each change. certificate: the reply to the last request. manager: None for a
     worker. period_s: between two reports. history: see `ClusterState.history`."""
 
@@ -246,8 +247,8 @@ JOIN_REPLY: msgspec.msgpack.Decoder[Joined | Refused] = msgspec.msgpack.Decoder(
 CALL: msgspec.msgpack.Decoder[Call] = msgspec.msgpack.Decoder(Call)
 CALL_REPLY: msgspec.msgpack.Decoder[Answer | Refused] = msgspec.msgpack.Decoder(Answer | Refused)
 REPORT: msgspec.msgpack.Decoder[Report] = msgspec.msgpack.Decoder(Report)
-ORDERS: msgspec.msgpack.Decoder[Orders | Heard | Relayed | Refused] = msgspec.msgpack.Decoder(
-    Orders | Heard | Relayed | Refused
+SESSION_MESSAGE: msgspec.msgpack.Decoder[SessionMessage | Heard | Relayed | Refused] = msgspec.msgpack.Decoder(
+    SessionMessage | Heard | Relayed | Refused
 )
 RAFT_MESSAGES: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage])
 

@@ -18,7 +18,7 @@ from engine.aggregates.values.swarm.cluster import Role
 from engine.concurrency.bulkhead import Bulkhead
 from engine.concurrency.quotas import host_of
 from engine.drivers.interfaces.peers import Caller, Credentials, PeerListener
-from engine.errors import PortError, ungrouped
+from engine.errors import DriverError, ungrouped
 from engine.peers.frames import (
     FIRST_FRAME,
     FRAME_BYTES_MAX,
@@ -43,7 +43,7 @@ logger = logging.getLogger("ishmael.swarm")
 
 class Handler(Protocol):
     async def handle(self, first: FirstFrame, connection: SecureStream) -> None:
-        """Serve a connection until it ends. Raises PeerGone; any other PortError is reported to the other side."""
+        """Serve a connection until it ends. Raises PeerGone; any other DriverError is reported to the other side."""
         ...
 
 
@@ -129,7 +129,7 @@ class PeerServer:
                 await self._handler.handle(first, connection)
         except PeerGone:
             raise
-        except PortError as error:
+        except DriverError as error:
             with trio.move_on_after(GREETING_S):
                 await connection.frames.send(Refused(error.message))
         finally:

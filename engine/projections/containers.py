@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from engine.aggregates.container.decide import DECIDER
-from engine.aggregates.container.shared_namespaces import Kind, donors
+from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.ids import ContainerID
@@ -62,7 +62,7 @@ class Containers(States[ContainerState]):
     def network_owner(self, state: ContainerState) -> ContainerID:
         """Return the container that made this one's network namespace, and has its /etc/hosts, hostname and
         resolv.conf: itself, or the end of a chain of `--network container:`. That one may have been removed."""
-        while (donor_id := donors(state.host).get(Kind.NETWORK)) and (donor := self.get(donor_id)):
+        while (donor_id := namespace_owners(state.host).get(Kind.NETWORK)) and (donor := self.get(donor_id)):
             state = donor
         return ContainerID(donor_id or state.container_id)
 

@@ -23,7 +23,7 @@ import trio
 
 from engine.aggregates.decider import Cause, Command, Decider, Recorded
 from engine.clock import Clock
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.eventlog.write.application import Application, Committed, LogOptions, LogStorage
 from engine.eventlog.write.committer import Committer
 from engine.eventlog.write.log_file import LogFile
@@ -58,8 +58,8 @@ class Calls(Protocol):
     """Sends a call to another manager, whose `ClusterLog.answer` makes the reply."""
 
     async def call(self, manager: PeerID, request: bytes) -> bytes:
-        """Return the reply. Raises NotLeading if the request was certainly not delivered, another PortError if that is
-        unknown."""
+        """Return the reply. Raises NotLeading if the request was certainly not delivered, another DriverError if that
+        is unknown."""
         ...
 
 
@@ -103,13 +103,13 @@ class _Request(msgspec.Struct, frozen=True, array_like=True):
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True):
     """first, position: of the first and last event; first is 0 if there are none. refusal: the leader's error message,
-    with its reason or fault."""
+    with its reason or kind."""
 
     first: int = 0
     position: int = 0
     refusal: str = ""
     reason: Reason | None = None
-    fault: Fault | None = None
+    kind: ErrorKind | None = None
     leads: bool = True
     piece: Piece | None = None
 
@@ -199,7 +199,7 @@ class ClusterLog:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[ClusterLog]:
-        """Take part in the cluster until the block is left. Raises PortError if the log cannot be used."""
+        """Take part in the cluster until the block is left. Raises DriverError if the log cannot be used."""
         async with self.application.running():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.node.run, name="raft node")
@@ -238,7 +238,7 @@ class ClusterLog:
         projections. term: for duties of the leader of this term only. Such commands are never sent to another manager;
         NotLeading is raised when the term has ended.
 
-        Raises Rejected, and PortError UNAVAILABLE if there is no leader for 20 s (nothing was appended) or if the
+        Raises Rejected, and DriverError UNAVAILABLE if there is no leader for 20 s (nothing was appended) or if the
         outcome is unknown.
         """
         proposed = False
@@ -259,7 +259,7 @@ class ClusterLog:
                 with trio.move_on_after(RETRY_S):
                     await changed.wait()
         words = STOPPED if self._stopped else NO_LEADER
-        raise OutcomeUnknown if proposed else PortError("change the swarm", words, fault=Fault.UNAVAILABLE)
+        raise OutcomeUnknown if proposed else DriverError("change the swarm", words, kind=ErrorKind.UNAVAILABLE)
 
     async def _execute_here(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Committed:
         decided_in = self.node.term
@@ -298,15 +298,15 @@ class ClusterLog:
             raise NotLeading("change the swarm", reply.refusal, retriable=True)
         if reply.reason is not None:
             raise Rejected(reply.reason, reply.refusal)
-        if reply.fault is not None:
-            raise PortError("change the swarm", reply.refusal, fault=reply.fault)
+        if reply.kind is not None:
+            raise DriverError("change the swarm", reply.refusal, kind=reply.kind)
         recorded = await self._applied(reply.first or reply.position, reply.position)
         return Committed(recorded=recorded if reply.first else (), position=reply.position)
 
     async def _ask(self, leader: PeerID, request: _Request) -> _Reply:
         """Return the leader's reply. Raises NotLeading, and OutcomeUnknown, also after another manager has led for a
         second: a connection to a machine without power does not fail by itself."""
-        outcome: _Reply | PortError = OutcomeUnknown()
+        outcome: _Reply | DriverError = OutcomeUnknown()
 
         async def watch() -> None:
             while self.node.leader in (leader, NOBODY):
@@ -320,10 +320,10 @@ class ClusterLog:
                 outcome = await self._call(leader, request)
             except NotLeading as error:
                 outcome = error
-            except PortError:
+            except DriverError:
                 pass  # It is unknown whether the request arrived.
             nursery.cancel_scope.cancel()
-        if isinstance(outcome, PortError):
+        if isinstance(outcome, DriverError):
             raise outcome
         return outcome
 
@@ -332,12 +332,12 @@ class ClusterLog:
         try:
             return _REPLY.decode(await self._me.calls.call(manager, msgspec.msgpack.encode(request)))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise PortError("ask another manager", f"its reply can not be read: {error}") from error
+            raise DriverError("ask another manager", f"its reply can not be read: {error}") from error
 
     async def _ask_for_piece(self, manager: PeerID, request: PieceRequest) -> Piece:
         reply = await self._call(manager, _Request((), Cause(actor="reactor:cluster", correlation="snapshot"), request))
         if reply.piece is None:
-            raise PortError("fetch a segment", reply.refusal)
+            raise DriverError("fetch a segment", reply.refusal)
         return reply.piece
 
     async def _applied(self, first: int, last: int) -> tuple[Recorded, ...]:
@@ -360,9 +360,9 @@ class ClusterLog:
         unknown = [name for name, _ in asked.commands if name not in self._types]
         if unknown:
             words = f"the leader runs another version, which has no {unknown[0]}: upgrade all managers"
-            return msgspec.msgpack.encode(_Reply(refusal=words, fault=Fault.NOT_IMPLEMENTED))
+            return msgspec.msgpack.encode(_Reply(refusal=words, kind=ErrorKind.NOT_IMPLEMENTED))
         commands = [msgspec.msgpack.decode(raw, type=self._types[name]) for name, raw in asked.commands]
-        reply = _Reply(refusal=OutcomeUnknown().message, fault=Fault.UNAVAILABLE)
+        reply = _Reply(refusal=OutcomeUnknown().message, kind=ErrorKind.UNAVAILABLE)
         with self._deadline():
             reply = await self._reply(commands, asked.cause)
         return msgspec.msgpack.encode(reply)
@@ -376,8 +376,8 @@ class ClusterLog:
             return _Reply(refusal=no.message, reason=no.reason)
         except NotLeading as error:
             return _Reply(leads=False, refusal=error.message)
-        except PortError as error:
-            return _Reply(refusal=error.message, fault=error.fault)
+        except DriverError as error:
+            return _Reply(refusal=error.message, kind=error.kind)
         self._transport.flush()
         first = committed.recorded[0].position if committed.recorded else 0
         return _Reply(first=first, position=committed.position)
@@ -385,18 +385,18 @@ class ClusterLog:
     async def _piece(self, request: PieceRequest) -> _Reply:
         try:
             return _Reply(piece=await self._snapshots.piece(request))
-        except PortError as error:
-            return _Reply(refusal=error.message, fault=error.fault)
+        except DriverError as error:
+            return _Reply(refusal=error.message, kind=error.kind)
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def read_index(self) -> None:
         """Return when this manager's state has everything that was committed on any manager at the time of the call.
-        Raises PortError UNAVAILABLE if the swarm has no leader for 20 s."""
+        Raises DriverError UNAVAILABLE if the swarm has no leader for 20 s."""
         with trio.move_on_after(CALL_S):
             await self.node.read_index()
             return
-        raise PortError("read the swarm's state", NO_LEADER, fault=Fault.UNAVAILABLE)
+        raise DriverError("read the swarm's state", NO_LEADER, kind=ErrorKind.UNAVAILABLE)
 
     @property
     def leader(self) -> PeerID | None:

@@ -31,7 +31,7 @@ class Fork(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def force_new_cluster(directory: Path, me: PeerID) -> Fork:
-    """Make `me`, whose log this is, the only member. The log must not be in use. Blocking. Raises PortError."""
+    """Make `me`, whose log this is, the only member. The log must not be in use. Blocking. Raises DriverError."""
     with damage_reported():
         store = LogStore(directory / "events.db", EventMapper(EventCodec((), UPCASTERS)), ClusterRecorder)
         recorder = store.log_recorder

@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 import trio
 
-from engine.errors import Fault, LogDamaged, PortError
+from engine.errors import DriverError, ErrorKind, LogDamaged
 from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.mapper import Stored
 from engine.eventlog.write.committer import Settle
@@ -66,16 +66,16 @@ T = TypeVar("T")
 _LOGGER = logging.getLogger("ishmael.raft")
 
 
-class NotLeading(PortError):  # noqa: N818 - it says what is the case
+class NotLeading(DriverError):  # noqa: N818 - it says what is the case
     """Nothing was appended, because this member may not decide, or no longer. Another one may."""
 
 
-class OutcomeUnknown(PortError):  # noqa: N818 - it says what is the case
+class OutcomeUnknown(DriverError):  # noqa: N818 - it says what is the case
     """It is unknown whether the events are committed."""
 
     def __init__(self) -> None:
         words = "the swarm lost its leader during this request: whether it was carried out is not known"
-        super().__init__("change the swarm", words, fault=Fault.UNAVAILABLE)
+        super().__init__("change the swarm", words, kind=ErrorKind.UNAVAILABLE)
 
     def again(self) -> OutcomeUnknown:
         return OutcomeUnknown()
@@ -88,7 +88,7 @@ class State(Protocol):
         """Apply the events of an entry that another member proposed, and call `show` before notifying subscribers."""
         ...
 
-    def abandon_queue(self, error: PortError) -> None:
+    def abandon_queue(self, error: DriverError) -> None:
         """This member may no longer decide: decided but unproposed events are discarded."""
         ...
 
@@ -223,7 +223,7 @@ class Node:
 
     # -- the committer -------------------------------------------------------------------------------------------------
 
-    def refusal(self, term: int | None) -> PortError | None:
+    def refusal(self, term: int | None) -> DriverError | None:
         if self._stopped or not self.may_decide or (term is not None and term != self._raft.term):
             return NotLeading("append to the cluster's log", "this node does not lead the swarm", retriable=True)
         return None
@@ -232,7 +232,7 @@ class Node:
         assert not segments, "a manager seals its log without an event (snapshots.py)"
         done = trio.Event()
 
-        def finish(error: PortError | None) -> None:
+        def finish(error: DriverError | None) -> None:
             settle(error)
             done.set()
 
@@ -270,19 +270,19 @@ class Node:
     async def change(self, *changes: Change) -> None:
         """Change the membership, on the leader. Return when the change is in effect here. One voter at a time.
 
-        Raises NotLeading if nothing has changed, PortError INVALID for an impossible change.
+        Raises NotLeading if nothing has changed, DriverError INVALID for an impossible change.
         """
         done = trio.Event()
-        outcome: list[PortError | None] = []
+        outcome: list[DriverError | None] = []
 
-        def finish(error: PortError | None) -> None:
+        def finish(error: DriverError | None) -> None:
             outcome.append(error)
             done.set()
 
         try:
             self._propose(b"", changes, finish)
         except ChangeRefused as refused:
-            raise PortError("change the managers", str(refused), fault=Fault.INVALID) from refused
+            raise DriverError("change the managers", str(refused), kind=ErrorKind.INVALID) from refused
         await done.wait()
         if outcome[0] is not None:
             raise outcome[0]
@@ -495,7 +495,7 @@ class Node:
                 break
             except LogDamaged:
                 raise
-            except PortError as error:
+            except DriverError as error:
                 if str(error) != self.disk_trouble:
                     _LOGGER.warning("this manager cannot write its log, and takes no part until it can: %s", error)
                 self.disk_trouble = str(error)

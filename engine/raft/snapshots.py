@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from engine.errors import Fault, LogDamaged, PortError
+from engine.errors import DriverError, ErrorKind, LogDamaged
 from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.write.log_file import LogFile
@@ -64,7 +64,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True):
 
 
 Ask = Callable[[PeerID, PieceRequest], Awaitable[Piece]]
-"""Returns the result of `Snapshots.piece` on another manager. Raises PortError."""
+"""Returns the result of `Snapshots.piece` on another manager. Raises DriverError."""
 
 
 class Snapshots:
@@ -90,7 +90,7 @@ class Snapshots:
                 await (self._compact() if offer is None else self._catch_up(offer))
             except LogDamaged:
                 raise
-            except (PortError, SegmentError, OSError, sqlite3.Error) as error:
+            except (DriverError, SegmentError, OSError, sqlite3.Error) as error:
                 if str(error) != last_warning:
                     _LOGGER.warning("cannot seal or fetch the swarm's history, and will try again: %s", error)
                 pause_s, last_warning = AGAIN_S, str(error)
@@ -110,14 +110,14 @@ class Snapshots:
             await trio.to_thread.run_sync(segments.tidy, self._archive)
 
     async def piece(self, request: PieceRequest) -> Piece:
-        """Answer another manager. Raises PortError if this one has not sealed the position."""
+        """Answer another manager. Raises DriverError if this one has not sealed the position."""
         segment = next((one for one in self._archive.segments if one.first <= request.position <= one.last), None)
         if segment is None or not 0 <= request.offset < segment.size:
-            raise PortError("read a segment", f"position {request.position} is not sealed", fault=Fault.NOT_FOUND)
+            raise DriverError("read a segment", f"position {request.position} is not sealed", kind=ErrorKind.NOT_FOUND)
         try:
             data = await trio.to_thread.run_sync(_read, self._archive.path(segment), request.offset)
         except OSError as error:
-            raise PortError("read a segment", f"{segment.name}: {error.strerror}") from error
+            raise DriverError("read a segment", f"{segment.name}: {error.strerror}") from error
         return Piece(segment.size, segment.digest, data)
 
     # -- catching up ---------------------------------------------------------------------------------------------------
@@ -166,13 +166,13 @@ class Snapshots:
                 return await trio.to_thread.run_sync(adopt, await self._download(source, after + 1))
             except segments.Diverged:
                 raise
-            except (PortError, SegmentError) as error:
+            except (DriverError, SegmentError) as error:
                 failures.append(str(error))
                 sources.append(sources.pop(0))
         raise SegmentError(f"no manager gave position {after + 1} ({'; '.join(failures)})")
 
     async def _download(self, source: PeerID, position: int) -> Path:
-        """Return a temporary file whose digest was checked. Raises PortError, SegmentError and OSError."""
+        """Return a temporary file whose digest was checked. Raises DriverError, SegmentError and OSError."""
         self._archive.folder.mkdir(mode=0o700, exist_ok=True)
         path, digest = self._archive.folder / "download", hashlib.sha256()
         with path.open("wb") as file:

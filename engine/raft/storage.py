@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from engine.errors import LogDamaged, PortError
+from engine.errors import DriverError, LogDamaged
 from engine.eventlog import chain
 from engine.eventlog.archive.segment import Row, SegmentError
 from engine.eventlog.archive.store import SegmentEntry
@@ -172,12 +172,12 @@ class ClusterRecorder(LogRecorder):
     def write(self, entries: Sequence[Entry], hard_state: HardState) -> None:
         """Append entries, replacing those with the same numbers, and write the hard state. On disk when it returns.
 
-        Raises PortError DISK_FULL or SYSTEM, and LogDamaged if the events do not match the existing ones; then nothing
-        has changed.
+        Raises DriverError DISK_FULL or SYSTEM, and LogDamaged if the events do not match the existing ones; then
+        nothing has changed.
         """
         try:
             self._write(entries, hard_state)
-        except PortError as error:
+        except DriverError as error:
             if isinstance(error.__cause__, sqlite3.IntegrityError):
                 raise LogDamaged("append to the cluster's log", f"the log is damaged: {error.__cause__}") from error
             raise
@@ -246,7 +246,7 @@ class ClusterRecorder(LogRecorder):
         return self._position_of(max(min(self.shown - kept_entries, self._entry_of(self.position) - 1), 0))
 
     def compact(self, segment: SegmentEntry) -> Snapshot:
-        """Add the next segment of committed events, and return the snapshot at its end. Raises PortError."""
+        """Add the next segment of committed events, and return the snapshot at its end. Raises DriverError."""
         entry = self._entry_of(segment.last)
         head = snapshot_rows.head_of(segment)
         snapshot = Snapshot(entry, self._term_of(entry), self.configuration(entry), head)
@@ -267,7 +267,7 @@ class ClusterRecorder(LogRecorder):
 
     def install(self, segments: Sequence[SegmentEntry], snapshot: Snapshot, hard_state: HardState) -> None:
         """Replace all entries with a leader's snapshot, in one transaction. segments: from the end of the archive to
-        that of the snapshot. Readers see the new events after `show_sealed`. Raises PortError; then call it again."""
+        that of the snapshot. Readers see the new events after `show_sealed`. Raises DriverError; then call it again."""
         end = _End(snapshot.index, snapshot.term, *snapshot_rows.sealed_head(snapshot))
         if self.archive.floor < end.position:
             self.archive.use((*self.archive.segments, *segments))  # first, so that readers never miss the rows

@@ -16,9 +16,9 @@ from engine.aggregates.volume import ReportVolumeRemoved, ReportVolumeRemoveFail
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.drivers.interfaces import plugins
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.operations.container.volume_mounts import VolumeMounts
-from engine.operations.context import ReactorContext, follow_log, follow_states
+from engine.operations.context import EngineContext, follow_log, follow_states
 
 NAME = "volumes"
 
@@ -26,9 +26,9 @@ NAME = "volumes"
 class VolumeReactor:
     """Run inside the root nursery, after reconciliation."""
 
-    def __init__(self, context: ReactorContext, mounts: VolumeMounts) -> None:
+    def __init__(self, context: EngineContext, mounts: VolumeMounts) -> None:
         self._context = context
-        self._volumes = context.ports.volumes
+        self._volumes = context.drivers.volumes
         self._mounts = mounts
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -75,19 +75,19 @@ class VolumeReactor:
             if PLUGIN in state.local_options:
                 await self._remove_in_plugin(state)
             await self._volumes.remove(name)
-        except PortError as error:
+        except DriverError as error:
             failed = ReportVolumeRemoveFailed(name=name, error=error.message)
             await self._context.report(NAME, correlation, failed)
             return
         await self._context.report(NAME, correlation, ReportVolumeRemoved(name=name))
 
     async def _remove_in_plugin(self, state: VolumeState) -> None:
-        """Raises PortError, unless the plugin's list shows that an earlier attempt or another host has removed it."""
-        port = self._context.ports.plugins
+        """Raises DriverError, unless the plugin's list shows that an earlier attempt or another host has removed it."""
+        port = self._context.drivers.plugins
         await port.find(state.driver, plugins.VOLUME)
         try:
             await port.call(state.driver, "VolumeDriver.Remove", {"Name": state.name}, plugins.Answer)
-        except PortError as error:
+        except DriverError as error:
             if error.retriable:
                 raise
             listed = await port.call(state.driver, "VolumeDriver.List", {}, plugins.VolumeAnswer)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 import trio
 from google.protobuf.message import Message
 
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.rpc.messages import M, decode, encode
 from engine.rpc.proto.ttrpc_pb2 import Request, Response, Status
 
@@ -29,11 +29,11 @@ _BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel
 
 
 def read(body: bytes, kind: type[M]) -> M:
-    """Raises PortError."""
+    """Raises DriverError."""
     try:
         return decode(body, kind, ELEMENTS_MAX)
     except ValueError as error:
-        raise PortError("ttrpc", f"invalid message: {error}") from error
+        raise DriverError("ttrpc", f"invalid message: {error}") from error
 
 
 def framed(channel: int, stream: int, kind: int, message: Message) -> bytes:
@@ -49,11 +49,11 @@ class Frames:
         self._channels = {OUTGOING: bytearray(), INCOMING: bytearray()}
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
-        """Yield channel, stream and body of each complete frame. Raises PortError."""
+        """Yield channel, stream and body of each complete frame. Raises DriverError."""
         self._chunks += data
         for (channel, _), chunk in _taken(self._chunks, CHUNK, length_at=1):
             if channel not in self._channels:
-                raise PortError("ttrpc", f"there is no channel {channel}")
+                raise DriverError("ttrpc", f"there is no channel {channel}")
             self._channels[channel] += chunk
             for (_, stream, _), body in _taken(self._channels[channel], FRAME, length_at=0):
                 yield channel, stream, body
@@ -63,7 +63,7 @@ def _taken(buffer: bytearray, header: struct.Struct, *, length_at: int) -> Itera
     while len(buffer) >= header.size:
         fields = header.unpack_from(buffer)
         if fields[length_at] > LENGTH_MAX:
-            raise PortError("ttrpc", "a message is too long")
+            raise DriverError("ttrpc", "a message is too long")
         if len(buffer) < (end := header.size + fields[length_at]):
             return
         body = bytes(buffer[header.size : end])
@@ -81,7 +81,8 @@ class Connection:
         self._waiting: dict[int, trio.MemorySendChannel[bytes]] = {}
 
     async def receive(self, handle: Callable[[Request], str]) -> None:
-        """Serve until the connection ends. handle: returns an error, or "" for an empty response. Raises PortError."""
+        """Serve until the connection ends. handle: returns an error, or "" for an empty response. Raises
+        DriverError."""
         frames = Frames()
         try:
             async for data in self._stream:
@@ -100,22 +101,22 @@ class Connection:
             await trio.aclose_forcefully(self._stream)
 
     async def call(self, service: str, method: str, request: Message, kind: type[M]) -> M:
-        """Raises PortError."""
+        """Raises DriverError."""
         number = next(self._numbers)
         data = framed(OUTGOING, number, REQUEST, Request(service=service, method=method, payload=encode(request)))
         if len(data) > LENGTH_MAX:
-            raise PortError(method, "the request is too long")
+            raise DriverError(method, "the request is too long")
         self._waiting[number], answers = trio.open_memory_channel[bytes](1)
         try:
             with trio.fail_after(ANSWER_S):
                 await self._send(data)
                 response = read(await answers.receive(), Response)
         except _BROKEN as error:
-            raise PortError(method, f"no answer to {method}") from error
+            raise DriverError(method, f"no answer to {method}") from error
         finally:
             self._waiting.pop(number, None)
         if response.status.code:
-            raise PortError(method, response.status.message)
+            raise DriverError(method, response.status.message)
         return read(response.payload, kind)
 
     async def _send(self, data: bytes) -> None:

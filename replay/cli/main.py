@@ -24,7 +24,7 @@ from replay.cli import at, integrity, log, publish, why
 from replay.cli.diff import between
 from replay.cli.stats import stats
 from replay.fork import command as fork
-from replay.fork.options import WishError
+from replay.fork.options import WhatIfError
 from replay.invocation import Question
 from replay.log import log_set
 from replay.log.blame import Life, PredicateError, bisect, blame, lives, predicate
@@ -70,7 +70,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 130
     except NotFoundError as error:
         return _complain(str(error.args[0]), NO)
-    except (MomentError, PredicateError, WishError, HeadError, LogError, OSError) as error:
+    except (MomentError, PredicateError, WhatIfError, HeadError, LogError, OSError) as error:
         return _complain(str(error), UNREADABLE)
 
 

@@ -15,7 +15,7 @@ from replay.fork.branch import Branch
 from replay.fork.command_context import Beside, Scene, Transaction
 from replay.fork.fork import Given
 from replay.fork.host import Host
-from replay.fork.options import Parser, WishError
+from replay.fork.options import Parser, WhatIfError
 
 ELSEWHERE = {
     "pull": "what a registry would answer is not in the log: take an image that is here, or `tag` one",
@@ -29,15 +29,15 @@ ELSEWHERE = {
 
 
 def given(words: str, time_ns: int, beside: Beside) -> Sequence[tuple[str, Given]]:
-    """Return the commands in a text, each with the text to show; several for several objects. Raises WishError; the
+    """Return the commands in a text, each with the text to show; several for several objects. Raises WhatIfError; the
     commands raise NotFoundError for an unknown object."""
     try:
         tokens = shlex.split(words)
         if tokens and tokens[0] in ELSEWHERE:
-            raise WishError(ELSEWHERE[tokens[0]])
+            raise WhatIfError(ELSEWHERE[tokens[0]])
         asked = _parser().parse_args(tokens)
     except ValueError as error:
-        raise WishError(f"{words.partition(' ')[0]}: {error}") from error
+        raise WhatIfError(f"{words.partition(' ')[0]}: {error}") from error
     shown = _shown(words, tokens, getattr(asked, "env", ()))
     names: Sequence[str] = getattr(asked, "names", ())
     if not names:
@@ -56,8 +56,8 @@ def _made(
 ) -> Iterator[Transaction]:
     try:
         yield from asked.made(asked, Scene(branch, host, beside, time_ns, shown))
-    except WishError as error:
-        raise WishError(f"{shown.partition(' ')[0]}: {error}") from error
+    except WhatIfError as error:
+        raise WhatIfError(f"{shown.partition(' ')[0]}: {error}") from error
 
 
 def _shown(words: str, tokens: Iterable[str], env: Sequence[str]) -> str:

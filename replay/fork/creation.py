@@ -22,7 +22,7 @@ from engine.config.daemon import DaemonConfig
 from engine.errors import Reason, Rejected
 from engine.planning import transactions
 from engine.planning.container import random_names
-from engine.planning.container.create import NewContainers, Request, checked_name, volumes_of
+from engine.planning.container.create import ContainerPlanner, Request, checked_name, volumes_of
 from replay.fork import options, specs
 from replay.fork.branch import Views
 from replay.fork.command_context import Scene, Transaction
@@ -81,7 +81,7 @@ def _created(asked: argparse.Namespace, scene: Scene) -> Transaction:
     request = _request(asked)
     image = views.images.find(asked.image)
     config = _inherited(request, image, scene)
-    planning = NewContainers(
+    planning = ContainerPlanner(
         views,
         DaemonConfig(data_root=scene.data_root),
         ENOUGH,
@@ -118,7 +118,7 @@ def _free_name(scene: Scene, views: Views, command: c.CreateContainer) -> str:
 
 
 def _request(asked: argparse.Namespace) -> Request:
-    """Return the CLI's request. Raises WishError."""
+    """Return the CLI's request. Raises WhatIfError."""
     bindings = specs.published(asked.publish)
     binds, anonymous = specs.volumes(asked.volume)
     common = options.endpoint(asked.ip, asked.ip6, asked.network_alias, asked.link)

@@ -18,7 +18,7 @@ from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
 from engine.aggregates.container.exec import ExecStatus, RemoveExec, ReportExecExited
 from engine.aggregates.container.lifecycle import STARTABLE
-from engine.aggregates.container.shared_namespaces import check_donor, donors
+from engine.aggregates.container.shared_namespaces import check_namespace_owner, namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.network.network import (
@@ -137,12 +137,12 @@ class Host:
 
     def _check_donors(self, state: ContainerState) -> None:
         """Containers whose namespaces are shared must run, as the API checks before a start."""
-        for kind, reference in donors(state.host).items():
+        for kind, reference in namespace_owners(state.host).items():
             donor = self._branch.living("container", reference)
             if donor is None:
                 words = f"joining {kind.value} namespace of container: No such container: {reference}"
                 raise Rejected(Reason.SYSTEM, words)
-            check_donor(state, donor, kind)
+            check_namespace_owner(state, donor, kind)
 
     def _named(self, command: Command, run: tuple[str, int]) -> Command:
         return self._placed(command, run) if isinstance(command, AllocateEndpoint) else command

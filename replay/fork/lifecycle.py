@@ -15,7 +15,7 @@ from engine.planning import transactions
 from replay.fork import options
 from replay.fork.command_context import Scene, Transaction
 from replay.fork.commands_of_events import restart
-from replay.fork.options import Verbs, WishError
+from replay.fork.options import Verbs, WhatIfError
 
 STOP_TIMEOUT_S = 10
 SECOND_NS = 1_000_000_000
@@ -54,7 +54,7 @@ def _signal(text: str) -> int:
     try:
         return parse_signal(text)
     except Rejected as error:
-        raise WishError(error.message) from error
+        raise WhatIfError(error.message) from error
 
 
 def _ending(asked: argparse.Namespace, scene: Scene, state: ContainerState) -> tuple[int, int]:

@@ -16,13 +16,13 @@ from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.volume import CreateVolume, RemoveVolume
 from engine.config.daemon import DaemonConfig
 from engine.errors import Reason, Rejected
-from engine.planning.network.create import NewNetworks
+from engine.planning.network.create import NetworkPlanner
 from engine.planning.network.ipam import check_connect
 from engine.planning.network.requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.planning.volume import check_name
 from replay.fork import options
 from replay.fork.command_context import Scene, Transaction
-from replay.fork.options import Parser, Verbs, WishError
+from replay.fork.options import Parser, Verbs, WhatIfError
 
 
 def add(verbs: Verbs) -> None:
@@ -74,7 +74,7 @@ def _create_network(asked: argparse.Namespace, scene: Scene) -> Iterator[Transac
     if asked.ipv6 and not any(":" in subnet for subnet in asked.subnet):
         words = "--ipv6 without an IPv6 subnet takes one of the host's own, which is not in the log: give a --subnet"
         raise Rejected(Reason.INVALID, words)
-    planning = NewNetworks(
+    planning = NetworkPlanner(
         scene.branch.views().networks, DaemonConfig(), host_routes=(), host_id="", decrypt=lambda _: None
     )
     body = CreateNetworkBody(
@@ -97,16 +97,16 @@ def _create_network(asked: argparse.Namespace, scene: Scene) -> Iterator[Transac
 
 
 def _subnets(asked: argparse.Namespace) -> tuple[IPAMConfigBody, ...]:
-    """Return the subnets, each with its range and gateway. Raises WishError. Source: docker/cli
+    """Return the subnets, each with its range and gateway. Raises WhatIfError. Source: docker/cli
     cli/command/network/create.go createIPAMConfig."""
     if len(asked.subnet) < max(len(asked.ip_range), len(asked.gateway)):
-        raise WishError("every ip-range or gateway must have a corresponding subnet")
+        raise WhatIfError("every ip-range or gateway must have a corresponding subnet")
     subnets = {subnet: IPAMConfigBody(subnet=subnet) for subnet in asked.subnet}
     for given, field, what in ((asked.ip_range, "ip_range", "range"), (asked.gateway, "gateway", "gateway")):
         for text in given:
             subnet = next((subnet for subnet in subnets if _lies_in(text, subnet)), None)
             if subnet is None:
-                raise WishError(f"no matching subnet for {what} {text}")
+                raise WhatIfError(f"no matching subnet for {what} {text}")
             subnets[subnet] = replace(subnets[subnet], **{field: text})
     return tuple(subnets.values())
 
@@ -115,7 +115,7 @@ def _lies_in(text: str, subnet: str) -> bool:
     try:
         return ip_interface(text).ip in ip_network(subnet, strict=False)
     except ValueError as error:
-        raise WishError(str(error)) from error
+        raise WhatIfError(str(error)) from error
 
 
 def _create_volume(asked: argparse.Namespace, scene: Scene) -> Iterator[Transaction]:

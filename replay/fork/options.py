@@ -10,7 +10,7 @@ from engine.aggregates.values.container.config import EndpointConfig, EndpointIP
 from engine.config.daemon import ConfigError, size_bytes
 
 
-class WishError(ValueError):
+class WhatIfError(ValueError):
     """The request is invalid."""
 
 
@@ -21,7 +21,7 @@ class Parser(argparse.ArgumentParser):
         super().__init__(**{"add_help": False, "allow_abbrev": False, **options})
 
     def error(self, message: str) -> NoReturn:
-        raise WishError(message)
+        raise WhatIfError(message)
 
 
 Verbs: TypeAlias = "argparse._SubParsersAction[Parser]"

@@ -24,7 +24,7 @@ from engine.aggregates.values.container.config import (
 from engine.aggregates.values.network.ports import PortRange, parse_port_range
 from engine.errors import Rejected
 from engine.gocompat import regexp
-from replay.fork.options import WishError
+from replay.fork.options import WhatIfError
 
 Endpoints = Mapping[str, EndpointConfig | None]
 """By the name of a network."""
@@ -33,7 +33,7 @@ _LONG_SYNTAX = regexp.compile(r"\w+=")
 
 def published(specs: Iterable[str]) -> Mapping[str, tuple[PortBinding, ...]]:
     """`-p [[IP:][HOST]:]CONTAINER[/PROTOCOL]`, ports or ranges, or `target=80,published=8080`: by container port. With
-    two ranges, each port has its own; a range for one container port means any of it. Raises WishError."""
+    two ranges, each port has its own; a range for one container port means any of it. Raises WhatIfError."""
     found: dict[str, tuple[PortBinding, ...]] = {}
     for spec in specs:
         address, host, container = _parts(_short(spec))
@@ -41,7 +41,7 @@ def published(specs: Iterable[str]) -> Mapping[str, tuple[PortBinding, ...]]:
         outside = _range(host, f"invalid hostPort: {host}") if host else None
         length = inside.last - inside.first
         if outside is not None and length and outside.last - outside.first != length:
-            raise WishError(f"invalid ranges specified for container and host Ports: {container} and {host}")
+            raise WhatIfError(f"invalid ranges specified for container and host Ports: {container} and {host}")
         for number in inside:
             binding = PortBinding(host_ip=address, host_port=_host_port(outside, inside, number))
             port = f"{number}/{inside.protocol}"
@@ -63,7 +63,7 @@ def _short(spec: str) -> str:
         return spec
     said = {"published": "", "target": "", "protocol": "tcp", **_fields(spec.split(","), f"publish {spec!r}")}
     if unknown := said.keys() - {"published", "target", "protocol", "mode"}:
-        raise WishError(f"publish {spec!r}: unknown option {sorted(unknown)[0]!r}")
+        raise WhatIfError(f"publish {spec!r}: unknown option {sorted(unknown)[0]!r}")
     return f"{said['published']}:{said['target']}/{said['protocol']}"
 
 
@@ -72,7 +72,7 @@ def _parts(spec: str) -> tuple[str, str, str]:
     head, _, container = spec.rpartition(":")
     address, _, host = head.rpartition(":")
     if not container.partition("/")[0]:
-        raise WishError(f"no port specified: {spec}<empty>")
+        raise WhatIfError(f"no port specified: {spec}<empty>")
     return address.removeprefix("[").removesuffix("]"), host, container
 
 
@@ -80,11 +80,11 @@ def _range(text: str, complaint: str) -> PortRange:
     try:
         return parse_port_range(text)
     except Rejected as error:
-        raise WishError(complaint) from error
+        raise WhatIfError(complaint) from error
 
 
 def attached(spec: str) -> tuple[str, EndpointConfig]:
-    """`--network NAME` or `--network name=NAME,alias=...,ip=...`. Raises WishError."""
+    """`--network NAME` or `--network name=NAME,alias=...,ip=...`. Raises WhatIfError."""
     if not _LONG_SYNTAX.match(spec):
         return spec, EndpointConfig()
     name, aliases, config, addresses = "", [], EndpointConfig(), EndpointIPAMConfig()
@@ -104,9 +104,9 @@ def attached(spec: str) -> tuple[str, EndpointConfig]:
             case "gw-priority" if regexp.fullmatch(r"-?[0-9]+", value):
                 config = replace(config, gw_priority=int(value))
             case _:
-                raise WishError(f"network {spec!r}: {field!r} is not known here")
+                raise WhatIfError(f"network {spec!r}: {field!r} is not known here")
     if not name:
-        raise WishError("network name/id is not specified")
+        raise WhatIfError("network name/id is not specified")
     return name, replace(
         config, aliases=tuple(aliases) or None, ipam_config=addresses if addresses != EndpointIPAMConfig() else None
     )
@@ -114,20 +114,20 @@ def attached(spec: str) -> tuple[str, EndpointConfig]:
 
 def endpoints(networks: Iterable[tuple[str, EndpointConfig]], common: EndpointConfig) -> tuple[str, Endpoints]:
     """Return (network mode, endpoints). common: `--ip`, `--network-alias` and `--link`, for the first network. Raises
-    WishError with the CLI's message."""
+    WhatIfError with the CLI's message."""
     wished: dict[str, EndpointConfig] = {}
     for name, config in networks:
         if name in wished:
-            raise WishError(f"network {name!r} is specified multiple times")
+            raise WhatIfError(f"network {name!r} is specified multiple times")
         wished[name] = config
     mode = next(iter(wished), "default")
     if len({_is_users(name) for name in wished}) > 1:
-        raise WishError("conflicting options: cannot attach both user-defined and non-user-defined network-modes")
+        raise WhatIfError("conflicting options: cannot attach both user-defined and non-user-defined network-modes")
     first = wished.get(mode, EndpointConfig())
     wished[mode] = _together(first, common if _is_users(mode) else replace(common, links=None))
     for name, config in wished.items():
         if config.aliases and not _is_users(name):
-            raise WishError("network-scoped aliases are only supported for user-defined networks")
+            raise WhatIfError("network-scoped aliases are only supported for user-defined networks")
     # Go writes maps sorted by name, which is the order for an engine.
     return mode, {name: wished[name] for name in sorted(wished) if len(wished) > 1 or wished[name] != EndpointConfig()}
 
@@ -144,7 +144,7 @@ def _together(first: EndpointConfig, common: EndpointConfig) -> EndpointConfig:
         (one.ipv6_address and other.ipv6_address, "--ip6 and per-network IPv6 address"),
     ):
         if said:
-            raise WishError(f"conflicting options: cannot specify both {words}")
+            raise WhatIfError(f"conflicting options: cannot specify both {words}")
     addresses = EndpointIPAMConfig(
         ipv4_address=one.ipv4_address or other.ipv4_address, ipv6_address=one.ipv6_address or other.ipv6_address
     )
@@ -157,7 +157,7 @@ def _together(first: EndpointConfig, common: EndpointConfig) -> EndpointConfig:
 
 
 def mounted(spec: str) -> Mount:
-    """`--mount type=bind,source=/a,target=/b,readonly`; without a type a volume. Raises WishError."""
+    """`--mount type=bind,source=/a,target=/b,readonly`; without a type a volume. Raises WhatIfError."""
     mount = Mount(type="volume")
     for field in _row(spec):
         key, given, value = field.partition("=")
@@ -178,7 +178,7 @@ def mounted(spec: str) -> Mount:
                 options = mount.volume_options or VolumeOptions()
                 mount = replace(mount, volume_options=replace(options, no_copy=_boolean(field, given, value)))
             case _:
-                raise WishError(f"mount {spec!r}: {field!r} is not known here")
+                raise WhatIfError(f"mount {spec!r}: {field!r} is not known here")
     return mount
 
 
@@ -188,19 +188,21 @@ def _with_bind(mount: Mount, **options: Any) -> Mount:
 
 def _boolean(field: str, given: str, value: str) -> bool:
     if given and value not in ("1", "true", "0", "false"):
-        raise WishError(f"invalid value for {field!r}: it is true or false")
+        raise WhatIfError(f"invalid value for {field!r}: it is true or false")
     return not given or value in ("1", "true")
 
 
 def volumes(specs: Iterable[str]) -> tuple[tuple[str, ...], Mapping[str, dict[str, Any]]]:
-    """`-v`: (binds and named volumes, mount points of anonymous volumes). Raises WishError."""
+    """`-v`: (binds and named volumes, mount points of anonymous volumes). Raises WhatIfError."""
     binds = tuple(_absolute(spec) for spec in specs if ":" in spec)
     return binds, {spec: {} for spec in specs if ":" not in spec}
 
 
 def _absolute(source: str) -> str:
     if source.startswith("."):
-        raise WishError(f"{source!r}: a path of the host is told from its root on: nobody knows where this one begins")
+        raise WhatIfError(
+            f"{source!r}: a path of the host is told from its root on: nobody knows where this one begins"
+        )
     return source
 
 
@@ -213,6 +215,6 @@ def _fields(fields: Iterable[str], what: str) -> Mapping[str, str]:
     for field in fields:
         name, said, value = field.partition("=")
         if not said or not name:
-            raise WishError(f"{what}: invalid format (should be name=value but got {field!r})")
+            raise WhatIfError(f"{what}: invalid format (should be name=value but got {field!r})")
         found[name] = value
     return found

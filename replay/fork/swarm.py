@@ -17,7 +17,7 @@ from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.swarm.cluster import HOUR_NS
 from engine.errors import Rejected
 from engine.planning.swarm.model import ClusterModel
-from replay.fork.options import WishError
+from replay.fork.options import WhatIfError
 from replay.fork.swarm_commands import commands_of
 from replay.invocation import Question
 from replay.log.world import World, living_at
@@ -46,10 +46,10 @@ class _Slot(NamedTuple):
 
 
 def what_if(question: Question) -> int:
-    """question: for the swarm's log. Raises WishError."""
+    """question: for the swarm's log. Raises WhatIfError."""
     arguments = question.arguments
     if arguments.without or arguments.until:
-        raise WishError("--without and --until are for the containers of one host, and not for a swarm")
+        raise WhatIfError("--without and --until are for the containers of one host, and not for a swarm")
     then = question.moment(arguments.moment or "now")
     world = living_at(question.reader, CLUSTER_DECIDERS, then.position)
     told, changed = _model(world, then.time_ns), _model(world, then.time_ns)

@@ -19,19 +19,19 @@ from engine.aggregates.values.swarm.cluster import Availability
 from engine.aggregates.values.swarm.service import Amounts, Replicated, ServiceMode, ServiceSpec, UpdatePolicy
 from engine.planning.swarm.model import ClusterModel
 from engine.planning.swarm.specs import checked_spec
-from replay.fork.options import Parser, WishError, mapping, size, verb
+from replay.fork.options import Parser, WhatIfError, mapping, size, verb
 
 OBJECTS = ("node", "service")
 V = TypeVar("V", bound=msgspec.Struct)
 
 
 def commands_of(words: str, model: ClusterModel) -> list[Command]:
-    """Raises WishError, and Rejected as the engine would."""
+    """Raises WhatIfError, and Rejected as the engine would."""
     try:
         asked = _parser().parse_args(shlex.split(words))
         return list(asked.made(asked, model))
     except (ValueError, OverflowError) as error:
-        raise WishError(f"{words.partition(' ')[0]}: {error}") from error
+        raise WhatIfError(f"{words.partition(' ')[0]}: {error}") from error
 
 
 def _parser() -> Parser:
@@ -62,7 +62,7 @@ def _parser() -> Parser:
 
 def _count(text: str) -> int:
     if not text.isdecimal():
-        raise WishError(f"{text!r} is no number of tasks")
+        raise WhatIfError(f"{text!r} is no number of tasks")
     return int(text)
 
 
@@ -97,7 +97,7 @@ def _service(model: ClusterModel, name: str) -> service.ServiceState:
 def _updated(model: ClusterModel, state: service.ServiceState, spec: ServiceSpec, replicas: int | None) -> Command:
     if replicas is not None:
         if spec.mode.replicated is None:
-            raise WishError("replicas can only be used with replicated mode")
+            raise WhatIfError("replicas can only be used with replicated mode")
         spec = replace(spec, mode=ServiceMode(replicated=Replicated(replicas=replicas)))
     revision = replace(state.revisions[state.version], spec=checked_spec(spec))
     return service.UpdateService(service_id=state.id, at=model.now, version=state.version, revision=revision)

@@ -18,7 +18,13 @@ import msgspec
 
 from engine.aggregates.decider import Event, Recorded
 from engine.eventlog.archive.segment import Row
-from engine.projections.events.messages import MESSAGE_MAKERS, MESSAGES_PER_EVENT_MAX, TOLD_KINDS, FeedMessage, Narrator
+from engine.projections.events.messages import (
+    MESSAGE_MAKERS,
+    MESSAGES_PER_EVENT_MAX,
+    TOLD_KINDS,
+    EventTranslator,
+    FeedMessage,
+)
 from engine.projections.events.store import stored_messages
 from replay.log.reader import UNREADABLE, open_read_only
 
@@ -34,7 +40,7 @@ class FeedComparison:
     chosen: Sequence[type[Event]] = tuple(MESSAGE_MAKERS)
 
     def __init__(self, path: Path, stack: contextlib.ExitStack) -> None:
-        self._narrator = Narrator()
+        self._narrator = EventTranslator()
         self._last = self.gap = 0
         self.wrong: tuple[int, str] | None = None
         self._stored: Iterator[FeedMessage] = iter(())

@@ -44,7 +44,7 @@ page to itself](../design/container.md).
 """
 
 
-class Lifecycle(msgspec.Struct, frozen=True, kw_only=True):
+class ContainerReactor(msgspec.Struct, frozen=True, kw_only=True):
     """The table of one aggregate. ends: statuses that are shown as the end, in addition to those before its
     creation."""
 
@@ -55,7 +55,7 @@ class Lifecycle(msgspec.Struct, frozen=True, kw_only=True):
     ends: frozenset[enum.Enum]
 
 
-CONTAINER = Lifecycle(
+CONTAINER = ContainerReactor(
     name="container",
     transitions={key: (status, owner.value) for key, (status, owner) in container.TRANSITIONS.items()},
     unmoved=container.UNMOVED,
@@ -63,92 +63,92 @@ CONTAINER = Lifecycle(
     ends=frozenset({container.Status.REMOVED}),
 )
 OTHERS = (
-    Lifecycle(
+    ContainerReactor(
         name="build",
         transitions=build.TRANSITIONS,
         begin=build.BuildStatus.ABSENT,
         ends=frozenset({build.BuildStatus.FINISHED, build.BuildStatus.FAILED, build.BuildStatus.CANCELLED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="config",
         transitions=config.KIND.transitions,
         begin=FileStatus.ABSENT,
         ends=frozenset({FileStatus.REMOVED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="exec",
         transitions=exec_.TRANSITIONS,
         begin=exec_.ExecStatus.ABSENT,
         ends=frozenset({exec_.ExecStatus.REMOVED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="image",
         transitions=image.TRANSITIONS,
         begin=image.ImageStatus.ABSENT,
         ends=frozenset({image.ImageStatus.ABSENT}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="membership",
         transitions=membership.TRANSITIONS,
         begin=membership.MembershipStatus.NONE,
         ends=frozenset({membership.MembershipStatus.NONE}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="network",
         transitions=network.TRANSITIONS,
         begin=network.NetworkStatus.ABSENT,
         ends=frozenset({network.NetworkStatus.REMOVED, network.NetworkStatus.FAILED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="node",
         transitions=node.TRANSITIONS,
         unmoved=node.UNMOVED,
         begin=node.NodeStatus.ABSENT,
         ends=frozenset({node.NodeStatus.REMOVED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="secret",
         transitions=secret.KIND.transitions,
         begin=FileStatus.ABSENT,
         ends=frozenset({FileStatus.REMOVED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="service",
         transitions=service.TRANSITIONS,
         begin=service.ServiceStatus.ABSENT,
         ends=frozenset({service.ServiceStatus.REMOVED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="swarm_network",
         transitions=swarm_network.TRANSITIONS,
         begin=swarm_network.SwarmNetworkStatus.ABSENT,
         ends=frozenset({swarm_network.SwarmNetworkStatus.REMOVED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="cluster_volume",
         transitions=cluster_volume.TRANSITIONS,
         begin=cluster_volume.ClusterVolumeStatus.ABSENT,
         ends=frozenset({cluster_volume.ClusterVolumeStatus.REMOVED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="task",
         transitions=task.TRANSITIONS,
         begin=task.TaskStatus.ABSENT,
         ends=frozenset({task.TaskStatus.REMOVED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="transfer",
         transitions=transfer.TRANSITIONS,
         begin=transfer.TransferStatus.ABSENT,
         ends=frozenset({transfer.TransferStatus.DONE, transfer.TransferStatus.FAILED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="plugin",
         transitions=plugin.TRANSITIONS,
         begin=plugin.PluginStatus.ABSENT,
         ends=frozenset({plugin.PluginStatus.REMOVED}),
     ),
-    Lifecycle(
+    ContainerReactor(
         name="volume",
         transitions=volume.TRANSITIONS,
         begin=volume.VolumeStatus.ABSENT,
@@ -157,7 +157,7 @@ OTHERS = (
 )
 
 
-def diagram(lifecycle: Lifecycle) -> str:
+def diagram(lifecycle: ContainerReactor) -> str:
     """Return a mermaid state diagram, without the events that do not change the status."""
     statuses = dict.fromkeys(
         status for (before, _), (after, _) in lifecycle.transitions.items() for status in (before, after)
@@ -180,7 +180,7 @@ def diagram(lifecycle: Lifecycle) -> str:
     return "\n".join((*lines, "```", ""))
 
 
-def table(lifecycle: Lifecycle) -> str:
+def table(lifecycle: ContainerReactor) -> str:
     """Return every row of the table, and the events that do not change the status."""
     rows = ["| from | event | to | owner |", "|---|---|---|---|"]
     for (before, event), (after, owner) in lifecycle.transitions.items():

@@ -15,7 +15,7 @@ import pytest
 from engine.aggregates.values.ids import Digest
 from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.llb.keys import Selection
 from engine.llb.operations import Copy, FileAction, MakeDirectory, MakeFile, NamedUser, Owner, Remove, Symlink, User
 from engine.operations.image.commit import EMPTY_TAR
@@ -115,7 +115,7 @@ async def test_links_lead_nowhere_but_into_the_tree(
     assert list(outside.iterdir()) == []
     assert (where(storage, STEP) / str(outside).strip("/") / "f").read_bytes() == b"f"
     assert (where(storage, STEP) / "g").read_bytes() == b"f"
-    with pytest.raises(PortError, match="lstat /.*: no such file or directory"):
+    with pytest.raises(DriverError, match="lstat /.*: no such file or directory"):
         await trees.edit(NEXT, (), [copy("secret", "/s", follow_symlink=True, wildcard=False)], [(CONTEXT,)])
     assert NEXT not in await trees.parts()
 
@@ -134,7 +134,7 @@ async def test_files_directories_links_and_removals(storage: LinuxStorage, trees
     await trees.edit(STEP, (BASE,), actions, ())
     assert await trees.read((BASE, STEP), ["/a/l", "/old/file", "/keep"]) == {"/a/l": b"\x00text", "/keep": b""}
     assert (where(storage, STEP) / "a").stat().st_mode & 0o777 == 0o750
-    with pytest.raises(PortError, match="no such file"):
+    with pytest.raises(DriverError, match="no such file"):
         await trees.edit(NEXT, (BASE, STEP), [on(rm=Remove(path="/old"))], ())
 
 
@@ -188,9 +188,9 @@ async def test_a_process_has_a_part_to_write_in(storage: LinuxStorage, trees: Li
     for _ in range(2):
         await trees.discard(BASE)
     assert not await trees.has((BASE, STEP)) and await trees.has((STEP,))
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await trees.begin(NEXT, (BASE,))
-    assert refused.value.fault is Fault.NOT_FOUND
+    assert refused.value.kind is ErrorKind.NOT_FOUND
 
 
 async def test_what_a_power_cut_may_have_harmed_is_not_used(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
@@ -279,7 +279,7 @@ async def test_preloaded_files_are_read_without_a_task(
         patch.setattr(storage.workers, "start", None)
         assert [await trees.read((CONTEXT,), paths, *window) for window in ((0, 0), (2, 3))] == expected
     await trees.discard(CONTEXT)
-    with pytest.raises(PortError, match="not there any more"):
+    with pytest.raises(DriverError, match="not there any more"):
         await trees.read((CONTEXT,), paths)
 
 
@@ -300,7 +300,7 @@ async def test_a_step_on_more_layers_than_an_overlay_takes_is_refused(
     for part in parts:
         where(storage, part).mkdir(parents=True)
     assert len((await trees.begin(STEP, parts[:-1])).lowers) == 500
-    with pytest.raises(PortError, match="max depth exceeded: an image can have at most 499 layers"):
+    with pytest.raises(DriverError, match="max depth exceeded: an image can have at most 499 layers"):
         await trees.begin(NEXT, parts)
 
 

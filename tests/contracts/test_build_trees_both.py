@@ -13,7 +13,7 @@ import trio
 from engine.aggregates.values.ids import Digest
 from engine.drivers.interfaces.build_trees import BuildTrees
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.llb.keys import Selection
 from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, archive, copy
 from tests.simulation.drivers.build_trees import SimulatedBuildTrees
@@ -44,9 +44,9 @@ async def test_a_part_is_there_until_it_is_discarded(trees: BuildTrees) -> None:
     for _ in range(2):
         await trees.discard(BASE)
     assert await trees.parts() == (STEP,) and not await trees.has((BASE, STEP))
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await trees.begin(NEXT, (BASE,))
-    assert refused.value.fault is Fault.NOT_FOUND
+    assert refused.value.kind is ErrorKind.NOT_FOUND
 
 
 async def test_what_is_copied_is_read_and_digested_like_its_source(trees: BuildTrees) -> None:
@@ -61,7 +61,7 @@ async def test_what_is_copied_is_read_and_digested_like_its_source(trees: BuildT
 
 async def test_a_missing_source_leaves_no_part(trees: BuildTrees) -> None:
     await trees.write(CONTEXT, {"f": b""})
-    with pytest.raises(PortError, match="lstat /none: no such file or directory"):
+    with pytest.raises(DriverError, match="lstat /none: no such file or directory"):
         await trees.edit(STEP, (), [copy("/none", "/", wildcard=False)], [(CONTEXT,)])
     assert await trees.parts() == (CONTEXT,)
 
@@ -92,5 +92,5 @@ async def test_files_are_described_and_trees_subtracted(trees: BuildTrees) -> No
     assert [json.loads(body) for body in (await trees.read((BASE,), ("0", "1"))).values()] == [subjects, [subjects]]
     assert [one.path for one in await trees.entries((CONTEXT,), "/", inside=True, pattern="s*")] == ["same"]
     assert [one.size for one in await trees.entries((CONTEXT,), "/new", inside=False)] == [2]
-    with pytest.raises(PortError, match="no such file"):
+    with pytest.raises(DriverError, match="no such file"):
         await trees.entries((STEP,), "/same", inside=False)

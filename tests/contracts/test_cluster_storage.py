@@ -25,7 +25,7 @@ from engine.drivers.interfaces.csi import ClusterStorage
 from engine.drivers.interfaces.plugins import Plugin
 from engine.drivers.linux.volume.csi import CsiStorage
 from engine.drivers.plugins.catalog import HostPlugins
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.rpc.messages import encode
 from engine.rpc.proto import csi_pb2 as pb
 from tests.simulation.drivers.csi import PLUGIN, DiskArray, SimulatedStorage
@@ -66,12 +66,12 @@ async def simulated() -> AsyncIterator[tuple[ClusterStorage, None]]:
 async def test_every_step_of_a_volume_can_be_repeated(driver) -> None:
     async with driver() as (storage, _):
         assert [(await storage.describe(name)).node_id for name in storage.plugins()] == ["one"]
-        with pytest.raises(PortError, match="unknown parameter") as refusal:
+        with pytest.raises(DriverError, match="unknown parameter") as refusal:
             await storage.create(replace(VOLUME, settings=replace(SETTINGS, driver_opts={"a": "b"})))
-        assert refusal.value.fault is Fault.INVALID
+        assert refusal.value.kind is ErrorKind.INVALID
         volume = replace(VOLUME, info=await storage.create(VOLUME))
         assert await storage.create(VOLUME) == volume.info
-        with pytest.raises(PortError, match="not attached"):
+        with pytest.raises(DriverError, match="not attached"):
             await storage.mount(volume, {})
         context = await storage.attach(volume, "one")
         assert await storage.attach(volume, "one") == context
@@ -84,10 +84,10 @@ async def test_every_step_of_a_volume_can_be_repeated(driver) -> None:
 
 async def test_an_error_shows_no_secret_and_a_missing_mount_is_noticed() -> None:
     async with plugged() as (storage, program):
-        with pytest.raises(PortError, match=r"'password': b'\*\*\*'"):
+        with pytest.raises(DriverError, match=r"'password': b'\*\*\*'"):
             await storage.create(replace(VOLUME, secrets={"password": b"guess"}))
         program.methods["Node/NodePublishVolume"] = pb.Empty, lambda _: None
-        with pytest.raises(PortError, match="sees no mount"):
+        with pytest.raises(DriverError, match="sees no mount"):
             await storage.mount(VOLUME, await storage.attach(VOLUME, "one"))
 
 
@@ -101,5 +101,5 @@ async def test_any_response_of_a_plugin_fails_only_its_call() -> None:
     async with plugged() as (storage, program):
         for answer in (*mutated, number_in_a_map, valid * 10_000):
             program.methods["Node/NodeGetInfo"] = pb.Empty, lambda _, answer=answer: answer
-            with contextlib.suppress(PortError):
+            with contextlib.suppress(DriverError):
                 msgspec.json.encode(await storage.describe(PLUGIN))

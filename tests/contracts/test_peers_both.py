@@ -14,7 +14,7 @@ from engine.aggregates.values.swarm.cluster import Role
 from engine.clock import SystemClock
 from engine.drivers.interfaces.peers import Caller, Credentials, PeerGone, PeerNetwork
 from engine.drivers.linux.peers import TlsNetwork
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.peers import certificates
 from tests.simulation.drivers.peers import SimulatedPeers, Switch
 from tests.unit.peers.test_certificates import IS_CA, brought
@@ -76,7 +76,7 @@ async def test_roots_of_other_tools_work_before_during_and_after_a_rotation(netw
 
 async def test_a_port_has_one_listener_and_refuses_connections_without_it(network: PeerNetwork) -> None:
     async with contextlib.aclosing(await network.listen(HOST, 0)) as listener:
-        with pytest.raises(PortError, match="bind: address already in use"):
+        with pytest.raises(DriverError, match="bind: address already in use"):
             await network.listen(HOST, listener.port)
     with pytest.raises(PeerGone, match="can not be reached: connection refused$"):
         await network.connect(HOST, listener.port, Credentials())

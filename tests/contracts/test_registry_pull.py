@@ -20,7 +20,7 @@ from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.support.images import busybox_image, digest, image_of, layer_of
 from tests.support.served_engine import MemoryRegistry
 from tests.support.servers.registry import TestRegistry, free_port, running_registry
@@ -98,20 +98,20 @@ async def test_a_whole_image_is_pulled_into_the_store(
 
 async def test_refusals_speak_dockers_words(registry: TestRegistry, client: RegistryClient) -> None:
     registry.push("known", "1", image_of(layer_of({})))
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await client.manifest(parse(f"{registry.address}/known:2"), None)
-    assert refused.value.fault is Fault.NOT_FOUND
+    assert refused.value.kind is ErrorKind.NOT_FOUND
     assert refused.value.message == (
         f"manifest for {registry.address}/known:2 not found: manifest unknown: manifest unknown"
     )
     nobody = f"127.0.0.1:{free_port()}"
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await client.manifest(parse(f"{nobody}/known:1"), None)
-    assert refused.value.fault is Fault.UNAVAILABLE
+    assert refused.value.kind is ErrorKind.UNAVAILABLE
     assert refused.value.message == f'Get "http://{nobody}/v2/": dial tcp {nobody}: connect: connection refused'
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await whole(client.blob(parse(f"{registry.address}/known:1"), Digest(digest(b"none")), None))
-    assert refused.value.fault is Fault.NOT_FOUND
+    assert refused.value.kind is ErrorKind.NOT_FOUND
 
 
 async def test_a_password_opens_a_private_registry(private: TestRegistry, client: RegistryClient) -> None:
@@ -123,17 +123,17 @@ async def test_a_password_opens_a_private_registry(private: TestRegistry, client
         (None, "no basic auth credentials"),
         (Credentials(username="ahab", password="shark"), "unauthorized: authentication required"),
     ):
-        with pytest.raises(PortError, match=words) as refused:
+        with pytest.raises(DriverError, match=words) as refused:
             await client.manifest(reference, credentials)
-        assert refused.value.fault is Fault.UNAUTHORIZED
+        assert refused.value.kind is ErrorKind.UNAUTHORIZED
         assert "shark" not in repr(refused.value) + repr(credentials)
 
 
 async def test_login_tells_good_credentials_from_bad(private: TestRegistry, client: RegistryClient) -> None:
     assert await client.login(private.address, AHAB) == ""
-    with pytest.raises(PortError, match="login attempt to http://.* failed with status: 401 Unauthorized") as refused:
+    with pytest.raises(DriverError, match="login attempt to http://.* failed with status: 401 Unauthorized") as refused:
         await client.login(private.address, Credentials(username="ahab", password="shark"))
-    assert refused.value.fault is Fault.UNAUTHORIZED
+    assert refused.value.kind is ErrorKind.UNAUTHORIZED
 
 
 async def test_cancelling_a_pull_closes_its_connection(registry: TestRegistry, client: RegistryClient) -> None:
@@ -183,6 +183,6 @@ async def test_a_push_without_the_password_is_refused(private: TestRegistry, cli
     image = image_of(layer_of({}))
     reference = parse(f"{private.address}/pushed:1")
     manifest = Descriptor(media_type=image.media_type, digest=Digest(digest(image.manifest)), size=len(image.manifest))
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await client.push_manifest(reference, manifest, image.manifest, None)
-    assert refused.value.fault is Fault.UNAUTHORIZED
+    assert refused.value.kind is ErrorKind.UNAUTHORIZED

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Launch, LogSpec, RootFilesystem, Runtime, Stdio
 from engine.drivers.linux.runtime.driver import LinuxRuntime
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Behaviour, Machine
@@ -156,9 +156,9 @@ async def test_a_killed_process_exits_with_128_and_the_signal(place: Place) -> N
 
 async def test_a_program_that_does_not_exist_fails_the_start_and_leaves_nothing(place: Place) -> None:
     launch = place.launch("nosuchcmd")
-    with pytest.raises(PortError) as caught:
+    with pytest.raises(DriverError) as caught:
         await place.runtime.start(launch)
-    assert (caught.value.exit_code, caught.value.fault) == (127, Fault.INVALID)
+    assert (caught.value.exit_code, caught.value.kind) == (127, ErrorKind.INVALID)
     assert 'exec: "nosuchcmd": executable file not found in $PATH' in caught.value.message
     inventory = await place.runtime.list()
     assert inventory.running == inventory.exits == ()
@@ -175,7 +175,7 @@ async def test_start_is_idempotent_by_id_and_run(place: Place) -> None:
 async def test_a_second_run_beside_the_first_is_refused(place: Place) -> None:
     launch = place.launch("sleep", "60")
     await place.runtime.start(launch)
-    with pytest.raises(PortError, match="runs already"):
+    with pytest.raises(DriverError, match="runs already"):
         await place.runtime.start(replace(launch, run=2))
     assert [running.run for running in (await place.runtime.list()).running] == [1]
 
@@ -218,16 +218,16 @@ async def test_exec_reports_its_own_exit_and_ends_with_its_container(place: Plac
 async def test_an_exec_that_can_not_run_says_so_and_spares_the_container(place: Place) -> None:
     launch = place.launch("sleep", "60")
     await place.runtime.start(launch)
-    with pytest.raises(PortError) as caught:
+    with pytest.raises(DriverError) as caught:
         await place.runtime.execute(place.exec_of(launch, "nosuchcmd"))
-    assert (caught.value.exit_code, caught.value.fault) == (127, Fault.INVALID)
+    assert (caught.value.exit_code, caught.value.kind) == (127, ErrorKind.INVALID)
     assert caught.value.message.startswith("OCI runtime exec failed: exec failed: ")
     assert len((await place.runtime.list()).running) == 1
 
 
 async def test_an_exec_in_nothing_is_refused(place: Place) -> None:
     launch = place.launch("true")
-    with pytest.raises(PortError, match="is not running"):
+    with pytest.raises(DriverError, match="is not running"):
         await place.runtime.execute(place.exec_of(launch, "true"))
 
 
@@ -237,7 +237,7 @@ async def test_a_frozen_container_ends_once_it_is_thawed(place: Place) -> None:
     await place.runtime.freeze(launch.container_id)
     assert [running.paused for running in (await place.runtime.list()).running] == [True]
     await place.runtime.signal(launch.container_id, signal.SIGKILL)
-    with contextlib.suppress(PortError):  # if a frozen process was killed, there is nothing to thaw
+    with contextlib.suppress(DriverError):  # if a frozen process was killed, there is nothing to thaw
         await place.runtime.thaw(launch.container_id)
     assert (await exit_of(place.runtime, launch)).exit_code == 137
 
@@ -245,12 +245,12 @@ async def test_a_frozen_container_ends_once_it_is_thawed(place: Place) -> None:
 async def test_what_does_not_run_is_neither_frozen_nor_updated(place: Place) -> None:
     launch = place.launch("true")
     for refused in (place.runtime.freeze, place.runtime.thaw):
-        with pytest.raises(PortError, match="is not running") as caught:
+        with pytest.raises(DriverError, match="is not running") as caught:
             await refused(launch.container_id)
-        assert caught.value.fault is Fault.CONFLICT
-    with pytest.raises(PortError, match="is not running") as caught:
+        assert caught.value.kind is ErrorKind.CONFLICT
+    with pytest.raises(DriverError, match="is not running") as caught:
         await place.runtime.update(launch.container_id, {"memory": {"limit": 64 << 20}})
-    assert caught.value.fault is Fault.CONFLICT
+    assert caught.value.kind is ErrorKind.CONFLICT
 
 
 async def test_a_new_engine_finds_what_runs_and_what_ended(place: Place) -> None:

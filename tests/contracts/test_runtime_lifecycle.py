@@ -15,7 +15,7 @@ import trio
 from engine.aggregates.values.container.config import HostConfig
 from engine.drivers.interfaces.runtime import Stdio
 from engine.drivers.linux.runtime.meter import LinuxMeter
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.support.containers import Client, RuntimeFixture, cgroups_of, entries, logged, runtime_fixture
 
 pytestmark = [pytest.mark.root, pytest.mark.both_ways]
@@ -41,10 +41,10 @@ async def test_a_program_that_can_not_run_fails_the_start_and_leaves_nothing(
     port: RuntimeFixture, program: str, code: int, words: str
 ) -> None:
     launch = port.launch(program)
-    with pytest.raises(PortError) as caught:
+    with pytest.raises(DriverError) as caught:
         await port.runtime.start(launch)
     assert caught.value.exit_code == code
-    assert caught.value.fault is Fault.INVALID
+    assert caught.value.kind is ErrorKind.INVALID
     assert words in caught.value.message
     inventory = await port.runtime.list()
     assert inventory.running == inventory.exits == ()
@@ -61,7 +61,7 @@ async def test_a_missing_bind_source_is_127_with_words(port: RuntimeFixture) -> 
     launch = port.launch("true")
     bind = {"destination": "/x", "type": "bind", "source": "/nonexistent-source", "options": ["rbind"]}
     launch.spec["mounts"].append(bind)
-    with pytest.raises(PortError, match="no such file or directory") as caught:
+    with pytest.raises(DriverError, match="no such file or directory") as caught:
         await port.runtime.start(launch)
     assert caught.value.exit_code == 127
 
@@ -126,7 +126,7 @@ async def test_an_exec_that_can_not_run_says_so_and_spares_the_container(
 ) -> None:
     launch = port.launch("sleep", "60")
     await port.runtime.start(launch)
-    with pytest.raises(PortError) as caught:
+    with pytest.raises(DriverError) as caught:
         await port.runtime.execute(port.exec_of(launch, program))
     assert caught.value.exit_code == code
     assert caught.value.message.startswith("OCI runtime exec failed: exec failed: ")

@@ -67,13 +67,13 @@ async def test_only_the_streams_asked_for_arrive(port: RuntimeFixture) -> None:
 
 
 async def test_a_failed_start_ends_the_attachment(port: RuntimeFixture) -> None:
-    from engine.errors import PortError
+    from engine.errors import DriverError
 
     launch = port.launch("nosuchcmd")
     async with trio.open_nursery() as nursery:
         attachment = Attachment(port, nursery, launch.container_id)
         await attachment.registered.wait()
-        with pytest.raises(PortError):
+        with pytest.raises(DriverError):
             await port.runtime.start(launch)
         assert await attachment.client.read_all() == b""
         assert await attachment.reason() == "aborted"

@@ -16,7 +16,7 @@ import trio
 from engine.aggregates.values.ids import DiffID, Digest
 from engine.drivers.interfaces.storage import Claim, LoadedImage, SavedImage
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.support.images import TestImage, add, digest, image_of, layer_of
 
 pytestmark = pytest.mark.root
@@ -136,9 +136,9 @@ async def test_an_archive_that_lies_is_refused_and_leaves_nothing(storage: Linux
     no_image = layer_of({"readme": b""})
     cut = two_layers().docker_archive("app:1")[:200_000]
     for archive in (lying, no_image, cut, b"no tar at all" * 100):
-        with pytest.raises(PortError) as refused:
+        with pytest.raises(DriverError) as refused:
             await load(storage, stream(archive))
-        assert refused.value.fault is Fault.INVALID
+        assert refused.value.kind is ErrorKind.INVALID
     assert (await storage.layers.inventory()).blobs == ()
     assert os.listdir(storage.places.temporary) == []
 
@@ -238,7 +238,7 @@ async def test_an_early_layer_that_is_not_what_the_image_says_is_refused(storage
     async with storage.archives.load(stream(image.oci_archive("app:1")), nobody) as (loaded,):
         (blob,) = [layer.blob for layer in loaded.layers]
         other = DiffID(digest(b"another"))
-        with pytest.raises(PortError, match="don't match image configuration") as refused:
+        with pytest.raises(DriverError, match="don't match image configuration") as refused:
             await storage.layers.unpack(blob.digest, blob.media_type, other, None)
-    assert refused.value.fault is Fault.INVALID
+    assert refused.value.kind is ErrorKind.INVALID
     assert (await storage.layers.inventory()).layers == ()

@@ -20,7 +20,7 @@ from engine.drivers.interfaces.volume import Volumes
 from engine.drivers.linux.storage.container.folders import LinuxContainerFolders
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.local import LocalVolumes
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.simulation.drivers.storage import (
     SimulatedBlobs,
     SimulatedFolders,
@@ -83,9 +83,9 @@ async def test_a_blob_is_read_until_it_is_discarded(place: Place) -> None:
 
 async def test_a_blob_that_is_not_there_is_not_found(place: Place) -> None:
     assert not await place.blobs.has(MISSING)
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await place.blobs.read(MISSING)
-    assert refused.value.fault is Fault.NOT_FOUND
+    assert refused.value.kind is ErrorKind.NOT_FOUND
 
 
 async def test_a_read_write_layer_is_there_until_it_is_discarded(place: Place) -> None:

@@ -20,7 +20,7 @@ from engine.aggregates.values.image.layers import chain_ids
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Change, FilesMount, FilesRoot
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.contracts.test_storage_layers import mounted
 from tests.support.images import busybox_layer, digest, layer_of
 
@@ -88,9 +88,9 @@ async def test_stat_speaks_gos_file_modes(storage: LinuxStorage) -> None:
     fifo = await storage.files.stat(root, "/fifo")
     assert (fifo.mode & 1 << 25, fifo.mtime) == (1 << 25, "1970-01-01T00:00:01.5Z")
     assert (await storage.files.stat(root, "/")).name == "/"
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await storage.files.stat(root, "/nowhere")
-    assert refused.value.fault is Fault.NOT_FOUND
+    assert refused.value.kind is ErrorKind.NOT_FOUND
     assert refused.value.message == f"Could not find the file /nowhere in container {CONTAINER}"
 
 
@@ -102,9 +102,9 @@ async def test_an_archive_is_named_after_the_last_part_of_its_path(storage: Linu
     assert found.extractfile("b/f").read() == b"x" * 300_000  # type: ignore[union-attr]
     assert (await tar_of(storage.files.archive(root, "/a/b/."))).getnames() == [".", "./f", "./g"]
     assert (await tar_of(storage.files.archive(root, "a/b/g"))).getnames() == ["g"]
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await tar_of(storage.files.archive(root, "/none"))
-    assert refused.value.fault is Fault.NOT_FOUND
+    assert refused.value.kind is ErrorKind.NOT_FOUND
     exported = (await tar_of(storage.files.export(root))).getnames()
     assert {"a/b/f", "etc/hosts", ".dockerenv"} <= set(exported)
 
@@ -127,23 +127,23 @@ async def test_extracting_merges_into_the_read_write_layer(storage: LinuxStorage
         "dir", "dir/deep", "dir/deep/er", "dir/new", "dir/old"
     ]  # fmt: skip
     for path, fault, words in (
-        ("/file", Fault.INVALID, "extraction point is not a directory"),
-        ("/none", Fault.NOT_FOUND, f"Could not find the file /none in container {CONTAINER}"),
+        ("/file", ErrorKind.INVALID, "extraction point is not a directory"),
+        ("/none", ErrorKind.NOT_FOUND, f"Could not find the file /none in container {CONTAINER}"),
     ):
-        with pytest.raises(PortError) as refused:
+        with pytest.raises(DriverError) as refused:
             await storage.files.extract(root, path, stream(layer_of({"x": bytes(1_000_000)})), **requests)
-        assert (refused.value.fault, refused.value.message) == (fault, words)
-    with pytest.raises(PortError, match="container rootfs is marked read-only"):
+        assert (refused.value.kind, refused.value.message) == (fault, words)
+    with pytest.raises(DriverError, match="container rootfs is marked read-only"):
         await storage.files.extract(root_of(rootfs, readonly=True), "/", stream(layer_of({"x": b""})), **requests)
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await storage.files.extract(root, "/", stream(b"not a tar" * 1000), **requests)
-    assert refused.value.fault is Fault.INVALID
+    assert refused.value.kind is ErrorKind.INVALID
 
 
 async def test_a_directory_is_not_overwritten_when_that_is_forbidden(storage: LinuxStorage) -> None:
     rootfs = await rootfs_of(storage, layer_of({"name": None}))
     archive = layer_of({"name": b"file"})
-    with pytest.raises(PortError, match="cannot overwrite directory"):
+    with pytest.raises(DriverError, match="cannot overwrite directory"):
         await storage.files.extract(
             root_of(rootfs), "/", stream(archive), no_overwrite_dir_non_dir=True, copy_uid_gid=False
         )
@@ -171,10 +171,10 @@ async def test_links_never_lead_out_of_the_container(storage: LinuxStorage, tmp_
     os.symlink(str(outside), f"{rootfs.upper}/escape")
     root = root_of(rootfs)
     for path in ("/escape/secret", "/escape/", f"/../../..{outside}/secret"):
-        with pytest.raises(PortError) as refused:
+        with pytest.raises(DriverError) as refused:
             await storage.files.stat(root, path)
-        assert refused.value.fault is Fault.NOT_FOUND
-    with pytest.raises(PortError):
+        assert refused.value.kind is ErrorKind.NOT_FOUND
+    with pytest.raises(DriverError):
         await storage.files.extract(
             root, "/", stream(layer_of({"escape/planted": b""})), no_overwrite_dir_non_dir=False, copy_uid_gid=False
         )
@@ -196,7 +196,7 @@ async def test_volumes_of_a_stopped_container_are_part_of_it(storage: LinuxStora
     await storage.files.extract(root, "/data", stream(layer_of({"in": b"volume"})), **requests)
     assert (volume / "in").read_text() == "volume"
     assert (await tar_of(storage.files.archive(root, "/locked/file"))).getnames() == ["file"]
-    with pytest.raises(PortError, match="mounted volume is marked read-only"):
+    with pytest.raises(DriverError, match="mounted volume is marked read-only"):
         await storage.files.extract(root, "/locked", stream(layer_of({"x": b""})), **requests)
 
 
@@ -265,7 +265,7 @@ async def test_a_bind_of_proc_leads_to_no_file_of_the_host(
     (secret := tmp_path / "secret").write_text("of the host")
     rootfs = await rootfs_of(storage, layer_of({"a": None}))
     root = root_of(rootfs, mounts=(FilesMount(source="/proc", destination=destination, rw=False),))
-    with pytest.raises(PortError):
+    with pytest.raises(DriverError):
         await tar_of(storage.files.archive(root, f"{destination}/{os.getpid()}/root{secret}"))
 
 
@@ -274,7 +274,7 @@ async def test_a_container_that_has_made_proc_its_root_shows_nothing_of_it(stora
     command = [sys.executable, "-c", "import os; os.chroot('/proc/sys'); print(flush=True); os.read(0, 1)"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         process.stdout.readline()
-        with pytest.raises(PortError, match="inside /proc"):
+        with pytest.raises(DriverError, match="inside /proc"):
             await storage.files.stat(root_of(rootfs, pid=process.pid), "/kernel/hostname")
 
 
@@ -289,5 +289,5 @@ async def test_the_whole_root_of_a_running_container_is_archived_without_proc(
         names = (await tar_of(storage.files.archive(root_of(rootfs, pid=pid), "/."))).getnames()
         assert "./bin/busybox" in names
         assert not [name for name in names if name.startswith(("./proc/", "./dev/"))]
-        with pytest.raises(PortError, match="Could not find the file /proc/cpuinfo"):
+        with pytest.raises(DriverError, match="Could not find the file /proc/cpuinfo"):
             await storage.files.stat(root_of(rootfs, pid=pid), "/proc/cpuinfo")

@@ -26,7 +26,7 @@ from engine.drivers.linux.storage.driver_choice import storage_driver
 from engine.drivers.linux.storage.inode_placement import Spreading, region_of
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.workers import new_output_file
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.support.images import compressed, digest, layer_of
 from tests.support.processes import children
 
@@ -94,11 +94,11 @@ async def test_a_blob_is_found_under_its_digest(storage: LinuxStorage) -> None:
 
 
 async def test_a_blob_of_another_digest_or_size_leaves_nothing(storage: LinuxStorage) -> None:
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await storage.blobs.ingest(stream(b"one"), Digest(digest(b"other")))
-    assert refused.value.fault is Fault.INVALID
+    assert refused.value.kind is ErrorKind.INVALID
     for size in (2, 4):
-        with pytest.raises(PortError):
+        with pytest.raises(DriverError):
             await storage.blobs.ingest(stream(b"one"), size=size)
     assert nothing_left(storage)
     assert (await storage.layers.inventory()).blobs == ()
@@ -122,12 +122,12 @@ async def test_an_ingest_that_breaks_off_is_gone_on_with_where_it_was(storage: L
     async def breaking(part: bytes) -> AsyncIterator[bytes]:
         async for chunk in stream(part):
             yield chunk
-        raise PortError("pull", "cut", retriable=True)
+        raise DriverError("pull", "cut", retriable=True)
 
     assert await storage.blobs.partial(name) == 0
     for upto in (1 << 20, 3 << 20):
         begun = await storage.blobs.partial(name)
-        with pytest.raises(PortError, match="cut"):
+        with pytest.raises(DriverError, match="cut"):
             await storage.blobs.ingest(breaking(data[begun:upto]), name, size=len(data), resume=True)
         assert await storage.blobs.partial(name) == upto
         assert (await storage.layers.inventory()).partial == (name,)
@@ -143,7 +143,7 @@ async def test_what_came_wrong_is_not_gone_on_with(storage: LinuxStorage, wrong:
     data = os.urandom(2 << 20)
     name = Digest(digest(data))
     bad = data[:-1] + bytes([data[-1] ^ 1]) if wrong == "byte" else data + b"more"
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await storage.blobs.ingest(stream(bad), name, size=len(data), resume=True)
     assert refused.value.retriable
     assert await storage.blobs.partial(name) == 0
@@ -225,9 +225,9 @@ async def test_a_layer_waits_for_the_one_below_also_when_another_gives_that_up(s
 async def test_a_layer_that_is_not_the_promised_one_leaves_nothing(storage: LinuxStorage) -> None:
     blob, kind = compressed(layer_of({"f": b"x"}), "gzip")
     descriptor = await storage.blobs.ingest(stream(blob))
-    with pytest.raises(PortError, match="don't match image configuration") as refused:
+    with pytest.raises(DriverError, match="don't match image configuration") as refused:
         await storage.layers.unpack(descriptor.digest, kind, DiffID(digest(b"other")), None)
-    assert refused.value.fault is Fault.INVALID
+    assert refused.value.kind is ErrorKind.INVALID
     assert (await storage.layers.inventory()).layers == ()
     assert nothing_left(storage)
 
@@ -247,9 +247,9 @@ async def test_a_truncated_layer_is_refused(storage: LinuxStorage) -> None:
     layer = layer_of({"f": os.urandom(200_000)})
     for blob in (compressed(layer, "gzip")[0][:-5000], compressed(layer, "zstd")[0][:-5000], layer[:100_000]):
         descriptor = await storage.blobs.ingest(stream(blob))
-        with pytest.raises(PortError) as refused:
+        with pytest.raises(DriverError) as refused:
             await storage.layers.unpack(descriptor.digest, "", DiffID(digest(layer)), None)
-        assert refused.value.fault is Fault.INVALID
+        assert refused.value.kind is ErrorKind.INVALID
     assert (await storage.layers.inventory()).layers == ()
 
 
@@ -303,9 +303,9 @@ async def test_the_read_write_layer_is_kept_until_it_is_discarded(storage: Linux
 
 
 async def test_a_root_over_a_missing_layer_is_refused(storage: LinuxStorage) -> None:
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await storage.rootfs.prepare(CONTAINER, [ChainID(digest(b"nothing"))], volatile=False)
-    assert refused.value.fault is Fault.NOT_FOUND
+    assert refused.value.kind is ErrorKind.NOT_FOUND
 
 
 async def test_a_layer_of_another_boot_is_made_again_unless_durable(storage: LinuxStorage) -> None:

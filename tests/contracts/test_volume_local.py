@@ -21,7 +21,7 @@ from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
 from engine.drivers.linux.volume.plugged import PluggedVolumes
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.e2e.security.test_swapped_files import repeating
 
 pytestmark = pytest.mark.root
@@ -70,16 +70,16 @@ async def test_options_that_make_no_sense_are_refused(
     volumes: LocalVolumes, options: dict[str, str], words: str
 ) -> None:
     """VOL-07."""
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await volumes.create(NAME, options)
-    assert (refused.value.fault, refused.value.message) == (Fault.INVALID, words)
+    assert (refused.value.kind, refused.value.message) == (ErrorKind.INVALID, words)
 
 
 async def test_a_name_that_could_be_a_path_is_refused(volumes: LocalVolumes) -> None:
     for name in ("../etc", "a/b", ".x"):
-        with pytest.raises(PortError) as refused:
+        with pytest.raises(DriverError) as refused:
             await volumes.create(VolumeName(name), {})
-        assert refused.value.fault is Fault.INVALID
+        assert refused.value.kind is ErrorKind.INVALID
 
 
 async def test_a_tmpfs_is_mounted_at_first_use_and_gone_after_the_last(volumes: LocalVolumes) -> None:
@@ -90,9 +90,9 @@ async def test_a_tmpfs_is_mounted_at_first_use_and_gone_after_the_last(volumes: 
     assert await volumes.mount(NAME, options) == await volumes.mount(NAME, options) == path
     assert os.stat(path).st_uid == 1000
     assert os.statvfs(path).f_flag & os.ST_NOEXEC
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await volumes.remove(NAME)
-    assert refused.value.fault is Fault.CONFLICT
+    assert refused.value.kind is ErrorKind.CONFLICT
     await volumes.unmount(NAME, options)
     await volumes.unmount(NAME, options)
     assert not is_mount_point(path)
@@ -113,7 +113,7 @@ async def test_a_bind_shows_the_device_and_can_be_read_only(volumes: LocalVolume
 
 async def test_a_mount_that_fails_says_why_and_leaves_nothing(volumes: LocalVolumes) -> None:
     options = {"type": "none", "device": "/nowhere/at/all", "o": "bind,password=whale"}
-    with pytest.raises(PortError, match="failed to mount local volume: .*no such file or directory") as refused:
+    with pytest.raises(DriverError, match="failed to mount local volume: .*no such file or directory") as refused:
         await volumes.mount(NAME, options)
     assert "whale" not in refused.value.message
     await volumes.remove(NAME)
@@ -204,7 +204,7 @@ async def test_a_fill_that_fails_keeps_what_others_wrote_meanwhile(volumes: Loca
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(write_during_the_fill)
-        with pytest.raises(PortError, match="no space left"):
+        with pytest.raises(DriverError, match="no space left"):
             await volumes.fill([Fill(NAME, "/data")], (str(tmp_path / "image"),))
     assert os.listdir(path) == ["of-a-container"]
 
@@ -230,7 +230,7 @@ async def test_a_plugin_that_swaps_its_mount_point_gets_no_folder_of_the_host(tm
     seen: set[str] = set()
     with repeating(lambda: kernel.exchange(f"{tmp_path}/plugin/volume", f"{tmp_path}/plugin/link")):
         for _ in range(100):
-            with contextlib.suppress(PortError):
+            with contextlib.suppress(DriverError):
                 seen.update(os.listdir(await volumes.mount(NAME, {PLUGIN: "shelf"})))
             await volumes.unmount(NAME, {PLUGIN: "shelf"})
     assert not seen

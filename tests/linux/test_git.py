@@ -15,7 +15,7 @@ import pytest
 from engine.drivers.interfaces.repositories import Checkout, Commit, Repository
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.linux.storage.git import LinuxRepositories, _host_trees
-from engine.errors import PortError
+from engine.errors import DriverError
 
 pytestmark = pytest.mark.root
 
@@ -90,13 +90,13 @@ async def test_what_is_not_there_is_said_so(served: tuple[Path, str], tmp_path: 
     )):  # fmt: skip
         into = tmp_path / str(number)
         into.mkdir()
-        with pytest.raises(PortError, match=words):
+        with pytest.raises(DriverError, match=words):
             await check_out(Repository(url=url), wanted, str(into))
 
 
 async def test_a_password_goes_to_the_server_and_into_no_message(served: tuple[Path, str], tmp_path: Path) -> None:
     url = served[1].replace("http://", "http://me:hidden@")
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await check_out(Repository(url=url), Checkout(reference="no"), str(tmp_path / "work"))
     assert "hidden" not in str(refused.value) and "hidden" not in repr(Repository(url=url))
     assert Server.asked_as == "basic bWU6aGlkZGVu"
@@ -116,7 +116,7 @@ async def test_a_submodule_never_brings_files_of_the_host(served: tuple[Path, st
         git(work, "update-server-info")
         into = tmp_path / f"into-{len(os.listdir(tmp_path))}"
         into.mkdir()
-        with pytest.raises(PortError):
+        with pytest.raises(DriverError):
             await check_out(Repository(url=url), Checkout(), str(into))
         assert not (tmp_path / "made").exists()
 
@@ -127,7 +127,7 @@ async def test_a_repository_above_the_data_root_is_ignored(tmp_path: Path) -> No
     git(tmp_path, "init", "-q")
     git(tmp_path, "config", "core.gitProxy", str(proxy))
     (into := tmp_path / "data/builds/diff").mkdir(parents=True)
-    with pytest.raises(PortError):
+    with pytest.raises(DriverError):
         await check_out(Repository(url="git://127.0.0.1:1/repository"), Checkout(), str(into))
     assert not (tmp_path / "ran").exists()
 

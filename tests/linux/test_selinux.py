@@ -11,7 +11,7 @@ from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.container.selinux import SecurityLabels, labels_of, unused_level
 from engine.config.daemon import ConfigError
 from engine.drivers.linux.host.selinux import XATTR, relabel, usual_labels
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 
 USUAL = SecurityLabels(process="u:r:t:s0", mount="u:o:f:s0")
 
@@ -71,5 +71,5 @@ def test_a_tree_is_labelled_but_not_where_its_links_lead(tmp_path: Path) -> None
     found = [os.getxattr(tmp_path / name, XATTR).decode() for name in ("tree", "tree/inner", "outside")]
     assert found == [f"{label}\0", f"{label}\0", f"{label}:c1\0"]
     (tmp_path / "home").symlink_to("/home/no-such-user")
-    with pytest.raises(PortError, match="not allowed"):
+    with pytest.raises(DriverError, match="not allowed"):
         relabel(str(tmp_path / "home"), label)

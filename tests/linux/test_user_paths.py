@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from engine.drivers.linux.host import user_paths
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.servers.share import mounted_share
 
 pytestmark = pytest.mark.root
@@ -23,7 +23,7 @@ async def exists(path: Path | str) -> bool:
 
 async def test_a_dead_share_fails_only_its_own_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fails(path: str) -> None:
-        with pytest.raises(PortError, match="its file system does not answer"):
+        with pytest.raises(DriverError, match="its file system does not answer"):
             await exists(path)
 
     (tmp_path / "absolute").symlink_to(tmp_path / "n a ß")

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import trio
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.simulation.disk import Disk
 
 T = TypeVar("T")
@@ -65,7 +65,7 @@ class Faults:
             raise self._refusal(verb, "before")
         if writes and self.disk.full:
             self.told.append(f"{trio.current_time():.3f} {verb} finds the disk full")
-            raise PortError(verb, "no space left on device", fault=Fault.DISK_FULL, errno=28, retriable=True)
+            raise DriverError(verb, "no space left on device", kind=ErrorKind.DISK_FULL, errno=28, retriable=True)
         done = effect()
         if prompt:
             return done
@@ -84,14 +84,14 @@ class Faults:
         else:
             await trio.lowlevel.checkpoint()
 
-    def _refusal(self, verb: str, when: str) -> PortError:
+    def _refusal(self, verb: str, when: str) -> DriverError:
         self.told.append(f"{trio.current_time():.3f} {verb} refused {when} its effect")
-        return PortError(verb, f"simulated fault of {verb}", errno=5, retriable=self.random.random() < 0.5)
+        return DriverError(verb, f"simulated fault of {verb}", errno=5, retriable=self.random.random() < 0.5)
 
     @staticmethod
     def _check(gate: Gate, verb: str) -> None:
         if gate.shut:
-            raise PortError(verb, "this engine is dead")
+            raise DriverError(verb, "this engine is dead")
 
 
 class SimulatedClock:

@@ -31,7 +31,7 @@ from engine.api.http.app import EngineApp
 from engine.api.http.peer import Peer
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon.engine import Engine
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.planning import transactions
 from tests.simulation.disk import Files
 from tests.simulation.drivers.all_drivers import HOST_PROFILE, simulated_drivers
@@ -105,7 +105,7 @@ class Complaints(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         error = record.exc_info[1] if record.exc_info else None
-        if error is not None and not isinstance(error, PortError) and self.alive():
+        if error is not None and not isinstance(error, DriverError) and self.alive():
             trace = "".join(traceback.format_exception(error))
             self.found.append(f"{record.getMessage()}: {error!r}\n{trace}")
 
@@ -167,7 +167,7 @@ class Lives:
                             await trio.sleep_forever()
                         finally:  # also if the engine ends by itself, which is reported below
                             self._let_nobody_in()
-        except* (PortError, ConfigError) as group:
+        except* (DriverError, ConfigError) as group:
             # A start may fail because of a fault; a service manager would start the engine again.
             if not self._faults.on or self.engine is not None:
                 raise

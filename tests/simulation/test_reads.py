@@ -32,7 +32,7 @@ def test_reads_do_not_wait_for_a_driver_that_does_not_answer(tmp_path: Path, ver
                     await world.ask("GET", path, status=200)
                     assert trio.current_time() == began, path
             go_on.set()
-        await world.at_rest()
+        await world.wait_until_settled()
         assert world.state("web").status is (Status.EXITED if ends else Status.RUNNING)
 
     play(tmp_path, story)

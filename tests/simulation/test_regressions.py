@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from engine.aggregates.container.lifecycle import Status
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.planning.builder.requests import ArchiveBuild
 from tests.simulation.checkers import settled
 from tests.simulation.faults import Faults, SimulatedClock
@@ -47,7 +47,7 @@ class World:
         assert self.lives.engine is not None
         return self.lives.engine.reactor_context.views.containers.find(name)
 
-    async def at_rest(self) -> None:
+    async def wait_until_settled(self) -> None:
         """Wait until everything has its outcome, and check that machine and log agree."""
         wrong: list[str] = ["nobody looked"]
         for _ in range(200):
@@ -70,7 +70,7 @@ class World:
             left -= 1
             if after:
                 await perform(gate, asked, effect, **options)
-            raise PortError(verb, f"simulated fault of {verb}", errno=5)
+            raise DriverError(verb, f"simulated fault of {verb}", errno=5)
 
         faults.perform = refusing  # type: ignore[method-assign, assignment]
 
@@ -129,7 +129,7 @@ def test_an_undo_that_is_refused_is_done_before_the_failure_is_told(tmp_path: Pa
         await world.ask("POST", "/containers/web/start", status=500)
         assert world.machine.published == {}
         await world.ask("POST", "/containers/web/start", status=204)
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -143,7 +143,7 @@ def test_a_pause_that_fails_leaves_nothing_frozen(tmp_path: Path) -> None:
         world.refuse("freeze", after=True)
         await world.ask("POST", "/containers/web/pause", status=500)
         assert world.state("web").status is Status.RUNNING
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -177,7 +177,7 @@ def test_a_container_leaves_a_network_only_when_its_start_is_over(tmp_path: Path
         faults.on = False
         assert world.state("web").endpoints == ()
         await world.ask("DELETE", "/networks/front", status=204)
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -199,7 +199,7 @@ def test_published_ports_lead_to_the_same_endpoint_after_a_restart_of_the_engine
         assert world.machine.published == published != {}
         await world.ask("POST", "/networks/back/disconnect", {"Container": "web"}, status=200)
         assert world.machine.published == {}
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -215,7 +215,7 @@ def test_a_restart_that_meets_a_stop_is_answered_and_leaves_the_container_runnin
             await trio.sleep(0.1)
             nursery.start_soon(partial(world.ask, "POST", "/containers/web/stop?t=1", status=204))
         assert world.state("web").status is Status.RUNNING
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -228,7 +228,7 @@ def test_a_start_holds_nothing_on_a_network_that_was_left_in_the_same_breath(tmp
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.ask, "POST", "/networks/bridge/disconnect", {"Container": "web"})
             nursery.start_soon(world.ask, "POST", "/containers/web/start")
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -242,7 +242,7 @@ def test_a_network_that_a_start_of_the_engine_could_not_make_again_is_made_later
         world.machine.reboot()
         world.refuse("create network", times=3)
         await world.ask("GET", "/containers/json", status=200)
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -261,7 +261,7 @@ def test_a_stop_that_waits_for_a_start_does_not_hold_up_the_end_of_the_engine(tm
             await trio.testing.wait_all_tasks_blocked()
             world.lives.stop()
         faults.on = False
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -284,7 +284,7 @@ def test_a_stop_goes_on_without_its_client(tmp_path: Path) -> None:
             with trio.move_on_after(0.0001):
                 await world.ask("POST", "/containers/web/stop")
         faults.on = False
-        await world.at_rest()
+        await world.wait_until_settled()
         assert world.state("web").status is Status.EXITED
 
     play(tmp_path, story)
@@ -302,7 +302,7 @@ def test_a_shared_namespace_outlives_its_owner_without_the_owners_interface(tmp_
             await world.ask("POST", f"/containers/{name}/start", status=204)
         for name in ("log", "web"):
             await world.ask("POST", f"/containers/{name}/kill", status=204)
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -315,7 +315,7 @@ def test_a_network_that_can_not_be_made_leaves_no_bridge(tmp_path: Path) -> None
         await world.ask("GET", "/networks", status=200)  # the default networks exist
         world.refuse("create network", after=True)
         await world.ask("POST", "/networks/create", {"Name": "front"}, status=500)
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -335,7 +335,7 @@ def test_a_pause_that_comes_too_late_does_not_freeze_the_next_run(tmp_path: Path
             world.machine.end(first, 1)
             await trio.sleep(5)
             go_on.set()
-        await world.at_rest()
+        await world.wait_until_settled()
         assert (world.state("web").status, world.state("web").run) == (Status.RUNNING, 2)
 
     play(tmp_path, story)
@@ -353,7 +353,7 @@ def test_a_start_that_is_begun_again_and_fails_earlier_gives_back_what_it_had_ma
             assert world.machine.published
             world.refuse("open sandbox")
             world.lives.die()
-        await world.at_rest()
+        await world.wait_until_settled()
         assert (world.state("web").status, world.machine.published) == (Status.CREATED, {})
 
     play(tmp_path, story)
@@ -371,7 +371,7 @@ def test_a_kill_that_hears_late_of_its_success_does_not_thaw_the_next_run(tmp_pa
         await world.ask("POST", "/containers/web/start", status=204)
         await world.ask("POST", "/containers/web/pause", status=204)
         go_on.set()
-        await world.at_rest()
+        await world.wait_until_settled()
         assert world.state("web").status is Status.PAUSED
 
     play(tmp_path, story)
@@ -388,7 +388,7 @@ def test_a_volume_that_is_removed_while_its_creation_fails_leaves_no_directory(t
             await trio.sleep(0.05)
             await world.ask("DELETE", "/volumes/logs", status=204)
             made.set()
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -408,7 +408,7 @@ def test_a_volume_that_is_removed_while_it_is_made_leaves_no_directory(tmp_path:
             made.set()
             await trio.sleep(1)
             removed.set()
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -425,7 +425,7 @@ def test_a_volume_that_is_removed_before_it_is_made_needs_no_directory_removed(t
             world.refuse("remove volume", times=9)
             made.set()
         assert world.machine.volumes == {}
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)
 
@@ -462,7 +462,10 @@ def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp
         assert world.lives.engine is not None
         builds = await world.lives.engine._reactors.builds.service()
         assert (
-            await cancel_everywhere(lambda: builds.build_archive(wish, once(context), ignore, CAUSE), world.at_rest) > 8
+            await cancel_everywhere(
+                lambda: builds.build_archive(wish, once(context), ignore, CAUSE), world.wait_until_settled
+            )
+            > 8
         )
 
     play(tmp_path, story)
@@ -482,6 +485,6 @@ def test_a_start_drops_the_results_on_a_step_that_an_interrupted_build_ran_again
             nursery.start_soon(die_in_the_process, world)
             with pytest.raises(Cut):
                 await world.ask("POST", "/build?t=built&nocache=1", context)
-        await world.at_rest()
+        await world.wait_until_settled()
 
     play(tmp_path, story)

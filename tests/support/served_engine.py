@@ -34,11 +34,11 @@ from engine.drivers.linux.host.devices import LinuxHostDevices
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.entropy import SystemEntropy
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.eventlog.vault import Vault
 from engine.eventlog.write.application import Application
 from engine.operations.container.volume_mounts import VolumeMounts
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.facade import Images
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
@@ -106,7 +106,7 @@ class MemoryRegistry:
         if key not in self.manifests:
             words = f"manifest for {reference.familiar} not found: " if to_pull else ""
             words += "manifest unknown: manifest unknown"
-            raise PortError("pull manifest", words, fault=Fault.NOT_FOUND)
+            raise DriverError("pull manifest", words, kind=ErrorKind.NOT_FOUND)
         kind, body = self.manifests[key]
         descriptor = Descriptor(media_type=kind, digest=Digest(digest(body)), size=len(body))
         return RemoteManifest(descriptor=descriptor, body=body)
@@ -125,7 +125,7 @@ class MemoryRegistry:
                 await trio.lowlevel.checkpoint()
                 yield data[start : min(start + 65536, stop)]
             if stop < len(data):
-                raise PortError("pull blob", "connection reset by peer", retriable=True)
+                raise DriverError("pull blob", "connection reset by peer", retriable=True)
         finally:
             self.ended.append(wanted)
 
@@ -176,7 +176,7 @@ class MemoryRegistry:
         await trio.lowlevel.checkpoint()
         if self.refuse:
             words, self.refuse = self.refuse, ""
-            raise PortError("push", words, fault=Fault.FORBIDDEN)
+            raise DriverError("push", words, kind=ErrorKind.FORBIDDEN)
         for key in (reference.tag, digest(body)):
             self.manifests[f"{reference.repository}:{key}"] = (descriptor.media_type, body)
 
@@ -188,7 +188,7 @@ class MemoryRegistry:
 
     async def login(self, server: str, credentials: Credentials) -> str:
         if credentials.password != "right":
-            raise PortError("login", "unauthorized: incorrect username or password", fault=Fault.UNAUTHORIZED)
+            raise DriverError("login", "unauthorized: incorrect username or password", kind=ErrorKind.UNAUTHORIZED)
         return "identity"
 
 
@@ -204,7 +204,7 @@ class RememberedNetworks:
         await trio.lowlevel.checkpoint()
         if self.refuse:
             words, self.refuse = self.refuse, ""
-            raise PortError("create network", words)
+            raise DriverError("create network", words)
         self.made[spec.network_id] = spec
 
     async def prepare(self) -> None:
@@ -241,7 +241,7 @@ class DirectoryVolumes:
     async def remove(self, name: VolumeName) -> None:
         if self.refuse:
             words, self.refuse = self.refuse, ""
-            raise PortError("remove volume", words)
+            raise DriverError("remove volume", words)
         for path in sorted((self.root / name).rglob("*"), reverse=True):
             path.rmdir() if path.is_dir() else path.unlink()
         (self.root / name).rmdir()
@@ -261,15 +261,15 @@ class TestEngine:
     __test__ = False
 
     def __init__(
-        self, data_root: Path, reactor_context: ReactorContext, storage: LinuxStorage, service: Images, ports: Any
+        self, data_root: Path, reactor_context: EngineContext, storage: LinuxStorage, service: Images, drivers: Any
     ) -> None:
         self.data_root = data_root
         self.reactor_context = reactor_context
         self.storage = storage
         self.images = service
-        self.networks: RememberedNetworks = ports.networks
-        self.volumes: DirectoryVolumes = ports.volumes
-        self.registry: Any = ports.registry
+        self.networks: RememberedNetworks = drivers.networks
+        self.volumes: DirectoryVolumes = drivers.volumes
+        self.registry: Any = drivers.registry
         self.served: Served
 
     async def execute(self, *commands: Command) -> None:
@@ -325,7 +325,7 @@ async def running_engine(
     views = empty_views()
     application = Application(data_root, deciders=ALL_DECIDERS, clock=SystemClock(), projections=views.all())
     storage = LinuxStorage(str(data_root))
-    ports = types.SimpleNamespace(
+    drivers = types.SimpleNamespace(
         registry=registry_port or MemoryRegistry(),
         networks=RememberedNetworks(),
         devices=LinuxHostDevices(),
@@ -339,19 +339,19 @@ async def running_engine(
         repositories=None,
     )
     async with application.running(), Vault(data_root / "keys.db", SystemEntropy()).running() as vault:
-        reactor_context = ReactorContext(
+        reactor_context = EngineContext(
             application=application,
             views=views,
             vault=vault,
             clock=SystemClock(),
             entropy=SystemEntropy(),
-            ports=ports,
+            drivers=drivers,
             host_profile=mock.Mock(platform=HOST, rules=RuleFacts(cpus=frozenset({0}))),
             config=config,
             engine_id="host",
         )
         service = Images(reactor_context, retry_step_s=0.0)
-        engine = TestEngine(data_root, reactor_context, storage, service, ports)
+        engine = TestEngine(data_root, reactor_context, storage, service, drivers)
         if prepare is not None:
             await prepare(engine)
         async with trio.open_nursery() as nursery:
@@ -359,13 +359,13 @@ async def running_engine(
                 application=application,
                 pump=application.pump,
                 views=views,
-                ports=ports,
+                drivers=drivers,
                 config=config,
                 images=service,
                 facts=RuleFacts(cpus=frozenset({0})),
                 vault=vault,
                 ephemeral=None,
-                sizes=Sizes(ports.rootfs, ports.volumes, ports.layers, views, nursery),
+                sizes=Sizes(drivers.rootfs, drivers.volumes, drivers.layers, views, nursery),
                 host_routes=lambda: ("172.18.0.0/16",),
             )
 

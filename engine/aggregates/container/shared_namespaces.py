@@ -24,7 +24,7 @@ class Kind(Enum):
     IPC = "IPC"
 
 
-def donors(host: HostConfig) -> dict[Kind, str]:
+def namespace_owners(host: HostConfig) -> dict[Kind, str]:
     """The containers whose namespaces are shared, by id."""
     modes = {Kind.NETWORK: host.network_mode, Kind.PID: host.pid_mode, Kind.IPC: host.ipc_mode}
     return {kind: mode.partition(":")[2] for kind, mode in modes.items() if mode.startswith("container:")}
@@ -32,7 +32,7 @@ def donors(host: HostConfig) -> dict[Kind, str]:
 
 def dependencies(state: ContainerState) -> tuple[ContainerID, ...]:
     """The other containers that must run before this one starts."""
-    shared = (ContainerID(reference) for reference in donors(state.host).values())
+    shared = (ContainerID(reference) for reference in namespace_owners(state.host).values())
     found = dict.fromkeys((*shared, *(link.container_id for link in state.links)))
     return tuple(other for other in found if other != state.container_id)
 
@@ -56,7 +56,7 @@ def by_dependency(states: Iterable[ContainerState]) -> tuple[ContainerState, ...
     return tuple(ordered.values())
 
 
-def check_donor(state: ContainerState, donor: ContainerState, kind: Kind) -> None:
+def check_namespace_owner(state: ContainerState, donor: ContainerState, kind: Kind) -> None:
     """Raises Rejected: CONFLICT unless the donor runs (SYSTEM for pids), INVALID if its IPC namespace is private."""
     if donor.container_id == state.container_id:
         raise Rejected(Reason.SYSTEM, f"cannot join own {kind.value} namespace")

@@ -26,7 +26,7 @@ ALREADY_JOINED = (
 NOT_JOINED = "This node is not part of a swarm"
 
 
-class AddressWishes(msgspec.Struct, frozen=True, kw_only=True):
+class AddressRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Addresses as users give them: an address or an interface, with or without a port."""
 
     listen: str = ""
@@ -44,7 +44,7 @@ class NodeAddresses(msgspec.Struct, frozen=True, kw_only=True):
     advertise: str
     local: str
     data_path: str = ""
-    requested: AddressWishes | None = None
+    requested: AddressRequest | None = None
     has_data_path: bool = False
 
 

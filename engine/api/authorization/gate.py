@@ -27,7 +27,7 @@ from engine.api.risks import RISKS, warnings_of
 from engine.config.authorization import Client, Rule, denial, unmatched_patterns
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.interfaces.plugins import AUTHORIZATION
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 
 logger = logging.getLogger("ishmael.authorization")
 
@@ -54,19 +54,19 @@ class Gate:
             logger.warning("%s", warning)
         for name in self._plugins:
             try:
-                await self._context.ports.plugins.find(name, AUTHORIZATION, patient=True)
-            except PortError as error:
+                await self._context.drivers.plugins.find(name, AUTHORIZATION, patient=True)
+            except DriverError as error:
                 raise ConfigError(f"error validating authorization plugin: {error.message}") from error
         user_name.cache_clear()
         _group_name.cache_clear()
 
     async def __call__(self, request: EngineRequest, route: Route) -> Response:
-        """Raises Rejected(FORBIDDEN), or PortError if a plugin fails: then nothing is allowed either."""
+        """Raises Rejected(FORBIDDEN), or DriverError if a plugin fails: then nothing is allowed either."""
         async with self._recording(request):
             self._check_rules(request)
         if not self._plugins:
             return await route()
-        port = self._context.ports.plugins
+        port = self._context.drivers.plugins
         async with self._recording(request):
             question = await plugins.question_of(request)
             await plugins.ask(port, self._plugins, plugins.REQUEST, question)
@@ -94,7 +94,7 @@ class Gate:
     async def _recording(self, request: EngineRequest) -> AsyncIterator[None]:
         try:
             yield
-        except (Rejected, PortError) as error:
+        except (Rejected, DriverError) as error:
             subject = str(next(iter((request.view_args or {}).values()), request.args.get("name", "")))
             refusal = Refusal(action=request.action, subject=subject, message=error.message, denied=True)
             await self._refusals.record(refusal, cause_of(request))

@@ -20,7 +20,7 @@ from werkzeug.datastructures import Headers
 from engine.api.http.json_bodies import is_json
 from engine.api.http.request import WHOLE_BODY_BYTES_MAX, EngineRequest
 from engine.drivers.interfaces.plugins import Answer, Plugins
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 
 REQUEST, RESPONSE = "AuthZPlugin.AuthZReq", "AuthZPlugin.AuthZRes"
 _CREDENTIALS = frozenset({"authorization", "x-registry-auth", "x-registry-config"})
@@ -48,12 +48,12 @@ class Decision(Answer, frozen=True):
 
 
 async def ask(port: Plugins, names: Sequence[str], method: str, question: Question) -> None:
-    """Ask each plugin in turn. Raises Rejected(FORBIDDEN) at the first denial, PortError at the first failure."""
+    """Ask each plugin in turn. Raises Rejected(FORBIDDEN) at the first denial, DriverError at the first failure."""
     for name in names:
         try:
             decision = await port.call(name, method, question, Decision)
-        except PortError as error:
-            raise PortError("authorize", f"plugin {name} failed with error: {error.message}") from error
+        except DriverError as error:
+            raise DriverError("authorize", f"plugin {name} failed with error: {error.message}") from error
         if not decision.allow:
             raise Rejected(Reason.FORBIDDEN, f"authorization denied by plugin {name}: {decision.msg}")
 

@@ -213,7 +213,7 @@ class Connection:
 
     async def release(self) -> tuple[trio.SocketStream, bytes]:
         """Stop reading, and return the stream with data that was read after the request. `finish` must follow. Raises
-        RuntimeError unless this is an HTTP/1.1 request, or if it was released before; PortError if the client has
+        RuntimeError unless this is an HTTP/1.1 request, or if it was released before; DriverError if the client has
         disconnected."""
         if self._released is not None:
             raise RuntimeError("a connection can be hijacked only once")

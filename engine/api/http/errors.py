@@ -1,6 +1,6 @@
 """Converts exceptions to Docker's responses. Only this module assigns status codes to errors.
 
-`Rejected` and `PortError` have messages for the client. Anything else is a bug: the client gets its message, as from
+`Rejected` and `DriverError` have messages for the client. Anything else is a bug: the client gets its message, as from
 dockerd, and the traceback is logged.
 """
 
@@ -15,7 +15,7 @@ from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 
 from engine.api.http.responses import empty, json_response
 from engine.concurrency.bulkhead import Bulkhead
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 
 log = logging.getLogger(__name__)
 bugs = Bulkhead("a request")
@@ -32,16 +32,16 @@ STATUS_OF_REASON = {
     Reason.UNAVAILABLE: 503,
     Reason.SYSTEM: 500,
 }
-STATUS_OF_FAULT = {
-    Fault.SYSTEM: 500,
-    Fault.INVALID: 400,
-    Fault.NOT_FOUND: 404,
-    Fault.CONFLICT: 409,
-    Fault.FORBIDDEN: 403,
-    Fault.UNAUTHORIZED: 401,
-    Fault.UNAVAILABLE: 503,
-    Fault.NOT_IMPLEMENTED: 501,
-    Fault.DISK_FULL: 500,  # Docker's clients do not know 507
+STATUS_OF_ERROR_KIND = {
+    ErrorKind.SYSTEM: 500,
+    ErrorKind.INVALID: 400,
+    ErrorKind.NOT_FOUND: 404,
+    ErrorKind.CONFLICT: 409,
+    ErrorKind.FORBIDDEN: 403,
+    ErrorKind.UNAUTHORIZED: 401,
+    ErrorKind.UNAVAILABLE: 503,
+    ErrorKind.NOT_IMPLEMENTED: 501,
+    ErrorKind.DISK_FULL: 500,  # Docker's clients do not know 507
 }
 
 PAGE_NOT_FOUND = "page not found"
@@ -54,8 +54,8 @@ def status_and_message(error: BaseException) -> tuple[int, str]:
     match unwrap(error):
         case Rejected() as rejected:
             return STATUS_OF_REASON[rejected.reason], rejected.message
-        case PortError() as refused:
-            return STATUS_OF_FAULT[refused.fault], refused.message
+        case DriverError() as refused:
+            return STATUS_OF_ERROR_KIND[refused.kind], refused.message
         case NotFound() | MethodNotAllowed():  # Docker's clients do not distinguish them
             return 404, PAGE_NOT_FOUND
         case HTTPException() as refused_by_quart:
@@ -82,7 +82,7 @@ def raw_response(status: int, message: str) -> bytes:
 
 
 def is_bug(error: BaseException) -> bool:
-    return not isinstance(unwrap(error), Rejected | PortError | HTTPException)
+    return not isinstance(unwrap(error), Rejected | DriverError | HTTPException)
 
 
 def unwrap(error: BaseException) -> BaseException:

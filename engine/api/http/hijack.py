@@ -20,7 +20,7 @@ from engine.api.http.request import EngineRequest
 from engine.api.http.responses import empty
 from engine.api.http.sending import send_at_once
 from engine.api.http.versions import COMMON_HEADERS
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 if TYPE_CHECKING:
     from engine.api.http.connection import Connection
@@ -112,12 +112,12 @@ async def hijack(
     """Take the connection out of HTTP, send the headers, and yield the socket. Read the request's body first. answer:
     replaces the usual headers.
 
-    Until the block is entered, an exception becomes a normal HTTP error, so make all checks before. Raises PortError
+    Until the block is entered, an exception becomes a normal HTTP error, so make all checks before. Raises DriverError
     (NOT_IMPLEMENTED) with HTTP/2, which has no socket to pass on.
     """
     connection = cast("Connection | None", request.state.get("connection"))
     if connection is None or request.http_version.startswith("2"):
-        raise PortError("hijack", "this connection cannot be hijacked", fault=Fault.NOT_IMPLEMENTED)
+        raise DriverError("hijack", "this connection cannot be hijacked", kind=ErrorKind.NOT_IMPLEMENTED)
     upgrade = request.headers.get("Upgrade", "")
     stream, early_input = await connection.release()
     try:

@@ -38,7 +38,7 @@ from hypercorn.utils import parse_socket_addr
 
 from engine.api.http.app import EngineApp
 from engine.api.http.errors import log_interruption
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
 _REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
@@ -388,9 +388,9 @@ class EngineProtocol(H11Protocol):
 
     def forget_stream(self) -> bytes:
         """Release the current request for a hijack: nothing that it sends reaches the socket any more. Returns the data
-        that was read after it. Raises PortError if the client has disconnected."""
+        that was read after it. Raises DriverError if the client has disconnected."""
         if self.stream is None:
-            raise PortError("hijack", "the client has disconnected", fault=Fault.UNAVAILABLE)
+            raise DriverError("hijack", "the client has disconnected", kind=ErrorKind.UNAVAILABLE)
         self.stream.closed = True
         self.stream.send = _discard
         self.stream = None

@@ -20,7 +20,7 @@ from engine.api.http.errors import TOO_MUCH_MEMORY, bugs, is_bug, status_and_mes
 from engine.api.http.request import current_request
 from engine.api.http.responses import JSON
 from engine.concurrency.quotas import Charge
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 JSON_LINES = "application/jsonl"
 NDJSON = "application/x-ndjson"
@@ -117,7 +117,7 @@ def error_line(error: Exception) -> dict[str, object]:
     message = status_and_message(error)[1]
     if is_bug(error):
         bugs.report(error)
-    code = error.exit_code if isinstance(error, PortError) else 0
+    code = error.exit_code if isinstance(error, DriverError) else 0
     detail: dict[str, object] = {"code": code} if code else {}
     return {"errorDetail": {**detail, "message": message}, "error": message}
 
@@ -153,7 +153,7 @@ async def outlasting(engine: trio.Nursery, work: Callable[[], Awaitable[T]], cha
     for failure in failures:
         raise failure
     if not results:
-        raise PortError("engine", "the engine is stopping", fault=Fault.UNAVAILABLE, retriable=True)
+        raise DriverError("engine", "the engine is stopping", kind=ErrorKind.UNAVAILABLE, retriable=True)
     return results[0]
 
 

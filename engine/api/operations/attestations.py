@@ -31,9 +31,9 @@ class _Manifest(msgspec.Struct, frozen=True):
 async def statements(
     context: ApiContext, state: ImageState, types: Collection[str], *, bodies: bool
 ) -> Sequence[object]:
-    """Return `AttestationStatement`s. types: the wanted predicate types, or none for all. Raises PortError,
+    """Return `AttestationStatement`s. types: the wanted predicate types, or none for all. Raises DriverError,
     Rejected."""
-    index, blobs = context.views.images.main_index(state), context.ports.blobs
+    index, blobs = context.views.images.main_index(state), context.drivers.blobs
     index = index or next(reversed([*state.indexes]), index)  # only one platform has the name
     if not index or not state.indexes[index].attestations:
         return []

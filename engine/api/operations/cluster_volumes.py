@@ -24,7 +24,7 @@ from engine.api.http.request import request
 from engine.api.params import cause_of
 from engine.api.serializers.swarm import meta
 from engine.api.serializers.volumes import CreateVolumeBody
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.planning.swarm.specs import require
 from engine.planning.swarm.volume_requests import checked_availability, create_cluster_volume, forget_cluster_volume
 
@@ -37,7 +37,7 @@ class _UpdateBody(Value, frozen=True):
 
 
 class ClusterVolumes:
-    """For the current request. Methods raise Rejected and PortError."""
+    """For the current request. Methods raise Rejected and DriverError."""
 
     def __init__(self, context: ApiContext, manager: SwarmManager) -> None:
         self._context = context
@@ -66,7 +66,7 @@ class ClusterVolumes:
         context, settings = self._context, decode_json(msgspec.json.encode(body), VolumeSettings)
         volume_id = new_id(context.entropy.token(ID_BYTES))
         commands = create_cluster_volume(self._manager.views, settings, volume_id, context.clock.now_ns())
-        if not any(map(settings.is_of, context.ports.swarm().storage.plugins())):
+        if not any(map(settings.is_of, context.drivers.swarm().storage.plugins())):
             words = f'CSI plugin "{settings.driver}" not found: a cluster volume needs its plugin on every manager'
             raise Rejected(Reason.NOT_FOUND, words)
         await self._manager.execute(*map(self._encrypted, commands), cause=cause_of(request))
@@ -99,7 +99,7 @@ class ClusterVolumes:
         await manager.execute(RemoveClusterVolume(volume_id=volume.id, at=at), cause=cause)
         with trio.move_on_after(PLUGIN_S):
             if error := (await manager.until(CLUSTER_VOLUME, volume.id, lambda now: now.error)).error:
-                raise PortError(
+                raise DriverError(
                     "remove volume", f"volume {volume.name} is not removed yet; the swarm keeps trying: {error}"
                 )
 

@@ -35,11 +35,11 @@ from engine.api.operations import create_versions, plugin_drivers, volume_secret
 from engine.api.operations.guests import with_swarm_networks
 from engine.api.operations.image_platforms import find
 from engine.api.operations.refusals import Refusals
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.eventlog.network_secrets import encrypt_attachment
 from engine.planning import transactions
 from engine.planning.container import random_names
-from engine.planning.container.create import NewContainers, Plan, Request, checked_name, volumes_of
+from engine.planning.container.create import ContainerPlanner, Plan, Request, checked_name, volumes_of
 from engine.planning.volume import mount_options
 
 PLATFORM_SINCE = (1, 41)
@@ -71,7 +71,7 @@ class Creation:
         """Make all checks, then append the events. Raises Rejected; then only the refusal is recorded."""
         try:
             return await self._create(name, platform, cause)
-        except (Rejected, PortError) as error:
+        except (Rejected, DriverError) as error:
             body, subject = self._body, name.removeprefix("/")
             refusal = Refusal(action=CREATE_CONTAINER, subject=subject, image=body.image, message=error.message)
             secrets = [entry.partition("=")[2] for entry in body.env or ()]
@@ -112,7 +112,7 @@ async def erased_on_failure(context: ApiContext, container_id: ContainerID) -> A
     """Erase the key of a container that the block fails to create."""
     try:
         yield
-    except (Rejected, PortError):
+    except (Rejected, DriverError):
         await context.vault.erase(f"container:{container_id}")
         raise
 
@@ -129,10 +129,10 @@ class NewContainer:
     async def create(
         self, container_id: ContainerID, name: str, request: Request, cause: Cause, platform: str = ""
     ) -> Created:
-        """Call it inside `erased_on_failure`. Raises Rejected and PortError."""
+        """Call it inside `erased_on_failure`. Raises Rejected and DriverError."""
         context = self._context
         self._facts = await plugin_drivers.facts_for_container(context, request.host, cause)
-        planning = NewContainers(
+        planning = ContainerPlanner(
             context.views,
             context.config,
             self._facts,
@@ -163,7 +163,7 @@ class NewContainer:
         command = replace(plan.command, mounts=create_versions.points_of(plan.command.mounts, self._api_version))
         for point in command.mounts:
             if point.type == "bind" and not point.create_source:
-                await context.ports.host_paths.ensure(point.source, create=False)
+                await context.drivers.host_paths.ensure(point.source, create=False)
         command = replace(command, fills=any(self._may_fill(command, point) for point in command.mounts))
         owner, log = f"container:{command.container_id}", command.host.log_config
         networks = [await encrypt_attachment(context.vault, command.container_id, plain) for plain in command.networks]
@@ -182,7 +182,7 @@ class NewContainer:
         """Whether a volume may have to be filled from the image. Most need not, which saves a second commit."""
         if not point.copy_up:
             return False
-        ports, name = self._context.ports, VolumeName(point.name)
+        ports, name = self._context.drivers, VolumeName(point.name)
         volume = self._context.views.volumes.get(name)
         options = volume.local_options if volume is not None else self._new_options(point)
         lowers = ports.rootfs.lowers(command.layers)
@@ -195,20 +195,20 @@ class NewContainer:
 
     async def _volumes_ready(self, command: CreateContainer) -> None:
         """Wait until the volumes exist and are filled from the image, before the client gets its response. Raises
-        PortError if they cannot be filled; the container was removed then."""
+        DriverError if they cannot be filled; the container was removed then."""
         context = self._context
         if command.fills:
             after = await context.pump.until(CONTAINER, command.container_id, lambda now: not now.filling)
             if after.error:
                 await context.pump.until(CONTAINER, command.container_id, lambda now: now.status is Status.REMOVED)
-                raise PortError("create", f"failed to populate volume: {after.error}")
+                raise DriverError("create", f"failed to populate volume: {after.error}")
             return
         for name in transactions.volume_names(command.mounts):
             volume = context.views.volumes.get(name)
             if volume is not None:
-                with suppress(PortError):  # the start creates it again, and reports an error
+                with suppress(DriverError):  # the start creates it again, and reports an error
                     gone = partial(context.views.volumes.is_gone, name)
-                    await context.ports.volumes.create(name, volume.local_options, unless=gone)
+                    await context.drivers.volumes.create(name, volume.local_options, unless=gone)
 
     def _image(self, name: str, wanted: str) -> ImageState:
         """Find the image. A requested platform must match. Without a request, another platform is only a warning

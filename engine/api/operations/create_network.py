@@ -20,9 +20,9 @@ from engine.aggregates.values.ids import NetworkID
 from engine.api.context import ApiContext
 from engine.api.http.streaming import unaborted
 from engine.drivers.interfaces.drivers import network_drivers
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.eventlog.network_secrets import encrypt_settings
-from engine.planning.network.create import NewNetworks
+from engine.planning.network.create import NetworkPlanner
 from engine.planning.network.requests import CreateNetworkBody
 
 SETTLE_DEADLINE_S = 60.0
@@ -37,10 +37,10 @@ class NetworkCreation:
         self._choosing = trio.Lock()
 
     async def create(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
-        """Return the new network's id when its bridge exists. Raises Rejected, PortError."""
+        """Return the new network's id when its bridge exists. Raises Rejected, DriverError."""
         context = self._context
         routes = (*context.host_routes(), *await context.current_routes())
-        planning = NewNetworks(
+        planning = NetworkPlanner(
             context.views.networks,
             context.config,
             host_routes=routes,
@@ -49,7 +49,7 @@ class NetworkCreation:
         )
         planning.check(body)
         whole = planning.configured(body)
-        available = await network_drivers(context.ports, whole.driver, whole.ipam_driver, whole.options or {})
+        available = await network_drivers(context.drivers, whole.driver, whole.ipam_driver, whole.options or {})
         network_id = NetworkID(context.entropy.hex_id())
         async with self._choosing:
             settings = await encrypt_settings(context.vault, context.entropy, planning.settings(body, available))
@@ -61,16 +61,18 @@ class NetworkCreation:
                 )
         state = await self.settled(network_id, lambda state: state.settled, f"network {settings.name}")
         if state.status is NetworkStatus.FAILED:
-            raise PortError("create network", state.error, fault=Fault(state.fault) if state.fault else Fault.SYSTEM)
+            raise DriverError(
+                "create network", state.error, kind=ErrorKind(state.fault) if state.fault else ErrorKind.SYSTEM
+            )
         return network_id
 
     async def settled(
         self, network_id: NetworkID, predicate: Callable[[NetworkState], object], what: str
     ) -> NetworkState:
-        """Return the network when the kernel has applied the change. Raises PortError."""
+        """Return the network when the kernel has applied the change. Raises DriverError."""
         with trio.move_on_after(SETTLE_DEADLINE_S):
             return await self._context.pump.until(NETWORK, network_id, predicate)
-        raise PortError("network", f"{what}: the kernel has not followed within {SETTLE_DEADLINE_S:.0f} s")
+        raise DriverError("network", f"{what}: the kernel has not followed within {SETTLE_DEADLINE_S:.0f} s")
 
     @asynccontextmanager
     async def unused(self, state: NetworkState) -> AsyncIterator[None]:

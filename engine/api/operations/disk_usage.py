@@ -20,7 +20,7 @@ from engine.aggregates.values.ids import ChainID, ContainerID, VolumeName
 from engine.aggregates.volume import VolumeState, VolumeStatus
 from engine.drivers.interfaces.storage import LayerStore, RootFilesystems
 from engine.drivers.interfaces.volume import Volumes
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.projections.views import Views
 
 log = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ class Together(Generic[T]):
         self._under_way: _Outcome[T] | None = None
 
     async def get(self) -> T:
-        """Raises the PortError of the work."""
+        """Raises the DriverError of the work."""
         if self._under_way is None:
             self._under_way = _Outcome()
             self._nursery.start_soon(self._run, self._under_way, name="measuring")
@@ -130,11 +130,11 @@ class Together(Generic[T]):
     async def _run(self, outcome: _Outcome[T]) -> None:
         try:
             outcome.values.append(await self._work())
-        except PortError as error:
+        except DriverError as error:
             outcome.error = error
         except Exception as error:
             log.exception("measuring failed unexpectedly")
-            outcome.error = PortError("measure", str(error) or type(error).__name__)
+            outcome.error = DriverError("measure", str(error) or type(error).__name__)
         finally:
             self._under_way = None
             outcome.ended.set()
@@ -146,4 +146,4 @@ class _Outcome(Generic[T]):
     def __init__(self) -> None:
         self.ended = trio.Event()
         self.values: list[T] = []
-        self.error: PortError | None = None
+        self.error: DriverError | None = None

@@ -16,7 +16,7 @@ async def swarm_endpoints(
     context: ApiContext, stack: AsyncExitStack, container_id: str, network: str, config: EndpointConfig
 ) -> dict[str, EndpointConfig]:
     """Return the endpoints that replace the requested one, by network; none if the cluster has no such network. The
-    container must have them when the stack ends. Raises Rejected and PortError."""
+    container must have them when the stack ends. Raises Rejected and DriverError."""
     local = context.views.networks.lookup(network)
     guests = context.swarm.guests if context.swarm is not None else None
     if (

@@ -12,7 +12,7 @@ from engine.aggregates.container.commands import NoteContainer
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.ids import ContainerID
 from engine.api.context import ApiContext
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 
 logger = logging.getLogger("ishmael.notes")
 
@@ -24,5 +24,5 @@ async def note(context: ApiContext, container_id: ContainerID, cause: Cause, act
         await context.application.execute(command, cause=cause)
     except Rejected:
         return  # the container was removed meanwhile
-    except PortError as error:
+    except DriverError as error:
         logger.warning("cannot record an action for /events: %s", error.message)

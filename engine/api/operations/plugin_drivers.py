@@ -20,14 +20,14 @@ from engine.aggregates.values.volume.drivers import PLUGIN, of_plugin
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.api.context import ApiContext
 from engine.drivers.interfaces.plugins import LOG, VOLUME, Answer, VolumeAnswer, exists
-from engine.errors import PortError
+from engine.errors import DriverError
 
 
 async def facts_for_volumes(context: ApiContext, drivers: Iterable[str]) -> RuleFacts:
-    """Return the facts, with a record for each of these drivers that is a plugin. Raises PortError if one fails."""
+    """Return the facts, with a record for each of these drivers that is a plugin. Raises DriverError if one fails."""
     facts = context.facts
     for name in {*drivers} - {"", *facts.volume_drivers}:
-        if not await exists(context.ports.plugins, name, VOLUME):
+        if not await exists(context.drivers.plugins, name, VOLUME):
             break  # the rules refuse the request
         facts = replace(facts, volume_drivers={**facts.volume_drivers, name: of_plugin(name)})
     return facts
@@ -41,30 +41,32 @@ async def facts_for_container(context: ApiContext, host: HostConfig, cause: Caus
     for name in (*(mount.source for mount in mounts), *(bind.partition(":")[0] for bind in host.binds or ())):
         await adopt(context, name, cause)
     log = host.log_config.type or context.config.log_driver
-    if log not in ("none", *facts.log_drivers) and await exists(context.ports.plugins, log, LOG):
+    if log not in ("none", *facts.log_drivers) and await exists(context.drivers.plugins, log, LOG):
         options = frozenset({*(host.log_config.config or ()), *context.config.log_opts})  # the plugin checks them
         facts = replace(facts, log_drivers={**facts.log_drivers, log: LogDriver(name=log, options=options)})
     return facts
 
 
 async def create(context: ApiContext, command: CreateVolume) -> None:
-    """Have its plugin create a volume, if it has one and is new. Raises PortError."""
+    """Have its plugin create a volume, if it has one and is new. Raises DriverError."""
     if PLUGIN in (command.mount_options or {}) and context.views.volumes.get(command.name) is None:
         request = {"Name": command.name, "Opts": command.options}
         try:
-            await context.ports.plugins.call(command.driver, "VolumeDriver.Create", request, Answer)
-        except PortError as error:
-            raise PortError("create volume", f"create {command.name}: {error.message}") from error
+            await context.drivers.plugins.call(command.driver, "VolumeDriver.Create", request, Answer)
+        except DriverError as error:
+            raise DriverError("create volume", f"create {command.name}: {error.message}") from error
 
 
 async def find(context: ApiContext, name: str) -> VolumeState | None:
-    """Return a volume that a plugin has, and the log has not. Raises PortError if a plugin does not listen."""
+    """Return a volume that a plugin has, and the log has not. Raises DriverError if a plugin does not listen."""
     if RESTRICTED_NAME.fullmatch(name) and context.views.volumes.get(name) is None:
-        for plugin in await context.ports.plugins.available(VOLUME):
+        for plugin in await context.drivers.plugins.available(VOLUME):
             try:
-                if (await context.ports.plugins.call(plugin, "VolumeDriver.Get", {"Name": name}, VolumeAnswer)).volume:
+                if (
+                    await context.drivers.plugins.call(plugin, "VolumeDriver.Get", {"Name": name}, VolumeAnswer)
+                ).volume:
                     return _foreign(name, plugin)
-            except PortError as error:
+            except DriverError as error:
                 if error.retriable:  # any error of the plugin itself may mean "not found"
                     raise
     return None
@@ -83,10 +85,10 @@ async def adopt(context: ApiContext, name: str, cause: Cause) -> None:
 async def listed(context: ApiContext) -> tuple[list[VolumeState], list[str]]:
     """Return all such volumes, and a warning for each plugin that failed."""
     found, warnings = [], []
-    for plugin in await context.ports.plugins.available(VOLUME):
+    for plugin in await context.drivers.plugins.available(VOLUME):
         try:
-            answer = await context.ports.plugins.call(plugin, "VolumeDriver.List", {}, VolumeAnswer)
-        except PortError as error:
+            answer = await context.drivers.plugins.call(plugin, "VolumeDriver.List", {}, VolumeAnswer)
+        except DriverError as error:
             warnings.append(f"list {plugin}: {error.message}")
         else:
             found += [_foreign(one.name, plugin) for one in answer.volumes if not context.views.volumes.get(one.name)]
@@ -97,8 +99,8 @@ async def details(context: ApiContext, state: VolumeState) -> dict[str, object]:
     """Return `Status` and `Scope`, as far as the volume's plugin reports them."""
     found: dict[str, object] = {}
     if PLUGIN in state.local_options:
-        plugins = context.ports.plugins
-        with contextlib.suppress(PortError):
+        plugins = context.drivers.plugins
+        with contextlib.suppress(DriverError):
             await plugins.find(state.driver, VOLUME)
             volume = (await plugins.call(state.driver, "VolumeDriver.Get", {"Name": state.name}, VolumeAnswer)).volume
             if volume is not None and volume.status:

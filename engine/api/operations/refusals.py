@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.refusal import Refusal, ReportRefusal
 from engine.api.context import ApiContext
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.printable import printable, without_password
 
 logger = logging.getLogger("ishmael.refusals")
@@ -56,7 +56,7 @@ class Refusals:
         try:
             with trio.CancelScope(shield=True):
                 await self._context.application.execute(command, cause=replace(cause, causation=_cut(cause.causation)))
-        except PortError as error:
+        except DriverError as error:
             logger.warning("cannot record a refusal: %s", error.message)
 
     def _bucket(self, actor: str) -> _Bucket:

@@ -29,7 +29,7 @@ from engine.api.http.request import EngineRequest
 from engine.api.params import Query, cause_of, forgiven_credentials
 from engine.api.serializers.services import ServiceShapes, Shape, desired_state, node_of
 from engine.api.serializers.swarm import matches_labels
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.planning.container import random_names
 from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.orchestration.draft import Freshness
@@ -45,7 +45,7 @@ REGISTRY_S = 20.0
 
 
 class ServiceOperations:
-    """For one request. Methods raise Rejected and PortError."""
+    """For one request. Methods raise Rejected and DriverError."""
 
     def __init__(self, context: ApiContext, manager: SwarmManager) -> None:
         self._context = context
@@ -170,8 +170,10 @@ class ServiceOperations:
         if request.api_version >= CLIENTS_PIN_SINCE or not image or "sha256:" in image:
             return spec
         reference = parse(image).with_default_tag()
-        with trio.move_on_after(REGISTRY_S), contextlib.suppress(PortError, Rejected):
-            found = await self._context.ports.registry.manifest(reference, forgiven_credentials(request), to_pull=False)
+        with trio.move_on_after(REGISTRY_S), contextlib.suppress(DriverError, Rejected):
+            found = await self._context.drivers.registry.manifest(
+                reference, forgiven_credentials(request), to_pull=False
+            )
             return spec.with_container(replace(spec.container, image=f"{reference.familiar}@{found.descriptor.digest}"))
         self.warnings.append(
             f"image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} "

@@ -14,7 +14,7 @@ from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.aggregates.values.swarm.cluster import ID_BYTES, new_id
 from engine.api.context import ApiContext, SwarmManager
 from engine.drivers.interfaces.drivers import network_drivers
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.planning.network import config_networks, ipam
 from engine.planning.network.create import PREDEFINED_NAMES
 from engine.planning.network.requests import CreateNetworkBody
@@ -27,7 +27,7 @@ PLUGINS_S = 120.0
 
 
 class SwarmNetworks:
-    """For one request. Methods raise Rejected and PortError."""
+    """For one request. Methods raise Rejected and DriverError."""
 
     def __init__(self, context: ApiContext, manager: SwarmManager) -> None:
         self._context = context
@@ -88,7 +88,7 @@ class SwarmNetworks:
         if local is not None and not local.settings.of_swarm:
             raise Rejected(Reason.CONFLICT, f"network with name {body.name} already exists")
         config_networks.check(body)
-        available = await network_drivers(context.ports, body.driver, body.ipam_driver, body.options or {})
+        available = await network_drivers(context.drivers, body.driver, body.ipam_driver, body.options or {})
         ipam.check_drivers(body, available)
         driver = available.drivers.get(body.driver)
         plugin = driver if driver is not None and driver.is_plugin and driver.spans_nodes else None
@@ -104,7 +104,7 @@ class SwarmNetworks:
                 await self._manager.refresh()
                 continue
             if error := (await self._answered(network_id)).error:
-                raise PortError("create network", error)
+                raise DriverError("create network", error)
             return network_id
         raise Rejected(Reason.UNAVAILABLE, "too many networks are being created at once: try again")
 

@@ -24,7 +24,7 @@ async def encrypted(context: ApiContext, commands: Iterable[CreateVolume]) -> As
     """Yield the commands in a form that may enter the log. Afterwards, erase the keys that no volume has got.
 
     Raises:
-        PortError: A key cannot be stored.
+        DriverError: A key cannot be stored.
     """
     safe_commands: list[CreateVolume] = []
     try:

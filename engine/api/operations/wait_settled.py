@@ -13,7 +13,9 @@ from engine.aggregates.values.ids import ContainerID
 from engine.api.context import ApiContext
 
 
-async def at_rest(context: ApiContext, container_id: ContainerID, *, freezing: bool = False) -> ContainerState:
+async def wait_until_settled(
+    context: ApiContext, container_id: ContainerID, *, freezing: bool = False
+) -> ContainerState:
     """Return the container when no start is in progress. A command that is executed right after the return, without an
     `await` before it, is decided before any other. freezing: also wait for a pause or unpause; requests that end the
     container do not."""

@@ -27,12 +27,12 @@ from engine.api.http.responses import empty, json_response
 from engine.api.operations.create_network import SETTLE_DEADLINE_S, NetworkCreation
 from engine.api.operations.guests import swarm_endpoints
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, prune_until, record_prune
-from engine.api.operations.wait_settled import at_rest
+from engine.api.operations.wait_settled import wait_until_settled
 from engine.api.params import Query, cause_of
 from engine.api.routes.swarm.swarm import current
 from engine.api.serializers import networks as shapes
 from engine.drivers.interfaces.drivers import network_drivers
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.eventlog.network_secrets import encrypt_attachment
 from engine.planning import transactions
 from engine.planning.network import ipam
@@ -132,7 +132,7 @@ class NetworkRoutes:
         return SwarmNetworks(self._context, manager)
 
     async def create(self, body: CreateNetworkBody, cause: Cause) -> str:
-        driver = (await network_drivers(self._context.ports, body.driver, "", body.options or {})).drivers.get(
+        driver = (await network_drivers(self._context.drivers, body.driver, "", body.options or {})).drivers.get(
             body.driver
         )
         spans_nodes = driver is not None and driver.spans_nodes and not body.config_only
@@ -243,7 +243,7 @@ class NetworkRoutes:
         intent = ConnectContainer(
             container_id=container.container_id, at=self._context.clock.now_ns(), attachment=attachment
         )
-        container = await at_rest(self._context, container.container_id)
+        container = await wait_until_settled(self._context, container.container_id)
         commands = transactions.connect(
             container,
             intent,
@@ -266,7 +266,7 @@ class NetworkRoutes:
         )
         error = dict(state.connect_errors).get(network.network_id)
         if error is not None and all(joined.network_id != network.network_id for joined in state.networks):
-            raise PortError("connect", error)
+            raise DriverError("connect", error)
 
     async def disconnect(self, name: str, body: shapes.DisconnectBody, cause: Cause) -> None:
         """NET-05. force: also remove the endpoint of a container that no longer exists. A stopped container can be
@@ -278,7 +278,7 @@ class NetworkRoutes:
                 await self._force_release(self.find(name), body.container, cause)
                 return
             raise
-        await at_rest(self._context, container.container_id)
+        await wait_until_settled(self._context, container.container_id)
         network_id, known_as = self._left(name, container, force=body.force)
         await self._context.application.execute(
             DisconnectContainer(
@@ -321,7 +321,7 @@ class NetworkRoutes:
     ) -> ContainerState:
         with trio.move_on_after(SETTLE_DEADLINE_S):
             return await self._context.pump.until(CONTAINER, container_id, predicate)
-        raise PortError("network", f"container {container_id}: the kernel has not followed")
+        raise DriverError("network", f"container {container_id}: the kernel has not followed")
 
     # -- remove --------------------------------------------------------------------------------------------------------
 

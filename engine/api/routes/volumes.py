@@ -24,7 +24,7 @@ from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match,
 from engine.api.params import Query, cause_of
 from engine.api.routes.swarm.swarm import current, version_of
 from engine.api.serializers import volumes as shapes
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.planning.volume import check_driver, check_name, mount_options
 
 if TYPE_CHECKING:
@@ -163,7 +163,7 @@ class VolumeRoutes:
             await self._context.application.execute(*commands, cause=cause)
         state = self.find(name)
         gone = partial(self._context.views.volumes.is_gone, name)
-        await self._context.ports.volumes.create(VolumeName(name), state.local_options, unless=gone)
+        await self._context.drivers.volumes.create(VolumeName(name), state.local_options, unless=gone)
         return state
 
     async def delete(self, name: str, cause: Cause, *, force: bool) -> None:
@@ -178,12 +178,12 @@ class VolumeRoutes:
         except Rejected as error:
             if error.reason is not Reason.NOT_FOUND or not force:
                 raise
-        except PortError:
+        except DriverError:
             if not force or PLUGIN not in self.find(name).local_options:
                 raise
             requested = RemoveVolume(name=volume, at=context.clock.now_ns())
             await context.application.execute(requested, ReportVolumeRemoved(name=volume), cause=cause)
-            await context.ports.volumes.remove(volume)
+            await context.drivers.volumes.remove(volume)
 
     async def remove(self, state: VolumeState, cause: Cause) -> None:
         """VOL-04. Returns when the directory is deleted."""
@@ -195,9 +195,9 @@ class VolumeRoutes:
                 VOLUME, state.name, lambda state: state.status is not VolumeStatus.REMOVING
             )
             if after.status is VolumeStatus.READY and after.remove_error:
-                raise PortError("remove volume", f"remove {state.name}: {after.remove_error}")
+                raise DriverError("remove volume", f"remove {state.name}: {after.remove_error}")
             return
-        raise PortError("remove volume", f"remove {state.name}: still under way", fault=Fault.SYSTEM)
+        raise DriverError("remove volume", f"remove {state.name}: still under way", kind=ErrorKind.SYSTEM)
 
     async def prune(self, filters: Filters, *, every: bool, cause: Cause) -> tuple[list[str], int]:
         """VOL-05: return the names of removed volumes and their bytes. every: also remove named ones."""

@@ -17,7 +17,7 @@ from engine.aggregates.values.swarm.cluster import Availability, ClusterSpec, Ex
 from engine.api.serializers.times import rfc3339_nano
 from engine.errors import Reason, Rejected
 from engine.planning.swarm.membership import (
-    AddressWishes,
+    AddressRequest,
     InitSwarm,
     JoinSwarm,
     LocalState,
@@ -169,7 +169,7 @@ def init_request(body: InitBody) -> InitSwarm:
     if not body.listen_addr:
         raise Rejected(Reason.INVALID, 'invalid ListenAddr "": invalid empty address')
     return InitSwarm(
-        addresses=AddressWishes(listen=body.listen_addr, advertise=body.advertise_addr, data_path=body.data_path_addr),
+        addresses=AddressRequest(listen=body.listen_addr, advertise=body.advertise_addr, data_path=body.data_path_addr),
         spec=merged_spec(body, NEW),
         signing_root=body.spec.signing_root,
         availability=availability(body.availability),
@@ -187,7 +187,7 @@ def join_request(body: JoinBody) -> JoinSwarm:
     if not body.remote_addrs:
         raise Rejected(Reason.INVALID, "at least 1 RemoteAddr is required to join")
     return JoinSwarm(
-        addresses=AddressWishes(listen=body.listen_addr, advertise=body.advertise_addr, data_path=body.data_path_addr),
+        addresses=AddressRequest(listen=body.listen_addr, advertise=body.advertise_addr, data_path=body.data_path_addr),
         managers=tuple(body.remote_addrs),
         token=body.join_token,
         availability=availability(body.availability),

@@ -18,7 +18,7 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.builder.cache.stores import Chunks, chunks_of, read_small
 from engine.builder.documents.outputs import invalid
 from engine.drivers.interfaces.registry import Registry, WebRequest
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
 _SERVICE = "twirp/github.actions.results.api.v1.CacheService"
@@ -57,7 +57,7 @@ class ActionsStore:
     async def write(self, blob: Descriptor, chunks: Chunks) -> None:
         try:
             await self._save(f"ishmael-blob-{blob.digest}", blob.size, chunks)
-        except PortError as error:
+        except DriverError as error:
             if "already_exists" not in error.message:  # another job writes the same blob
                 raise
 
@@ -67,7 +67,7 @@ class ActionsStore:
     async def _load(self, key: str) -> AsyncIterator[bytes]:
         found = await self._call("GetCacheEntryDownloadURL", key=key, restore_keys=[key])
         if not found.ok:
-            raise PortError("cache", f"{key}: not found", fault=Fault.NOT_FOUND)
+            raise DriverError("cache", f"{key}: not found", kind=ErrorKind.NOT_FOUND)
         async for chunk in self._exchange(found.signed_download_url, {}, WebRequest()):
             yield chunk
 
@@ -78,7 +78,7 @@ class ActionsStore:
             await read_small(self._exchange(answer.signed_upload_url, headers, WebRequest("PUT", chunks(0))), key)
             answer = await self._call("FinalizeCacheEntryUpload", key=key, size_bytes=size)
         if not answer.ok:
-            raise PortError("cache", f"the cache service has refused {key}")
+            raise DriverError("cache", f"the cache service has refused {key}")
 
     async def _call(self, method: str, **fields: object) -> _Answer:
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
@@ -87,12 +87,12 @@ class ActionsStore:
         try:
             return msgspec.json.decode(body, type=_Answer)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise PortError("cache", f"the cache service's answer to {method} is malformed: {error}") from error
+            raise DriverError("cache", f"the cache service's answer to {method} is malformed: {error}") from error
 
     async def _exchange(self, url: str, headers: Mapping[str, str], request: WebRequest) -> AsyncIterator[bytes]:
         try:
             async with self._web.download(url, {**headers, "Accept-Encoding": "identity"}, request) as content:
                 async for chunk in content.chunks:
                     yield chunk
-        except PortError as error:
-            raise PortError("cache", error.message.replace(url, url.partition("?")[0]), fault=error.fault) from None
+        except DriverError as error:
+            raise DriverError("cache", error.message.replace(url, url.partition("?")[0]), kind=error.kind) from None

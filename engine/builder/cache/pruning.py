@@ -17,7 +17,7 @@ from engine.aggregates.decider import Cause
 from engine.builder.sources.source_cache import KeptSources
 from engine.config.builder import BuilderConfig
 from engine.drivers.interfaces.build_trees import BuildTrees, is_layer
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning.builder.cache_policy import CACHE_MOUNT, LOCAL, Prune, Record, chosen, policy_of, without
 from engine.projections.steps import KeptStep
 
@@ -32,7 +32,7 @@ InUse = Callable[[], Iterable[str]]
 class BuildCache:
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         trees: BuildTrees,
         sources: KeptSources,
         in_use: InUse,

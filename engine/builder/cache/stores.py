@@ -22,7 +22,7 @@ from engine.aggregates.values.image.reference import Reference
 from engine.builder.session.sessions import Session, answered
 from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore, LayerStore
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.operations.image.content.holds import Hold
 from engine.rpc import grpc
 from engine.rpc.messages import encode
@@ -37,7 +37,7 @@ Chunks = Callable[[int], AsyncIterator[bytes]]
 
 
 class Store(Protocol):
-    """All methods raise PortError."""
+    """All methods raise DriverError."""
 
     async def manifest(self, digest: str = "") -> bytes:
         """Return a manifest or an index; without a digest, the one that the store's name refers to."""
@@ -143,7 +143,7 @@ class Content:
         return blob
 
     async def fetch(self, store: Store, blob: Descriptor, hold: Hold) -> None:
-        """Raises PortError(INVALID) if the store sends other bytes."""
+        """Raises DriverError(INVALID) if the store sends other bytes."""
         await hold.add((blob.digest,))
         if not await self.blobs.has(blob.digest):
             async with self._transfers, closed_after(store.read(blob.digest)) as chunks:
@@ -163,21 +163,21 @@ class Content:
 
 
 async def read_document(store: Store, digest: Digest) -> bytes:
-    """Return a small blob, verified. Raises PortError."""
+    """Return a small blob, verified. Raises DriverError."""
     body = await read_small(store.read(digest), digest)
     if descriptor_of(body, "").digest != digest:
-        raise PortError("read", f"the content of {digest} has another digest", fault=Fault.INVALID)
+        raise DriverError("read", f"the content of {digest} has another digest", kind=ErrorKind.INVALID)
     return body
 
 
 async def read_small(source: AsyncIterator[bytes], name: str) -> bytes:
-    """Raises PortError(INVALID) for more than 8 MiB."""
+    """Raises DriverError(INVALID) for more than 8 MiB."""
     body = bytearray()
     async with closed_after(source) as chunks:
         async for chunk in chunks:
             body += chunk
             if len(body) > DOCUMENT_BYTES_MAX:
-                raise PortError("read", f"{name} is larger than {DOCUMENT_BYTES_MAX} bytes", fault=Fault.INVALID)
+                raise DriverError("read", f"{name} is larger than {DOCUMENT_BYTES_MAX} bytes", kind=ErrorKind.INVALID)
     return bytes(body)
 
 

@@ -26,7 +26,7 @@ from engine.builder.exporters.image import Product
 from engine.builder.results import Build, Imported, together
 from engine.builder.service import Builds
 from engine.drivers.interfaces.storage import ImportedLayer
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 
 INLINE = "inline"
 PLACES = {"registry": "registry", "local": "client directory", "gha": "GitHub Actions Cache"}
@@ -72,7 +72,7 @@ class CacheTransfers:
             name = given.get("ref") or f"{place.type}:{given.get('digest') or given.get('scope', '')}"
             if repr(place) not in self._build.caches:
                 self._build.caches.add(repr(place))
-                with suppress(Rejected, PortError):
+                with suppress(Rejected, DriverError):
                     async with self._build.showing(f"importing cache manifest from {name}", self._builds.clock):
                         await self._load(place)
 
@@ -104,8 +104,8 @@ class CacheTransfers:
     # -- exporting -----------------------------------------------------------------------------------------------------
 
     async def save(self, output: CacheOutput, products: Sequence[Product]) -> Mapping[str, str]:
-        """Write a separate cache. Return the fields for the client's response. Raises Rejected or PortError."""
-        with suppress(*((Rejected, PortError) if output.is_optional else ())):
+        """Write a separate cache. Return the fields for the client's response. Raises Rejected or DriverError."""
+        with suppress(*((Rejected, DriverError) if output.is_optional else ())):
             async with self._build.showing(
                 f"exporting cache to {PLACES[output.place.type]}", self._builds.clock
             ) as shown:

@@ -16,7 +16,7 @@ from engine.builder.documents.outputs import invalid
 from engine.dockerfile.contexts import Contexts, NamedContext
 from engine.dockerfile.interface import Asking, Request
 from engine.dockerfile.steps import Graft, Output, Step, assemble, named
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.llb.graph import Graph
 from engine.llb.operations import NONE, Exec, Mount, MountType, Process
 
@@ -40,7 +40,7 @@ def find_program(request: Request, name: str) -> Asking[Program]:
         context = context or NamedContext(name=name, label=name, value=f"docker-image://{name}")
         loaded = yield from contexts.load(context, request.platform, "pull" if mode == "pull" else "default", ("/",))
         graph = assemble(loaded.output)
-    except Fault as fault:
+    except DockerfileSyntaxError as fault:
         raise invalid(f"failed to resolve source metadata for {name}: {fault.message}") from fault
     return Program(graph=graph, config=parse_image_config(loaded.config).config if loaded.config else ContainerConfig())
 

@@ -20,7 +20,7 @@ from engine.llb.operations import NONE, Copy, FileAction
 
 
 async def write_files(builds: Builds, build: Build, output: Output, built: Built) -> None:
-    """Raises Rejected or PortError."""
+    """Raises Rejected or DriverError."""
     is_folder = output.kind == "local"
     async with build.showing(f"exporting to client {'directory' if is_folder else 'tarball'}", builds.clock) as shown:
         with shown.action("copying files" if is_folder else "sending tarball"):

@@ -29,9 +29,9 @@ from engine.builder.results import Build, together
 from engine.dockerfile.interface import BuiltImage
 from engine.drivers.interfaces.build_trees import Part, Tree, is_layer
 from engine.drivers.interfaces.storage import ImportedLayer
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat.rfc3339 import NS
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.additions import Additions
 from engine.operations.image.pull import add_image, check_config
 
@@ -64,11 +64,11 @@ class Packed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Exporters:
-    """All methods raise PortError or Rejected."""
+    """All methods raise DriverError or Rejected."""
 
-    def __init__(self, context: ReactorContext, content: Content, additions: Additions) -> None:
+    def __init__(self, context: EngineContext, content: Content, additions: Additions) -> None:
         self._context = context
-        self._trees = context.ports.build_trees
+        self._trees = context.drivers.build_trees
         self._content = content
         self._additions = additions
 
@@ -146,7 +146,7 @@ class Exporters:
                 return
             trees = backlog.copy()
             backlog.clear()
-            with suppress(PortError):
+            with suppress(DriverError):
                 async with in_order:
                     blobs = await self.pack(build, (tree[-1] for tree in trees))
                     for tree in trees:
@@ -233,6 +233,6 @@ class Exporters:
         others = (layer for image in self._context.views.images for layer in image.layers if layer.chain_id == part)
         layer = build.layers.get(part) or next(others, None)
         if layer is None:
-            raise PortError("export", f"layer {part} is not there any more", fault=Fault.NOT_FOUND)
+            raise DriverError("export", f"layer {part} is not there any more", kind=ErrorKind.NOT_FOUND)
         await build.hold.add((layer.blob.digest,))
         return ImportedLayer(diff_id=layer.diff_id, blob=layer.blob)

@@ -53,7 +53,8 @@ class ImageOutput:
         """Whether the manifest differs from the one that `docker push` would write."""
 
     async def write(self, built: Built, *, is_last: bool) -> Mapping[str, str]:
-        """Return the fields for the client's response. is_last: the build ends with it. Raises Rejected, PortError."""
+        """Return the fields for the client's response. is_last: the build ends with it. Raises Rejected,
+        DriverError."""
         output, exporters = self._output, self._builds.exporters
         products = [self._timed(product) for product in built.products]
         with_default = output.with_provenance and output.oci_types is not False

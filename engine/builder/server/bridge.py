@@ -41,7 +41,7 @@ from engine.dockerfile.interface import (
     Unresolved,
 )
 from engine.drivers.interfaces.build_trees import Tree
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.llb.graph import Graph, Range, SourceFile, to_definition, with_sources
 from engine.llb.operations import Exec, Platform, Source, Stat
 from engine.llb.source_policy import NotAnImageError, Policy, checked, read_policies
@@ -132,7 +132,7 @@ class Bridge:
         return pb.Attestation(kind=BUNDLE, ref=ref, predicate_type=SPDX, metadata={"reason": b"sbom"})
 
     async def answer(self, call: Call) -> bytes | None:
-        """Serve a call of one of METHODS. Raises Status, Rejected, PortError or Failed."""
+        """Serve a call of one of METHODS. Raises Status, Rejected, DriverError or Failed."""
         scope = trio.CancelScope()
         self._calls[scope] = trio.Event()
         try:
@@ -205,7 +205,7 @@ class Bridge:
         result = _returned(said) if (said := inner._returned.settled) else None
         if exit_code or result is None:
             words = f"the frontend {request.options['source']} ended without a result: exit code: {exit_code}"
-            raise PortError("build", words)
+            raise DriverError("build", words)
         self._graphs |= inner._graphs
         return result
 
@@ -397,7 +397,7 @@ def status_of(error: Exception) -> Status:
     """Return the status with which a call ends after an error."""
     if isinstance(error, Failed):
         return status_of_failure(error.error, error.excerpts)
-    if isinstance(error, Rejected | PortError):
+    if isinstance(error, Rejected | DriverError):
         return status_of_failure(error)
     _bugs.report(error)
     return Status(grpc.INTERNAL, f"internal error: {error!r}")

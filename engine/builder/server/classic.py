@@ -25,7 +25,7 @@ from engine.builder.solver.steps import HOST_NETWORK, StepFailed, entitlements_o
 from engine.dockerfile.contexts import IGNORE_FILE, dockerfile_paths
 from engine.dockerfile.interface import DOCKERFILE, BuiltImage, InstructionError, Outcome, Request
 from engine.drivers.interfaces.build_trees import Tree
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.llb.graph import Graph
 from engine.operations.image.content.layers import Emit
 from engine.planning.builder.requests import ArchiveBuild
@@ -34,7 +34,7 @@ from engine.planning.builder.requests import ArchiveBuild
 async def build_archive(
     builds: Builds, wish: ArchiveBuild, context: AsyncIterator[bytes], emit: Emit, cause: Cause
 ) -> None:
-    """Raises Rejected or PortError before the first message for errors in the request or the Dockerfile's syntax."""
+    """Raises Rejected or DriverError before the first message for errors in the request or the Dockerfile's syntax."""
     settings = Settings(
         network=wish.network,
         pull=wish.pull,
@@ -151,11 +151,11 @@ async def _tell_image(image_id: ImageID, wish: ArchiveBuild, emit: Emit) -> None
         await emit({"stream": f"Successfully tagged {name.familiar}\n"})
 
 
-def _classic_error(failed: Failed) -> Rejected | PortError:
+def _classic_error(failed: Failed) -> Rejected | DriverError:
     """Return the error for the client, with the message of Docker's classic builder."""
     error = failed.error
     if not isinstance(error, StepFailed):
         # The CLI exits with the code. For a program that did not start it is 1, not the 127 of `docker run`.
-        return PortError("build", error.message, fault=error.fault) if isinstance(error, PortError) else error
+        return DriverError("build", error.message, kind=error.kind) if isinstance(error, DriverError) else error
     words = f"The command '{error.command}' returned a non-zero code: {error.exit_code}"
-    return PortError("build", words, exit_code=error.exit_code)
+    return DriverError("build", words, exit_code=error.exit_code)

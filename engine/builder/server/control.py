@@ -28,7 +28,7 @@ from engine.builder.server.statuses import status_response
 from engine.builder.service import VERSION, Builds
 from engine.builder.solver.steps import entitlements_of
 from engine.dockerfile.interface import DOCKERFILE
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.llb.source_policy import read_policies
 from engine.planning.builder.cache_policy import CACHE_MOUNT, Prune, Record, matcher
 from engine.rpc import grpc
@@ -148,7 +148,7 @@ class Control:
             job = Job(self._builds, request)
             response = await self._run(job, request, progress, cause)
             details = Details(progress=progress, response=response, provenances=job.provenances)
-        except (Rejected, PortError) as error:
+        except (Rejected, DriverError) as error:
             details = Details(
                 progress=progress, failure=pb.Failure(code=status_of(error).code, message=valid_text(error.message))
             )

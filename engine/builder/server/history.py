@@ -16,7 +16,7 @@ from engine.aggregates.decider import Cause
 from engine.builder.progress import Progress
 from engine.builder.server.requests import read_request
 from engine.llb.graph import digest_of
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.projections.builds import KEPT, PastBuild
 from engine.rpc import grpc
 from engine.rpc.grpc import Call, Method, Status
@@ -40,7 +40,7 @@ class Details(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class History:
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
         self.details: dict[str, Details] = {}
         """By reference, oldest first."""

@@ -81,7 +81,7 @@ class Job:
         """For the history, by platform; "" for a single result."""
 
     async def run(self, build: Build, bridge: Bridge) -> Mapping[str, str]:
-        """Return the response of the exporters. Raises Rejected, PortError, Failed, or a frontend's Status."""
+        """Return the response of the exporters. Raises Rejected, DriverError, Failed, or a frontend's Status."""
         caches = CacheTransfers(self._builds, build)
         await caches.load(self._cache_imports)
         result = await bridge.result_of(self._request)

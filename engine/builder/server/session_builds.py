@@ -22,7 +22,7 @@ from engine.builder.service import Builds
 from engine.builder.solver.solver import Failed
 from engine.builder.solver.steps import HOST_NETWORK, entitlements_of
 from engine.dockerfile.interface import DOCKERFILE
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.operations.image.content.layers import Emit
 from engine.planning.builder.requests import UPLOAD, ArchiveBuild
 from engine.rpc.grpc import Status
@@ -41,7 +41,7 @@ class SessionBuilds:
         self._arrived = trio.Event()
 
     async def serve(self, wish: ArchiveBuild, body: AsyncIterator[bytes], emit: Emit, cause: Cause) -> None:
-        """Serve a build, or the request with its context. Raises Rejected or PortError."""
+        """Serve a build, or the request with its context. Raises Rejected or DriverError."""
         if wish.build_id.startswith(f"{UPLOAD}:"):
             await self._offer(wish.build_id.partition(":")[2], body)
             return
@@ -125,8 +125,8 @@ async def _reported(builds: Builds, build: Build, job: Job, emit: Emit) -> Mappi
         except Failed as failed:
             failure = failed.error
         except Status as status:
-            failure = PortError("build", status.message)
-        except (Rejected, PortError) as error:
+            failure = DriverError("build", status.message)
+        except (Rejected, DriverError) as error:
             failure = error
         finally:
             build.progress.end()

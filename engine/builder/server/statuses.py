@@ -10,7 +10,7 @@ from google.protobuf import any_pb2
 
 from engine.builder.progress import Item, Output, Transferred, VertexShown, Warned
 from engine.dockerfile.interface import DockerfileError, UnsupportedError
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb.graph import Excerpt, Range, SourceFile
 from engine.llb.source_policy import DENY, PolicyDeniedError
 from engine.rpc import grpc
@@ -21,7 +21,7 @@ from engine.rpc.proto import llb_pb2
 
 SOURCE_DETAIL = "github.com/moby/buildkit/errdefs.Source+json"
 DECISION_DETAIL = "github.com/moby/buildkit/policysession.DecisionResponse+json"
-_MISSING = (Fault.NOT_IMPLEMENTED,)
+_MISSING = (ErrorKind.NOT_IMPLEMENTED,)
 
 
 def status_response(batch: Sequence[Item]) -> pb.StatusResponse:
@@ -77,13 +77,13 @@ def _warning(item: Warned) -> pb.VertexWarning:
     )
 
 
-def status_of_failure(error: Rejected | PortError, excerpts: Sequence[Excerpt] = ()) -> Status:
+def status_of_failure(error: Rejected | DriverError, excerpts: Sequence[Excerpt] = ()) -> Status:
     """Return the status for an error, with the details that clients read.
 
     Args:
         excerpts: Of the vertex that has failed. An error in a Dockerfile has its own.
     """
-    missing = error.reason is Reason.NOT_IMPLEMENTED if isinstance(error, Rejected) else error.fault in _MISSING
+    missing = error.reason is Reason.NOT_IMPLEMENTED if isinstance(error, Rejected) else error.kind in _MISSING
     code = grpc.UNIMPLEMENTED if missing and not excerpts else grpc.UNKNOWN
     if isinstance(error, DockerfileError) and error.file is not None:
         excerpts = [Excerpt(error.file, ranges) for ranges in error.ranges]

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 
 from engine.builder.results import Build, Pin
 from engine.builder.session.sessions import Session, Sessions, answered
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb import source_policy
 from engine.llb.operations import Platform, Source
 from engine.rpc import grpc
@@ -36,7 +36,7 @@ async def allowed_source(
 
     Raises:
         Rejected: The source is denied, or the client has broken the protocol.
-        PortError: The client or the source cannot be reached.
+        DriverError: The client or the source cannot be reached.
     """
     source = source_policy.checked(source, build.settings.policy)
     if not build.settings.policy_session:
@@ -94,9 +94,9 @@ async def _ask(session: Session, metadata: pb.SourceMetaResponse, platform: Plat
     try:
         return answered(await session.caller.call(CHECK_POLICY, encode(request)), pb.CheckPolicyResponse)
     except grpc.Status as status:
-        raise PortError("policy", f"failed to evaluate the policy: {status.message}") from status
+        raise DriverError("policy", f"failed to evaluate the policy: {status.message}") from status
     except Gone as gone:
-        raise PortError("policy", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
+        raise DriverError("policy", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
 
 
 def _denied(source: Source, decision: pb.PolicyDecision) -> Rejected:

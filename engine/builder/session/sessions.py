@@ -25,7 +25,7 @@ from engine.clock import Clock
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.drivers.interfaces.registry import Credentials
 from engine.entropy import Entropy
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb.graph import Vertex
 from engine.llb.operations import Source
 from engine.rpc import grpc
@@ -67,8 +67,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
     @contextmanager
     def calling(self, method: str, metadata: Headers = (), tolerated: int = grpc.OK) -> Iterator[Stream]:
-        """Yield the stream of a call. Raises PortError if the client has gone, or ends the call with another error than
-        the tolerated one."""
+        """Yield the stream of a call. Raises DriverError if the client has gone, or ends the call with another error
+        than the tolerated one."""
         try:
             stream = self.caller.open(method, metadata)
             try:
@@ -80,11 +80,11 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
             finally:
                 stream.reset()
         except Gone as gone:
-            raise PortError("session", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
+            raise DriverError("session", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
         except grpc.Status as status:
             if status.code != tolerated:
-                fault = Fault.NOT_FOUND if status.code == grpc.NOT_FOUND else Fault.SYSTEM
-                raise PortError("session", status.message, fault=fault) from status
+                fault = ErrorKind.NOT_FOUND if status.code == grpc.NOT_FOUND else ErrorKind.SYSTEM
+                raise DriverError("session", status.message, kind=fault) from status
 
 
 def bare_id(session_id: str) -> str:
@@ -138,16 +138,16 @@ class Sessions:
             del self._here[session_id]
 
     async def get(self, session_id: str) -> Session:
-        """Raises PortError(UNAVAILABLE) if the session does not appear, PortError(INVALID) if the client has named
+        """Raises DriverError(UNAVAILABLE) if the session does not appear, DriverError(INVALID) if the client has named
         none."""
         if not session_id:
-            raise PortError("session", "the build has no session to read files from", fault=Fault.INVALID)
+            raise DriverError("session", "the build has no session to read files from", kind=ErrorKind.INVALID)
         session_id = bare_id(session_id)
         with trio.move_on_after(ARRIVAL_S):
             while session_id not in self._here:
                 await self._arrived.wait()
         if session_id not in self._here:
-            raise PortError("session", f"no active session for {session_id}", fault=Fault.UNAVAILABLE)
+            raise DriverError("session", f"no active session for {session_id}", kind=ErrorKind.UNAVAILABLE)
         return self._here[session_id]
 
     async def named(self, build: Build, session_id: str) -> Session:
@@ -157,7 +157,7 @@ class Sessions:
         return await self.get(session_id or build.session)
 
     async def call(self, build: Build, method: str, request: bytes) -> bytes | None:
-        """Call a method of a build's client; None if the client does not provide it. Raises PortError."""
+        """Call a method of a build's client; None if the client does not provide it. Raises DriverError."""
         if not build.session:
             return None
         session = await self.get(build.session)
@@ -166,7 +166,7 @@ class Sessions:
         try:
             return await session.caller.call(method, request)
         except Gone as gone:
-            raise PortError("session", f"the client has gone: {gone}", fault=Fault.UNAVAILABLE) from gone
+            raise DriverError("session", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
 
     async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
         host = _HUB_HOST if reference.domain == DEFAULT_DOMAIN else reference.domain
@@ -188,19 +188,19 @@ class Sessions:
         except grpc.Status as status:
             if status.code == grpc.NOT_FOUND:
                 return None
-            raise PortError("secret", f"secret {secret_id}: {status.message}") from status
+            raise DriverError("secret", f"secret {secret_id}: {status.message}") from status
         if answer is None:
             return None
         data = answered(answer, pb.Data).data
         if len(data) > SECRET_BYTES_MAX:
-            raise PortError("secret", f"invalid secret size {len(data)}", fault=Fault.INVALID)
+            raise DriverError("secret", f"invalid secret size {len(data)}", kind=ErrorKind.INVALID)
         return data
 
     async def uploaded(self, build: Build, path: str) -> AsyncGenerator[bytes, None]:
         """Yield the client's upload for a path: an archive that it reads from its stdin."""
         session = await self.get(build.session)
         if not session.offers(_UPLOAD):
-            raise PortError("session", "the client uploads nothing", fault=Fault.INVALID)
+            raise DriverError("session", "the client uploads nothing", kind=ErrorKind.INVALID)
         with session.calling(_UPLOAD, (("urlpath", path), ("urlhost", "buildkit-session"))) as stream:
             async for message in grpc.Messages(stream):
                 yield answered(message, pb.Data).data
@@ -315,11 +315,11 @@ class Sessions:
     ) -> AsyncIterator[_Exchange]:
         """Exchange packets with the client. If it fails, the client's own error is raised."""
         if not session.offers(method):
-            raise PortError("session", "no local sources enabled", fault=Fault.INVALID)
+            raise DriverError("session", "no local sources enabled", kind=ErrorKind.INVALID)
         with session.calling(method, metadata) as stream:
             try:
                 yield _Exchange(stream)
-            except PortError:
+            except DriverError:
                 if stream.ended:
                     grpc.raise_status(stream)
                 raise
@@ -329,11 +329,11 @@ class Sessions:
 
 
 def answered(message: bytes, kind: type[M]) -> M:
-    """Read a client's message. Raises PortError(INVALID)."""
+    """Read a client's message. Raises DriverError(INVALID)."""
     try:
         return decode(message, kind)
     except ValueError as error:
-        raise PortError("session", f"the client's answer is malformed: {error}", fault=Fault.INVALID) from error
+        raise DriverError("session", f"the client's answer is malformed: {error}", kind=ErrorKind.INVALID) from error
 
 
 async def _cancel_when_silent(caller: grpc.Caller, scope: trio.CancelScope) -> None:
@@ -354,7 +354,7 @@ def _short(text: str) -> str:
 
 async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -> None:
     """Forward one connection to the agent. An error ends only that connection."""
-    broken = (Gone, grpc.Status, PortError, trio.BrokenResourceError, trio.ClosedResourceError)
+    broken = (Gone, grpc.Status, DriverError, trio.BrokenResourceError, trio.ClosedResourceError)
 
     async def answer() -> None:
         with suppress(*broken):
@@ -364,7 +364,7 @@ async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -
 
     async with client:
         with (
-            suppress(PortError),
+            suppress(DriverError),
             session.calling(_FORWARD_AGENT, grpc.strings((agent_id,), "buildkit.ssh.id")) as stream,
         ):
             async with trio.open_nursery() as nursery:

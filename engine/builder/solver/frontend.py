@@ -36,7 +36,7 @@ from engine.dockerfile.interface import (
 )
 from engine.dockerfile.steps import Output, Step, assemble, named
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.gocompat.rfc3339 import NS
 from engine.llb.graph import Graph
 from engine.llb.operations import Source
@@ -55,7 +55,7 @@ class Frontend:
         self._trees = trees
 
     async def run(self, build: Build, request: Request) -> Outcome | ExternalFrontend:
-        """Return a Dockerfile's graphs and configurations. Raises DockerfileError, Rejected, PortError or Failed."""
+        """Return a Dockerfile's graphs and configurations. Raises DockerfileError, Rejected, DriverError or Failed."""
         return await self.answer(build, begin(request))
 
     async def answer(self, build: Build, frontend: Asking[T]) -> T:
@@ -78,8 +78,10 @@ class Frontend:
                 reply, failure = await self._answer(build, outcome), None
             except Rejected as error:
                 failure = error
-            except PortError as error:
-                failure = Rejected(Reason.NOT_FOUND if error.fault is Fault.NOT_FOUND else Reason.SYSTEM, error.message)
+            except DriverError as error:
+                failure = Rejected(
+                    Reason.NOT_FOUND if error.kind is ErrorKind.NOT_FOUND else Reason.SYSTEM, error.message
+                )
             is_long = is_long or _may_take_long(reply)
 
     async def _answer(self, build: Build, question: Question) -> object:
@@ -102,12 +104,12 @@ class Frontend:
                 return await self._sources.resolve(query, build, shown)
         except NotAnImageError as error:
             return Unresolved(message=error.message, converted=error.source)
-        except (Rejected, PortError) as error:
+        except (Rejected, DriverError) as error:
             return Unresolved(message=error.message)
 
     async def pin(self, build: Build, source: Source, name: str) -> Pin:
         """Fetch a source, and return what it is. An archive without `Last-Modified` has the time of its newest file.
-        name: for the progress. Raises Rejected or PortError."""
+        name: for the progress. Raises Rejected or DriverError."""
         graph = assemble(Output(Step(operation=source, metadata=named(name))))
         tree = await self._solve(build, graph)
         pin = build.pins[next(iter(graph.vertices))]

@@ -30,7 +30,7 @@ _OWN_GRAPH = "/run/config/buildkit/metadata/frontend.bin"
 
 async def run_frontend(builds: Builds, build: Build, request: Request, serve: Serve) -> int:
     """Run the image in the option `source` to its end, and return its exit code. serve: answers its calls. Raises
-    Rejected, PortError or Failed."""
+    Rejected, DriverError or Failed."""
     source = request.options.get("source")
     if not source:
         raise Rejected(Reason.INVALID, "no source specified for gateway")

@@ -22,12 +22,12 @@ from engine.aggregates.values.network.drivers import HOST
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
 from engine.drivers.interfaces.runtime import Exit, Launch, LogSpec, RootFilesystem, Stdio
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.oci import spec as oci
 from engine.operations.attached_output import run_attached
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.oci_process import ProcessInput, process_spec
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.rpc.http2 import ByteStream
 
 if TYPE_CHECKING:
@@ -72,11 +72,11 @@ class StepProcesses:
     """`ended` must be called with the exits of processes that belong to no container. later: repeats failed work until
     it succeeds; takes a key and the work."""
 
-    def __init__(self, context: ReactorContext, later: Later, network: ContainerNetwork, guests: FindGuests) -> None:
+    def __init__(self, context: EngineContext, later: Later, network: ContainerNetwork, guests: FindGuests) -> None:
         self._network, self._guests = network, guests
         self._context = context
         self._later = later
-        self._ports = context.ports
+        self._ports = context.drivers
         self._config = context.config
         self._host_profile = context.host_profile
         self._exits: dict[str, Exit] = {}
@@ -104,7 +104,7 @@ class StepProcesses:
         return True
 
     async def run(self, run: Run, on_output: OnOutput) -> Exit:
-        """Run the process to its end; all of its output was passed on by then. Raises Rejected or PortError if it did
+        """Run the process to its end; all of its output was passed on by then. Raises Rejected or DriverError if it did
         not start. If this is cancelled, the process is killed and removed."""
         self._waiting[run.step_id] = trio.Event()
         try:
@@ -163,7 +163,7 @@ class StepProcesses:
             with trio.move_on_after(DRAIN_S):
                 await self._waiting[run.step_id].wait()
             if run.step_id not in self._exits:  # it has broken the protocol, and would wait for ever
-                with contextlib.suppress(PortError):
+                with contextlib.suppress(DriverError):
                     await self._ports.runtime.signal(run.step_id, SIGKILL)
         while data := await pipes.receive_some(_READ_BYTES):
             on_output(_STDOUT, data)
@@ -172,7 +172,7 @@ class StepProcesses:
         """Run the work now, and repeat it later if it fails. Otherwise only the engine's next start would do it."""
         try:
             await work()
-        except PortError:
+        except DriverError:
             self._later(key, work)
 
     # -- around the process --------------------------------------------------------------------------------------------
@@ -241,11 +241,11 @@ class StepProcesses:
         try:
             try:
                 await runtime.start(launch)
-            except PortError as error:
+            except DriverError as error:
                 has_started = False
                 if "exec format error" in error.message:
                     hint = "a program for another platform needs an emulator on the host (qemu-user-static)"
-                    raise PortError("build", f"{error.message}: {hint}") from error
+                    raise DriverError("build", f"{error.message}: {hint}") from error
                 raise
             await self._waiting[step_id].wait()
             with trio.move_on_after(DRAIN_S):
@@ -254,7 +254,7 @@ class StepProcesses:
         finally:
             with trio.CancelScope(shield=True):
                 if has_started and step_id not in self._exits:
-                    with contextlib.suppress(PortError), trio.move_on_after(END_S):
+                    with contextlib.suppress(DriverError), trio.move_on_after(END_S):
                         await runtime.signal(step_id, SIGKILL)
                         await self._waiting[step_id].wait()
                 await self._now_or_later(f"process {step_id}", partial(runtime.forget, step_id, launch.run))

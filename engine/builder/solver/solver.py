@@ -45,12 +45,12 @@ from engine.builder.solver.steps import (
 from engine.builder.sources.sources import Sources
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree, is_layer
 from engine.entropy import Entropy
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.llb.graph import Excerpt, Graph, Vertex
 from engine.llb.keys import Ingredients, Key, recipe, settings
 from engine.llb.operations import NONE, Exec, File, Passthrough, Source
 from engine.llb.operations import Build as Nested
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 DEFINITION = "buildkit.llb.definition"
 """The input of a nested build, and the usual name of its file."""
@@ -66,7 +66,7 @@ logger = logging.getLogger("ishmael.build")
 class Failed(Exception):  # noqa: N818 - it says what became of the build
     """A vertex failed. error: the reason; digest: of the vertex, to find its position in the source."""
 
-    def __init__(self, error: Rejected | PortError, graph: Graph, digest: Digest) -> None:
+    def __init__(self, error: Rejected | DriverError, graph: Graph, digest: Digest) -> None:
         super().__init__(error.message)
         self.error = error
         self.graph = graph
@@ -134,7 +134,7 @@ class Solver:
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         trees: BuildTrees,
         sources: Sources,
         steps: Steps,
@@ -209,12 +209,12 @@ class Solver:
             raise
         except Exception as bug:  # Settled too, because other vertices and requests wait for this one.
             logger.exception("a build met a bug in %s", shown.name)
-            failure = Failed(PortError("build", f"internal error: {bug!r}"), graph, vertex.digest)
+            failure = Failed(DriverError("build", f"internal error: {bug!r}"), graph, vertex.digest)
             once.settle(None, failure)
             raise failure from bug
         except trio.Cancelled:
             del build.vertices[vertex.digest]  # the next build that needs it starts again
-            once.settle(None, Failed(PortError("build", "context canceled"), graph, vertex.digest))
+            once.settle(None, Failed(DriverError("build", "context canceled"), graph, vertex.digest))
             raise
 
     @contextmanager
@@ -226,7 +226,7 @@ class Solver:
             yield started
         except BaseException as error:
             visit.build.progress.show(replace(started, completed_at=self._context.clock.now_ns(), error=_words(error)))
-            if isinstance(error, Rejected | PortError):
+            if isinstance(error, Rejected | DriverError):
                 raise Failed(error, visit.graph, visit.vertex.digest) from error
             raise
 
@@ -342,7 +342,7 @@ class Solver:
         with suppress(ValueError):
             build.found.remove(solved.step)  # the run records it
         if below and len(below) == len(imported.step.layers):
-            with suppress(PortError):
+            with suppress(DriverError):
                 layers = await self._sources.cached_layers(build, imported, visit.shown.name)
                 inputs = tuple(await together(visit.tree, below))
                 task = Task(build=build, inputs=inputs, new_part=self._context.entropy.hex_id, instead=Restore(layers))
@@ -371,7 +371,7 @@ class Solver:
             run.join(build, vertex.digest)
             try:
                 result = await run.outcome.get()
-            except PortError:
+            except DriverError:
                 if not run.scope.cancel_called:
                     raise
             else:
@@ -399,7 +399,7 @@ class Solver:
         if self._runs.get(name := (step.key, bool(step.run))) is run:
             del self._runs[name]
         if result is None and error is None:
-            error = PortError("build", "context canceled")
+            error = DriverError("build", "context canceled")
         run.outcome.settle(result, error)
 
     async def _execute_step(self, run: _Run, build: Build, vertex: Vertex, step: Step, task: Task) -> Step:
@@ -422,7 +422,7 @@ class Solver:
         except BaseException as error:
             words = without_arguments(_words(error), build.options)
             with trio.CancelScope(shield=True):
-                with suppress(PortError):  # the sweep after the build tries again.
+                with suppress(DriverError):  # the sweep after the build tries again.
                     for part in parts.given:
                         await self._trees.discard(part)
                 parts.end()
@@ -460,7 +460,7 @@ def _below_result(graph: Graph) -> dict[str, int]:
 
 def _words(error: BaseException) -> str:
     """Return the message for the log and the client."""
-    if isinstance(error, Rejected | PortError):
+    if isinstance(error, Rejected | DriverError):
         return error.message
     is_bug = isinstance(error, Exception) and not isinstance(error, Failed)
     return f"internal error: {error!r}" if is_bug else "context canceled"

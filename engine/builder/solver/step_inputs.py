@@ -14,7 +14,7 @@ from engine.builder.results import Build, Pin, Result
 from engine.builder.session.sessions import listed
 from engine.concurrency.keyed_tasks import Turns
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
-from engine.errors import Fault, PortError, Rejected
+from engine.errors import DriverError, ErrorKind, Rejected
 from engine.llb.graph import Vertex, digest_of
 from engine.llb.ignore import Matcher
 from engine.llb.keys import Reading, Selection, identity, selections_by_input
@@ -44,7 +44,7 @@ class Readings:
 
     async def of(self, build: Build, reading: Reading, result: Result, given: Input, noted: dict[str, str]) -> str:
         """Return the part of the key for one input. noted: gets the digests of files that another step has made, for an
-        exported cache. With them its importer knows the key without these files. Raises PortError."""
+        exported cache. With them its importer knows the key without these files. Raises DriverError."""
         output = given.index
         if not result.key:
             return await self._files(build, result, given, reading.selections or (EVERYTHING,))
@@ -70,7 +70,7 @@ class Readings:
                 words = f'failed to compute cache key: {where}: "{selection.path}": not found'
                 if source is not None and await trio.to_thread.run_sync(_is_excluded, selection.path, source):
                     words += " (.dockerignore excludes it)"
-                raise PortError("build", words, fault=Fault.NOT_FOUND)
+                raise DriverError("build", words, kind=ErrorKind.NOT_FOUND)
         return " ".join(digests)
 
     async def _digests_of(self, tree: Tree, selections: Sequence[Selection], later: Collection[Selection]) -> list[str]:
@@ -79,7 +79,7 @@ class Readings:
         missing = [files for files in selections if files not in digests]
         unknown = sorted(files for files in set(later).difference(selections) if (tree, files) not in self._digests)
         if missing and unknown:
-            with suppress(PortError):  # The error may be another step's, which will meet it again.
+            with suppress(DriverError):  # The error may be another step's, which will meet it again.
                 digests |= await self._compute(tree, [*missing, *unknown[:BATCH_MAX]])
                 missing = []
         if missing:

@@ -27,7 +27,7 @@ from engine.drivers.interfaces.network import Join
 from engine.errors import Reason, Rejected
 from engine.operations.container.networking.joins import joins, needs_gateway
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 if TYPE_CHECKING:
     from engine.reactors.swarm.agent.attachments import Guests
@@ -43,7 +43,7 @@ Insist = Callable[[str, Callable[[], Awaitable[object]]], Awaitable[None]]
 class StepNetworks:
     """A mode is `host`, `none`, `container:ID` or a network's name."""
 
-    def __init__(self, context: ReactorContext, network: ContainerNetwork, guests: FindGuests, insist: Insist) -> None:
+    def __init__(self, context: EngineContext, network: ContainerNetwork, guests: FindGuests, insist: Insist) -> None:
         self._context = context
         self._networks = context.views.networks
         self._shared = network
@@ -71,7 +71,7 @@ class StepNetworks:
     async def sandbox(
         self, step_id: ContainerID, mode: str, hostname: str, *, remapped: bool
     ) -> AsyncIterator[tuple[int, str, tuple[Endpoint, ...]]]:
-        """Yield (fd of a network namespace or -1, path of one to join, endpoints). Raises Rejected and PortError."""
+        """Yield (fd of a network namespace or -1, path of one to join, endpoints). Raises Rejected and DriverError."""
         if mode == HOST:
             yield -1, "", ()
             return
@@ -81,7 +81,7 @@ class StepNetworks:
                 raise Rejected(Reason.CONFLICT, f"cannot join network of a non running container: {donor.container_id}")
             yield -1, f"/proc/{donor.pid}/ns/net", ()
             return
-        undo, sandboxes = AsyncExitStack(), self._context.ports.sandboxes
+        undo, sandboxes = AsyncExitStack(), self._context.drivers.sandboxes
         try:
             if self._is_foreign(mode) and (guests := self._guests()) is not None:
                 admitted = await undo.enter_async_context(guests.attaching(step_id, mode, EndpointConfig()))
@@ -115,7 +115,7 @@ class StepNetworks:
         if self.has_resolver(endpoints):
             upstreams = context.config.dns or context.host_profile.resolv_conf().nameservers
             network_ids = [NetworkID(each.network_id) for each in endpoints]
-            await context.ports.resolver.serve(step_id, netns_fd, network_ids, upstreams)
+            await context.drivers.resolver.serve(step_id, netns_fd, network_ids, upstreams)
 
     async def _allocate(
         self, step_id: ContainerID, network: NetworkState, config: EndpointConfig, undo: AsyncExitStack

@@ -29,7 +29,7 @@ from engine.config.builder import BuilderConfig
 from engine.drivers.interfaces.build_trees import BuildTrees, Permissions, SecretDirectory, Tree, is_layer
 from engine.drivers.interfaces.runtime import Exit
 from engine.drivers.interfaces.storage import ImportedLayer
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.llb.graph import Graph, Resources
 from engine.llb.operations import (
     NONE,
@@ -98,7 +98,7 @@ class Steps:
         self.caches = CacheMounts(trees)
 
     async def perform(self, operation: object, task: Task, on_output: OnOutput) -> tuple[Tree, ...]:
-        """Return the outputs. Raises Rejected or PortError with the message for the client."""
+        """Return the outputs. Raises Rejected or DriverError with the message for the client."""
         match operation:
             case Exec():
                 return await self._exec(operation, task, on_output)
@@ -297,7 +297,7 @@ class Steps:
         return tuple(outputs.get(number, ()) for number in range(max(outputs, default=-1) + 1))
 
 
-class StepFailed(PortError):  # noqa: N818 - it says what became of the step
+class StepFailed(DriverError):  # noqa: N818 - it says what became of the step
     """A process ended with an exit code that means failure; with BuildKit's message."""
 
     def __init__(self, args: Sequence[str], code: int, *, out_of_memory: bool) -> None:

@@ -23,7 +23,7 @@ from engine.drivers.interfaces.build_trees import BuildTrees, NewFile, Permissio
 from engine.drivers.interfaces.registry import Registry, WebContent, WebRequest, WebStatusError
 from engine.drivers.interfaces.repositories import Checkout, Repositories, Repository
 from engine.entropy import Entropy
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.gocompat.rfc3339 import NS
 from engine.llb.graph import Vertex, digest_of
 from engine.llb.keys import Key
@@ -50,7 +50,7 @@ class RemoteSources:
     # -- URLs ----------------------------------------------------------------------------------------------------------
 
     async def fetch_url(self, build: Build, vertex: Vertex) -> tuple[Result, Pin]:
-        """Return a tree with one file. Raises PortError, also if the content does not match `--checksum`."""
+        """Return a tree with one file. Raises DriverError, also if the content does not match `--checksum`."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
         url, attributes = source.identifier, source.attributes
@@ -62,7 +62,7 @@ class RemoteSources:
         expected = attributes.get("http.checksum", "")
         if expected and file.digest != expected:
             words = f"digest mismatch for {url}: {file.digest} (expected: {expected})"
-            raise PortError("download", words, fault=Fault.INVALID)
+            raise DriverError("download", words, kind=ErrorKind.INVALID)
         pin = Pin(vertex=vertex, digest=file.digest, changed_at=file.changed_at, filename=file.filename)
         return Result(outputs=((file.part,),)), pin
 
@@ -74,7 +74,7 @@ class RemoteSources:
         if last is not None and last.etag:
             headers = {**headers, "If-None-Match": last.etag}
             # Some servers ignore the condition, and others do not know HEAD.
-            with suppress(PortError):
+            with suppress(DriverError):
                 async with self._registry.download(source.identifier, headers, WebRequest("HEAD")) as head:
                     if head.is_unchanged or head.etag == last.etag:
                         return last
@@ -85,13 +85,13 @@ class RemoteSources:
                 elif last is not None and last.etag:
                     return last
                 else:
-                    raise PortError("download", "invalid not-modified ETag", fault=Fault.INVALID)
+                    raise DriverError("download", "invalid not-modified ETag", kind=ErrorKind.INVALID)
         except WebStatusError as error:
             if build.settings.is_classic:
                 raise
             url = without_credentials(source.identifier)
             message = f"failed to download {url}: invalid response status {error.status}"
-            raise PortError("download", message, fault=error.fault) from error
+            raise DriverError("download", message, kind=error.kind) from error
         if file.etag or file.digest == source.attributes.get("http.checksum"):
             build.temporary.remove(file.part)
             self._sessions.kept.keep(build, key, file)

@@ -55,12 +55,12 @@ class KeptSources:
         build.contexts_used.append(source.part)
 
     async def release(self, build: Build) -> None:
-        """Call after a build. Raises PortError."""
+        """Call after a build. Raises DriverError."""
         self._users -= Counter(build.contexts_used)
         await self.forget(())
 
     async def forget(self, parts: Iterable[Part]) -> None:
-        """Discard these parts and the replaced ones, as soon as no build uses them. Raises PortError."""
+        """Discard these parts and the replaced ones, as soon as no build uses them. Raises DriverError."""
         unwanted = set(parts)
         self._latest = OrderedDict(one for one in self._latest.items() if one[1].part not in unwanted)
         gone = sorted(self.used_at.keys() - {one.part for one in self._latest.values()} - self._users.keys())

@@ -23,7 +23,7 @@ from engine.builder.sources.remote import RemoteSources
 from engine.dockerfile.interface import ImageQuery, ResolvedImage
 from engine.drivers.interfaces.build_trees import Tree
 from engine.drivers.interfaces.registry import Credentials
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.gocompat import regexp
 from engine.llb.graph import Vertex
 from engine.llb.graph import vertex as make_vertex
@@ -31,7 +31,7 @@ from engine.llb.keys import source_ingredients
 from engine.llb.operations import NONE, Copy, FileAction, Source
 from engine.llb.operations import Platform as WirePlatform
 from engine.llb.source_policy import NotAnImageError
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.facade import Images
 from engine.operations.image.pull import check_config
 from engine.planning.image.requests import PullRequest
@@ -59,7 +59,7 @@ class Sources:
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         images: Images,
         content: Content,
         sessions: Sessions,
@@ -68,12 +68,12 @@ class Sources:
         self._context = context
         self._images = images
         self._content = content
-        self._trees = context.ports.build_trees
+        self._trees = context.drivers.build_trees
         self._sessions = sessions
         self._remote = remote
 
     async def fetch(self, vertex: Vertex, build: Build) -> Result:
-        """Return the tree of a source. Raises Rejected or PortError."""
+        """Return the tree of a source. Raises Rejected or DriverError."""
         source = vertex.operation
         assert isinstance(source, Source), "the solver tells sources from steps"
         source = await self._allowed(source, vertex.platform, build)
@@ -188,7 +188,7 @@ class Sources:
         raise Rejected(Reason.INVALID, f"{name} has too many indexes inside each other")
 
     async def cached_layers(self, build: Build, imported: Imported, name: str) -> tuple[tuple[ImageLayer, ...], ...]:
-        """Return the layers of an imported step, verified and unpacked, for each output. Raises PortError."""
+        """Return the layers of an imported step, verified and unpacked, for each output. Raises DriverError."""
 
         async def fetch(diff_id: DiffID) -> ImageLayer:
             await imported.fetch(imported.blobs[diff_id])
@@ -203,7 +203,7 @@ class Sources:
 
     async def resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
         """Return an image's configuration for a frontend. Afterwards an image of a registry is present. Raises Rejected
-        or PortError."""
+        or DriverError."""
         scheme = f"{LAYOUT if query.layout else IMAGE}://"
         store = dict(zip(("oci.session", "oci.store"), query.layout or (), strict=False))
         source = await self._allowed(
@@ -261,9 +261,9 @@ class Sources:
             return state, base.digest
         credentials = await self.credentials(build, reference)
         try:
-            digest = await self._context.ports.registry.manifest_digest(reference, credentials)
-        except PortError as error:
-            if error.fault is not Fault.UNAVAILABLE or must_ask:
+            digest = await self._context.drivers.registry.manifest_digest(reference, credentials)
+        except DriverError as error:
+            if error.kind is not ErrorKind.UNAVAILABLE or must_ask:
                 return None  # the pull reports it, with the registry's message
             warning = f"WARNING: using the {reference.familiar} that an earlier build has fetched: {error.message}\n"
             shown.write(2, warning.encode())
@@ -283,10 +283,10 @@ class Sources:
         )
         try:
             state = images.get(await self._images.pull(request, shown.transfer, build.cause))
-        except PortError as error:
+        except DriverError as error:
             if must_ask or images.lookup(str(reference)) is None:
                 raise
-            raise PortError("pull", f"the local image has no {platform}: {error.message}", fault=error.fault) from error
+            raise DriverError("pull", f"the local image has no {platform}: {error.message}", kind=error.kind) from error
         if state is None:
             raise Rejected(Reason.NOT_FOUND, f"No such image: {reference}")
         if request.is_base and (last := images.last_base(reference, platform)) is not None:

@@ -24,7 +24,7 @@ from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, Worker
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.workers import READ_TREES, TASKS
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.printable import printable
 
 IMPORTED, EXISTS = "imported", "exists already"
@@ -50,12 +50,12 @@ async def _import_all(root: DockerRoot, socket: str) -> None:
             steps = await _Import(root, client, launcher).plan()
         except httpx.HTTPError as error:
             raise ConfigError(f"no engine at unix://{socket}: start it, or name its socket with -H") from error
-        except (PortError, *UNREADABLE) as error:
+        except (DriverError, *UNREADABLE) as error:
             raise ConfigError(f"cannot read {root.path}: {error}") from error
         for what, step in steps:
             try:
                 outcome = await step()
-            except (httpx.HTTPError, PortError, *UNREADABLE) as error:
+            except (httpx.HTTPError, DriverError, *UNREADABLE) as error:
                 outcome, failed = f"failed: {error}", failed + 1
             print(printable(f"{what}: {outcome}"), flush=True)
     await launcher.retire(idle_s=0)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.gocompat import regexp
 from engine.gocompat.text import SPACES, quoted
 
@@ -24,7 +24,7 @@ class Arguments(msgspec.Struct, frozen=True, kw_only=True):
 
 def parse_arguments(keyword: str, text: str, escape: str) -> Arguments:
     """Return the arguments after the flags. An unknown instruction has none, and instructions.py refuses it. Raises
-    Fault."""
+    DockerfileSyntaxError."""
     parser = _PARSERS.get(keyword.lower())
     return parser(text, escape) if parser and text else Arguments()
 
@@ -119,13 +119,15 @@ def _pairs(what: str) -> Callable[[str, str], Arguments]:
         if "=" not in words[0]:
             parts = _BLANKS.split(text, maxsplit=1)
             if len(parts) < 2:
-                raise Fault(f"{what} must have two arguments")
+                raise DockerfileSyntaxError(f"{what} must have two arguments")
             return Arguments(values=(parts[0], parts[1], ""))
         values: list[str] = []
         for word in words:
             name, equals, value = word.partition("=")
             if not equals:
-                raise Fault(f"Syntax error - can't find = in {quoted(word)}. Must be of the form: name=value")
+                raise DockerfileSyntaxError(
+                    f"Syntax error - can't find = in {quoted(word)}. Must be of the form: name=value"
+                )
             values += (name, value, "=")
         return Arguments(values=tuple(values))
 
@@ -156,7 +158,7 @@ def _json(text: str) -> Arguments | None:
     except (ValueError, RecursionError):
         return None
     if not all(isinstance(one, str) for one in listed):
-        raise Fault("when using JSON array syntax, arrays must be comprised of strings only")
+        raise DockerfileSyntaxError("when using JSON array syntax, arrays must be comprised of strings only")
     return Arguments(values=tuple(_without_surrogates(one) for one in listed), is_json=True)
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from engine.dockerfile.syntax.errors import Fault, Ranges, lines
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges, lines
 from engine.gocompat import regexp
 from engine.gocompat.text import SPACES
 
@@ -36,7 +36,7 @@ class DirectiveReader:
         self._is_done = False
 
     def read(self, line: str) -> Directive | None:
-        """Return the directive of a line. Raises Fault for a repeated one."""
+        """Return the directive of a line. Raises DockerfileSyntaxError for a repeated one."""
         self._line += 1
         if self._is_done:
             return None
@@ -48,7 +48,7 @@ class DirectiveReader:
             self._is_done = True
             return None
         if name in self._seen:
-            raise Fault(f"only one {name} parser directive can be used")
+            raise DockerfileSyntaxError(f"only one {name} parser directive can be used")
         self._seen.add(name)
         return Directive(name=name, value=match[2], ranges=lines(self._line, self._line))
 
@@ -88,7 +88,7 @@ def _first(name: str, data: bytes, line: int, comment: str) -> Directive | None:
                 return None
             if found.name == name:
                 return found
-    except Fault:
+    except DockerfileSyntaxError:
         pass  # the parser reports it
     return None
 

@@ -7,7 +7,7 @@ from engine.llb.graph import Position, Range
 Ranges = tuple[Range, ...]
 
 
-class Fault(Exception):  # noqa: N818 - it becomes a DockerfileError once the file is known
+class DockerfileSyntaxError(Exception):
     """An error in the Dockerfile. places: innermost first; empty until the lines are known. unmatched: the unknown
     variables that an expansion found before it failed."""
 
@@ -17,13 +17,13 @@ class Fault(Exception):  # noqa: N818 - it becomes a DockerfileError once the fi
         self.places = places
         self.unmatched = unmatched
 
-    def at(self, ranges: Ranges) -> Fault:
+    def at(self, ranges: Ranges) -> DockerfileSyntaxError:
         """Return the same error with one more position."""
-        return Fault(self.message, *self.places, ranges)
+        return DockerfileSyntaxError(self.message, *self.places, ranges)
 
-    def within(self, context: str) -> Fault:
+    def within(self, context: str) -> DockerfileSyntaxError:
         """Return the same error with a prefix: `context: message`."""
-        return Fault(f"{context}: {self.message}", *self.places)
+        return DockerfileSyntaxError(f"{context}: {self.message}", *self.places)
 
 
 def lines(start: int, end: int) -> Ranges:

@@ -14,7 +14,7 @@ from engine.aggregates.values.container.config import HealthConfig
 from engine.dockerfile import lint
 from engine.dockerfile.lint import Linter
 from engine.dockerfile.mounts import DeviceOptions, mounted_stage, parse_device
-from engine.dockerfile.syntax.errors import Fault, Ranges
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.dockerfile.syntax.lines import Heredoc, Line, Parsed, parse_heredoc
 from engine.gocompat import regexp
 from engine.gocompat.strconv import duration_ns
@@ -163,14 +163,14 @@ class Dockerfile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read(parsed: Parsed, linter: Linter) -> Dockerfile:
-    """Split the lines into stages. Raises Fault."""
+    """Split the lines into stages. Raises DockerfileSyntaxError."""
     arguments: list[Arg] = []
     stages: list[Stage] = []
     inner: list[Instruction] = []
     for line in parsed.lines:
         try:
             instruction = parse_instruction(line, linter)
-        except Fault as fault:
+        except DockerfileSyntaxError as fault:
             raise fault.within(f"dockerfile parse error on line {line.start}") from None
         if isinstance(instruction, Stage):
             if stages:
@@ -182,25 +182,25 @@ def read(parsed: Parsed, linter: Linter) -> Dockerfile:
         elif isinstance(instruction, Arg):
             arguments.append(instruction)
         else:
-            raise Fault("no build stage in current context", line.ranges)
+            raise DockerfileSyntaxError("no build stage in current context", line.ranges)
     if not stages:
-        raise Fault("dockerfile contains no stages to build")
+        raise DockerfileSyntaxError("dockerfile contains no stages to build")
     stages[-1] = msgspec.structs.replace(stages[-1], instructions=tuple(inner))
     return Dockerfile(stages=tuple(stages), arguments=tuple(arguments), escape=parsed.escape)
 
 
 def parse_instruction(line: Line, linter: Linter) -> Instruction:
-    """Raises Fault with the line's ranges."""
+    """Raises DockerfileSyntaxError with the line's ranges."""
     parser = _PARSERS.get(line.keyword.lower(), _unknown)
     try:
         return parser(line, linter.within(line.comments))
-    except Fault as fault:
+    except DockerfileSyntaxError as fault:
         raise fault.at(line.ranges) from None
 
 
 def _unknown(line: Line, linter: Linter) -> Instruction:
     known = [name.upper() for name in _PARSERS]
-    raise Fault(f"unknown instruction: {line.keyword}" + suggestion(line.keyword, known, False))
+    raise DockerfileSyntaxError(f"unknown instruction: {line.keyword}" + suggestion(line.keyword, known, False))
 
 
 def _described(comments: Sequence[str], name: str) -> str:
@@ -235,7 +235,7 @@ class _Flags(msgspec.Struct, frozen=True):
 
 
 def _flags(line: Line, **known: str) -> _Flags:
-    """Compare the flags with those of the instruction. Raises Fault."""
+    """Compare the flags with those of the instruction. Raises DockerfileSyntaxError."""
     values: dict[str, tuple[str, ...]] = {}
     kinds = {name.replace("_", "-"): kind for name, kind in known.items()}
     for flag in line.flags:
@@ -243,14 +243,14 @@ def _flags(line: Line, **known: str) -> _Flags:
         name = spelled[2:]
         kind = kinds.get(name)
         if kind is None:
-            raise Fault(f"unknown flag: {spelled}" + suggestion(name, kinds))
+            raise DockerfileSyntaxError(f"unknown flag: {spelled}" + suggestion(name, kinds))
         if name in values and kind != _LIST:
-            raise Fault(f"duplicate flag specified: {spelled}")
+            raise DockerfileSyntaxError(f"duplicate flag specified: {spelled}")
         if (equals and not value and kind == _SWITCH) or (not equals and kind != _SWITCH):
-            raise Fault(f"missing a value on flag: {spelled}")
+            raise DockerfileSyntaxError(f"missing a value on flag: {spelled}")
         if kind == _SWITCH:
             if value.lower() not in ("true", "false", ""):
-                raise Fault(f"expecting boolean value for flag {spelled}, not: {value}")
+                raise DockerfileSyntaxError(f"expecting boolean value for flag {spelled}, not: {value}")
             value = value.lower() or "true"
         values[name] = (*values.get(name, ()), value)
     return _Flags(values)
@@ -258,13 +258,13 @@ def _flags(line: Line, **known: str) -> _Flags:
 
 def _need_one(line: Line) -> str:
     if len(line.arguments.values) != 1:
-        raise Fault(f"{line.keyword.upper()} requires exactly one argument")
+        raise DockerfileSyntaxError(f"{line.keyword.upper()} requires exactly one argument")
     return line.arguments.values[0]
 
 
 def _need_some(line: Line) -> tuple[str, ...]:
     if not line.arguments.values:
-        raise Fault(f"{line.keyword.upper()} requires at least one argument")
+        raise DockerfileSyntaxError(f"{line.keyword.upper()} requires at least one argument")
     return line.arguments.values
 
 
@@ -286,11 +286,11 @@ def _from(line: Line, linter: Linter) -> Stage:
     if len(values) == 3 and values[1].lower() == "as":
         name = values[2].lower()
         if not _STAGE_NAME.fullmatch(name):
-            raise Fault(
+            raise DockerfileSyntaxError(
                 f"invalid name for build stage: {quoted(values[2])}, name can't start with a number or contain symbols"
             )
     elif len(values) != 1:
-        raise Fault("FROM requires either one or three arguments")
+        raise DockerfileSyntaxError("FROM requires either one or three arguments")
     platform = _flags(line, platform=_TEXT).text("platform")
     if name:
         _check_description("FROM", (name,), line, linter)
@@ -303,7 +303,7 @@ def _arg(line: Line, linter: Linter) -> Arg:
     for word in _need_some(line):
         name, equals, value = word.partition("=")
         if equals and not name:
-            raise Fault("ARG names can not be blank")
+            raise DockerfileSyntaxError("ARG names can not be blank")
         described = _described(line.comments, name)
         arguments.append(Argument(name=name, value=value if equals else None, description=described))
     _check_description("ARG", [one.name for one in arguments], line, linter)
@@ -314,7 +314,7 @@ def _pairs(line: Line) -> tuple[Pair, ...]:
     _flags(line)
     values = _need_some(line)
     if any(not name for name in values[::3]):
-        raise Fault(f"{line.keyword.upper()} names can not be blank")
+        raise DockerfileSyntaxError(f"{line.keyword.upper()} names can not be blank")
     threes = zip(values[::3], values[1::3], values[2::3], strict=True)
     return tuple(Pair(name=name, value=value, is_legacy=not equals) for name, value, equals in threes)
 
@@ -338,7 +338,7 @@ def _transfer(line: Line, linter: Linter) -> Transfer:
     values = line.arguments.values
     what = line.keyword.upper()
     if len(values) < 2:
-        raise Fault(
+        raise DockerfileSyntaxError(
             f"{what} requires at least two arguments, but only one was provided. Destination could not be determined"
         )
     if what == "ADD":
@@ -347,7 +347,7 @@ def _transfer(line: Line, linter: Linter) -> Transfer:
         own = {"from": _TEXT, "parents": _SWITCH}
     flags = _flags(line, chown=_TEXT, chmod=_TEXT, link=_SWITCH, exclude=_LIST, **own)
     if _as_heredoc(values[-1]) is not None:
-        raise Fault(f"{what} cannot accept a heredoc as a destination")
+        raise DockerfileSyntaxError(f"{what} cannot accept a heredoc as a destination")
     given = {heredoc.name: heredoc for heredoc in line.heredocs}
     named = [_as_heredoc(value) for value in values[:-1]]
     return Transfer(
@@ -371,7 +371,7 @@ def _transfer(line: Line, linter: Linter) -> Transfer:
 def _as_heredoc(word: str) -> Heredoc | None:
     try:
         return parse_heredoc(word)
-    except Fault:
+    except DockerfileSyntaxError:
         return None
 
 
@@ -381,9 +381,9 @@ def _run(line: Line, linter: Linter) -> Run:
     devices = tuple(parse_device(device) for device in flags.all("device"))
     stages = tuple(mounted_stage(mount) for mount in mounts)
     if network not in ("default", "none", "host"):
-        raise Fault(f"invalid network mode {quoted(network)}")
+        raise DockerfileSyntaxError(f"invalid network mode {quoted(network)}")
     if security not in ("insecure", "sandbox"):
-        raise Fault(f"security {quoted(security)} is not valid")
+        raise DockerfileSyntaxError(f"security {quoted(security)} is not valid")
     return Run(
         line=line,
         command=line.arguments.values,
@@ -412,13 +412,13 @@ def _healthcheck(line: Line, linter: Linter) -> Healthcheck:
     kind = kind.upper()
     if kind == "NONE":
         if command:
-            raise Fault("HEALTHCHECK NONE takes no arguments")
+            raise DockerfileSyntaxError("HEALTHCHECK NONE takes no arguments")
         return Healthcheck(line=line, health=HealthConfig(test=("NONE",)))
     flags = _flags(line, interval=_TEXT, timeout=_TEXT, start_period=_TEXT, start_interval=_TEXT, retries=_TEXT)
     if kind != "CMD":
-        raise Fault(f"Unknown type {quoted(kind)} in HEALTHCHECK (try CMD)")
+        raise DockerfileSyntaxError(f"Unknown type {quoted(kind)} in HEALTHCHECK (try CMD)")
     if not command:
-        raise Fault("Missing command after HEALTHCHECK CMD")
+        raise DockerfileSyntaxError("Missing command after HEALTHCHECK CMD")
     health = HealthConfig(
         test=("CMD" if line.arguments.is_json else "CMD-SHELL", *command),
         interval=_duration(flags, "interval"),
@@ -436,9 +436,9 @@ def _duration(flags: _Flags, name: str) -> int:
     try:
         duration = duration_ns(text) if text else 0
     except ValueError as error:
-        raise Fault(str(error)) from error
+        raise DockerfileSyntaxError(str(error)) from error
     if duration and duration < MILLISECOND_NS:
-        raise Fault(f"Interval {quoted(name)} cannot be less than 1ms")
+        raise DockerfileSyntaxError(f"Interval {quoted(name)} cannot be less than 1ms")
     return duration
 
 
@@ -446,11 +446,11 @@ def _retries(text: str) -> int:
     if not text:
         return 0
     if not regexp.fullmatch(r"[+-]?[0-9]+", text):
-        raise Fault(f"strconv.ParseInt: parsing {quoted(text)}: invalid syntax")
+        raise DockerfileSyntaxError(f"strconv.ParseInt: parsing {quoted(text)}: invalid syntax")
     if len(text) > 18 or not -(1 << 31) <= int(text) < 1 << 31:
-        raise Fault(f"strconv.ParseInt: parsing {quoted(text)}: value out of range")
+        raise DockerfileSyntaxError(f"strconv.ParseInt: parsing {quoted(text)}: value out of range")
     if int(text) < 0:
-        raise Fault(f"--retries cannot be negative ({int(text)})")
+        raise DockerfileSyntaxError(f"--retries cannot be negative ({int(text)})")
     return int(text)
 
 
@@ -470,7 +470,7 @@ def _volume(line: Line, linter: Linter) -> Volume:
     paths = tuple(path.strip(SPACES) for path in _need_some(line))
     _flags(line)
     if not all(paths):
-        raise Fault("VOLUME specified can not be an empty string")
+        raise DockerfileSyntaxError("VOLUME specified can not be an empty string")
     return Volume(line=line, paths=paths)
 
 
@@ -488,7 +488,7 @@ def _shell(line: Line, linter: Linter) -> Shell:
     _flags(line)
     command = _need_some(line)
     if not line.arguments.is_json:
-        raise Fault("SHELL requires the arguments to be in JSON form")
+        raise DockerfileSyntaxError("SHELL requires the arguments to be in JSON form")
     return Shell(line=line, command=command)
 
 
@@ -496,9 +496,9 @@ def _on_build(line: Line, linter: Linter) -> OnBuild:
     inner = _need_some(line)[0].strip(SPACES).upper()
     _flags(line)
     if inner == "ONBUILD":
-        raise Fault("Chaining ONBUILD via `ONBUILD ONBUILD` isn't allowed")
+        raise DockerfileSyntaxError("Chaining ONBUILD via `ONBUILD ONBUILD` isn't allowed")
     if inner in ("MAINTAINER", "FROM"):
-        raise Fault(f"{inner} isn't allowed as an ONBUILD trigger")
+        raise DockerfileSyntaxError(f"{inner} isn't allowed as an ONBUILD trigger")
     heredocs = "".join(f"\n{one.content}{one.name}" for one in line.heredocs)
     return OnBuild(line=line, trigger=_ONBUILD.sub("", line.original) + heredocs)
 

@@ -13,7 +13,7 @@ import msgspec
 
 from engine.dockerfile.syntax.arguments import Arguments, parse_arguments, split_command
 from engine.dockerfile.syntax.directives import BOM, DirectiveReader
-from engine.dockerfile.syntax.errors import Fault, Ranges, lines
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges, lines
 from engine.dockerfile.syntax.shell_words import Rules, expand
 from engine.gocompat import regexp
 from engine.gocompat.text import SPACES, quoted
@@ -70,7 +70,7 @@ class Parsed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse(data: bytes) -> Parsed:
-    """Read a Dockerfile. Raises Fault with the lines."""
+    """Read a Dockerfile. Raises DockerfileSyntaxError with the lines."""
     return _Parser(data).parse()
 
 
@@ -87,7 +87,7 @@ class _Parser:
 
     def _set_escape(self, escape: str) -> None:
         if escape not in ("\\", "`"):
-            raise Fault(f"invalid escape token '{escape}' does not match ` or \\")
+            raise DockerfileSyntaxError(f"invalid escape token '{escape}' does not match ` or \\")
         self.escape = escape
 
     def _read(self) -> str | None:
@@ -104,7 +104,7 @@ class _Parser:
         """Return a line outside heredocs."""
         self._count += 1
         if self._count > LINES_MAX:
-            raise Fault(f"the Dockerfile has more than {LINES_MAX} lines", lines(self.number, 0))
+            raise DockerfileSyntaxError(f"the Dockerfile has more than {LINES_MAX} lines", lines(self.number, 0))
         return self._read()
 
     def parse(self) -> Parsed:
@@ -126,20 +126,22 @@ class _Parser:
                 continue
             start = self.number
             if len(found) == INSTRUCTIONS_MAX:
-                raise Fault(f"the Dockerfile has more than {INSTRUCTIONS_MAX} instructions", lines(start, start))
+                raise DockerfileSyntaxError(
+                    f"the Dockerfile has more than {INSTRUCTIONS_MAX} instructions", lines(start, start)
+                )
             joined, has_empty = self._joined(text)
             if has_empty:
                 empty.append(self.number)
             try:
                 found.append(self._line(joined, tuple(comments), start))
-            except Fault as fault:
+            except DockerfileSyntaxError as fault:
                 raise fault.at(lines(start, self.number)) from None
             comments = []
         if not found:
-            raise Fault("file with no instructions", lines(self.number, 0))
+            raise DockerfileSyntaxError("file with no instructions", lines(self.number, 0))
         if self.is_too_long:
             words = f"dockerfile line greater than max allowed size of {LINE_LENGTH_MAX}"
-            raise Fault(words, lines(self.number, 0))
+            raise DockerfileSyntaxError(words, lines(self.number, 0))
         return Parsed(lines=tuple(found), escape=self.escape, empty_continuations=tuple(empty))
 
     def _take_directive(self, text: str) -> bool:
@@ -147,7 +149,7 @@ class _Parser:
             directive = self._directives.read(text)
             if directive is not None and directive.name == "escape":
                 self._set_escape(directive.value)
-        except Fault as fault:
+        except DockerfileSyntaxError as fault:
             raise fault.at(lines(self.number, 0)) from None
         return directive is not None
 
@@ -174,7 +176,7 @@ class _Parser:
         clean = text.encode(errors="surrogateescape").decode(errors="replace")
         keyword, flags, rest = split_command(clean, self.escape)
         if clean != text and keyword.lower() == "run":
-            raise Fault("string field contains invalid UTF-8")
+            raise DockerfileSyntaxError("string field contains invalid UTF-8")
         arguments = parse_arguments(keyword, rest, self.escape)
         inner = arguments.values[0] if keyword.lower() == "onbuild" and arguments.values else keyword
         heredocs: tuple[Heredoc, ...] = ()
@@ -200,7 +202,7 @@ class _Parser:
             if (end.lstrip("\t") if heredoc.is_chomped else end) == heredoc.name:
                 return msgspec.structs.replace(heredoc, content="".join(parts))
             parts.append(raw)
-        raise Fault("unterminated heredoc")
+        raise DockerfileSyntaxError("unterminated heredoc")
 
 
 def _source_lines(data: bytes) -> Iterator[bytes]:
@@ -221,7 +223,7 @@ def _is_comment(text: str) -> bool:
 def _heredocs(line: str) -> Iterator[Heredoc]:
     try:
         words = expand(line, _NO_VARIABLES, Rules(raw_quotes=True, raw_escapes=True, keep_unset=True)).words
-    except Fault:
+    except DockerfileSyntaxError:
         return  # the shell may report it, because this is part of its command
     for word in words:
         if (heredoc := parse_heredoc(word)) is not None:
@@ -229,7 +231,8 @@ def _heredocs(line: str) -> Iterator[Heredoc]:
 
 
 def parse_heredoc(word: str) -> Heredoc | None:
-    """`<<NAME`, `<<-NAME`, `3<<"NAME"`; None for anything else. Raises Fault for a name with unbalanced quotes."""
+    """`<<NAME`, `<<-NAME`, `3<<"NAME"`; None for anything else. Raises DockerfileSyntaxError for a name with unbalanced
+    quotes."""
     match = _HEREDOC.fullmatch(word)
     if match is None or not match[3]:
         return None
@@ -238,7 +241,7 @@ def parse_heredoc(word: str) -> Heredoc | None:
         return None
     raw = expand(match[3], _NO_VARIABLES, _RAW).words
     if len(raw) != 1:
-        raise Fault(f"internal lexing of heredoc produced inconsistent results: {quoted(match[3])}")
+        raise DockerfileSyntaxError(f"internal lexing of heredoc produced inconsistent results: {quoted(match[3])}")
     quotes = [sum(text.count(one) for one in "'\"") for text in (plain[0], raw[0])]
     return Heredoc(name=plain[0], is_expanded=quotes[0] == quotes[1], is_chomped=bool(match[2]))
 

@@ -15,7 +15,7 @@ from functools import lru_cache
 
 import msgspec
 
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.gocompat import regexp
 from engine.gocompat.regexp import Pattern
 from engine.gocompat.regexp_limits import compiled
@@ -52,16 +52,16 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def expand(text: str, environment: Mapping[str, str], rules: Rules | None = None) -> Expansion:
-    """Replace variables and process quotes. Raises Fault."""
+    """Replace variables and process quotes. Raises DockerfileSyntaxError."""
     rules = rules or Rules()
     if not any(one in text for one in ("$", "'", '"', "<", rules.escape)):
         return Expansion(text=text, words=tuple(word for word in text.translate(_TO_BLANK).split(" ") if word))
     reader = _Reader(text, environment, rules)
     try:
         result, words = reader.until("", rules.raw_escapes)
-    except Fault as fault:
+    except DockerfileSyntaxError as fault:
         message = f"failed to process {quoted(text)}: {fault.message}"
-        raise Fault(message, unmatched=tuple(reader.unmatched)) from None
+        raise DockerfileSyntaxError(message, unmatched=tuple(reader.unmatched)) from None
     return Expansion(text=result, words=words, matched=tuple(reader.matched), unmatched=tuple(reader.unmatched))
 
 
@@ -150,7 +150,7 @@ class _Reader:
             parts.append(part)
             self._count(part)
         if stop:
-            raise Fault(f"unexpected end of statement while looking for matching {stop}")
+            raise DockerfileSyntaxError(f"unexpected end of statement while looking for matching {stop}")
         return "".join(parts), words.found()
 
     def _run(self, pattern: regexp.Pattern) -> str:
@@ -164,14 +164,14 @@ class _Reader:
     def _count(self, part: str) -> None:
         self.length += len(part)
         if self.length > LENGTH_MAX:
-            raise Fault(f"the result of variable expansion is longer than {LENGTH_MAX} characters")
+            raise DockerfileSyntaxError(f"the result of variable expansion is longer than {LENGTH_MAX} characters")
 
     def _single_quoted(self) -> str:
         """Read everything up to the next single quote, unchanged."""
         end = self.text.find("'", self.position + 1)
         if end < 0:
             self.position = len(self.text)
-            raise Fault("unexpected end of statement while looking for matching single-quote")
+            raise DockerfileSyntaxError("unexpected end of statement while looking for matching single-quote")
         start, self.position = self.position, end + 1
         return self.text[start : end + 1] if self.rules.raw_quotes else self.text[start + 1 : end]
 
@@ -199,7 +199,7 @@ class _Reader:
             else:
                 parts.append(self._run(self.plain_quoted))
             self._count(parts[-1] if parts else "")
-        raise Fault("unexpected end of statement while looking for matching double-quote")
+        raise DockerfileSyntaxError("unexpected end of statement while looking for matching double-quote")
 
     # -- variables -----------------------------------------------------------------------------------------------------
 
@@ -228,7 +228,7 @@ class _Reader:
             self.position += 1
             self.depth += 1
             if self.depth > DEPTH_MAX:
-                raise Fault(f"syntax error: more than {DEPTH_MAX} nested substitutions")
+                raise DockerfileSyntaxError(f"syntax error: more than {DEPTH_MAX} nested substitutions")
             value = self._braced()
             self.depth -= 1
             return value
@@ -240,9 +240,9 @@ class _Reader:
 
     def _braced(self) -> str:
         if not self.peek():
-            raise Fault("syntax error: missing '}'")
+            raise DockerfileSyntaxError("syntax error: missing '}'")
         if self.peek() in "{}:":
-            raise Fault("syntax error: bad substitution")
+            raise DockerfileSyntaxError("syntax error: bad substitution")
         name = self._name()
         operator = self.next()
         if operator == "}":
@@ -255,7 +255,7 @@ class _Reader:
             operator = self.next()
             spelled += operator
         if not operator or operator not in "+-?#%" or (len(spelled) > 1 and operator in "#%"):
-            raise Fault(f"unsupported modifier ({spelled or chr(0xFFFD)}) in substitution")
+            raise DockerfileSyntaxError(f"unsupported modifier ({spelled or chr(0xFFFD)}) in substitution")
         word = self._operand("}", raw_escapes=operator in "#%", missing="syntax error: missing '}'")
         value = self._get(name)
         if value is None and self.rules.keep_unset:
@@ -267,9 +267,9 @@ class _Reader:
     def _operand(self, stop: str, raw_escapes: bool, missing: str) -> str:
         try:
             return self.until(stop, raw_escapes)[0]
-        except Fault:
+        except DockerfileSyntaxError:
             if not self.peek():
-                raise Fault(missing) from None
+                raise DockerfileSyntaxError(missing) from None
             raise
 
     def _replaced(self, name: str) -> str:
@@ -294,7 +294,7 @@ def _chosen(name: str, value: str | None, operator: str, word: str) -> str:
             return "" if is_missing else word
     if is_missing:
         state = "unset" if value is None else "empty"
-        raise Fault(f"{name}: {word or f'is not allowed to be {state}'}")
+        raise DockerfileSyntaxError(f"{name}: {word or f'is not allowed to be {state}'}")
     return value or ""
 
 
@@ -320,11 +320,11 @@ def _pattern(text: str, greedy: bool, anchored: bool) -> Pattern:
             next(letters)
         elif not following or following not in "}/":
             shown = following or "\ufffd"
-            raise Fault(f"invalid pattern ({text}) in substitution: invalid escape '\\{shown}'")
+            raise DockerfileSyntaxError(f"invalid pattern ({text}) in substitution: invalid escape '\\{shown}'")
     try:
         return compiled("".join(out))
     except ValueError as error:
-        raise Fault(f"invalid pattern ({text}) in substitution: {error}") from error
+        raise DockerfileSyntaxError(f"invalid pattern ({text}) in substitution: {error}") from error
 
 
 def _trimmed(value: str, operator: str, word: str) -> str:
@@ -356,7 +356,7 @@ def _substituted(value: str, pattern: str, replacement: str, every: bool) -> str
         position = match.end()
         length += len(replacement)
         if length > LENGTH_MAX:
-            raise Fault(f"the result of variable expansion is longer than {LENGTH_MAX} characters")
+            raise DockerfileSyntaxError(f"the result of variable expansion is longer than {LENGTH_MAX} characters")
         if not every:
             break
     return "".join((*parts, value[position:]))

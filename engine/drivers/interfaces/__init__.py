@@ -2,5 +2,5 @@
 
 Each port has one contract suite in tests/contracts, which runs against the simulated and the Linux driver. Every method
 is idempotent for the same ids: repeating it changes nothing, and undoing what does not exist is not an error. Drivers
-raise `PortError` when the system refuses, and nothing else.
+raise `DriverError` when the system refuses, and nothing else.
 """

@@ -90,7 +90,7 @@ class Permissions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SecretDirectory(Protocol):
-    """A directory in memory that has no path on the host. Methods raise PortError."""
+    """A directory in memory that has no path on the host. Methods raise DriverError."""
 
     @property
     def fd(self) -> int:
@@ -115,11 +115,11 @@ class BuildTrees(Protocol):
 
     async def begin(self, part: Part, below: Tree, *, bare: bool = False, dockerenv: bool = False) -> RootFilesystem:
         """Create an empty part on top of a tree, for a process to write to. bare: without the mount points of a
-        container's root. dockerenv: with /.dockerenv. Raises PortError(NOT_FOUND) if the tree no longer exists."""
+        container's root. dockerenv: with /.dockerenv. Raises DriverError(NOT_FOUND) if the tree no longer exists."""
         ...
 
     def directories(self, tree: Tree) -> tuple[str, ...]:
-        """Return the directories of the parts, topmost first, to be mounted. Raises PortError(NOT_FOUND)."""
+        """Return the directories of the parts, topmost first, to be mounted. Raises DriverError(NOT_FOUND)."""
         ...
 
     async def seal(
@@ -152,7 +152,7 @@ class BuildTrees(Protocol):
 
     async def edit(self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]) -> None:
         """Make a sealed part by file operations on a tree, in order. Their inputs are indexes: -1 for the tree itself,
-        otherwise into `sources`. Raises PortError in BuildKit's words."""
+        otherwise into `sources`. Raises DriverError in BuildKit's words."""
         ...
 
     async def receive(
@@ -174,7 +174,7 @@ class BuildTrees(Protocol):
         preload: Sequence[str] = (),
     ) -> Received:
         """A part out of what a client sends by BuildKit's file protocol; sealed. What is the same in an earlier part is
-        not asked for again. Raises PortError, also when the client goes. preload: as in `receive`."""
+        not asked for again. Raises DriverError, also when the client goes. preload: as in `receive`."""
         ...
 
     async def send(self, tree: Tree, peer: Peer) -> None:
@@ -209,7 +209,7 @@ class BuildTrees(Protocol):
 
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
         """Return the attributes of a file, or of the files inside a directory, sorted; their paths are last names.
-        pattern: for these names. Raises PortError(NOT_FOUND)."""
+        pattern: for these names. Raises DriverError(NOT_FOUND)."""
         ...
 
     async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:

@@ -19,7 +19,7 @@ class MountedVolume(NamedTuple):
 class ClusterStorage(Protocol):
     """All calls are idempotent, and have a deadline. A step that a plugin does not need is skipped.
 
-    They raise PortError, with the fault INVALID if the plugin has refused the call and done nothing. After any other
+    They raise DriverError, with the fault INVALID if the plugin has refused the call and done nothing. After any other
     error, and after a cancellation, the call may have had its effect.
     """
 

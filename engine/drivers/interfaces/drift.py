@@ -67,7 +67,7 @@ class Inspector(Protocol):
         ...
 
     async def mend(self, difference: Difference, ledger: Ledger) -> None:
-        """Repair the difference according to the log. Idempotent. Raises PortError if that is impossible."""
+        """Repair the difference according to the log. Idempotent. Raises DriverError if that is impossible."""
         ...
 
 

@@ -1,4 +1,4 @@
-"""The record of all ports: one driver for each. bootstrap.py or a simulation chooses them."""
+"""The record of all drivers: one driver for each. bootstrap.py or a simulation chooses them."""
 
 from __future__ import annotations
 
@@ -89,11 +89,12 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     """Ends the processes of drivers that would outlive the engine, and all containers with them."""
 
 
-async def network_drivers(ports: Drivers, driver: str, ipam: str, options: Mapping[str, str]) -> Available:
-    """Return the built-in drivers, and the two that a new network names if they are plugins. Raises PortError."""
-    drivers, ipams = dict(ports.networks.drivers), {DEFAULT_IPAM, NULL_IPAM}
-    if driver and driver not in drivers and await exists(ports.plugins, driver, NETWORK):
-        drivers[driver] = await ports.network_plugins().network_driver(driver, options)
-    if ipam and ipam not in ipams and await exists(ports.plugins, ipam, IPAM):
+async def network_drivers(drivers: Drivers, driver: str, ipam: str, options: Mapping[str, str]) -> Available:
+    """Return the built-in drivers, and the two that a new network names if they are plugins. Raises DriverError."""
+    available = dict(drivers.networks.drivers)
+    ipams = {DEFAULT_IPAM, NULL_IPAM}
+    if driver and driver not in available and await exists(drivers.plugins, driver, NETWORK):
+        available[driver] = await drivers.network_plugins().network_driver(driver, options)
+    if ipam and ipam not in ipams and await exists(drivers.plugins, ipam, IPAM):
         ipams.add(ipam)
-    return Available(drivers=drivers, ipams=frozenset(ipams))
+    return Available(drivers=available, ipams=frozenset(ipams))

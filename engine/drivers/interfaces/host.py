@@ -90,6 +90,6 @@ class ProcessTable(Protocol):
         ...
 
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
-        """Return {"Titles": [...], "Processes": [[...], ...]} for these pids. Raises PortError if `ps` refuses the
+        """Return {"Titles": [...], "Processes": [[...], ...]} for these pids. Raises DriverError if `ps` refuses the
         arguments, or if they omit the PID column."""
         ...

@@ -16,7 +16,7 @@ class Identities(Protocol):
 
     async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem, *, pid: int = 0) -> Identity:
         """Resolve Docker's `user[:group]`, by name or number, and additional groups. pid: use that process's root
-        instead (a running container). Raises PortError(INVALID) `unable to find user x: no matching entries in passwd
+        instead (a running container). Raises DriverError(INVALID) `unable to find user x: no matching entries in passwd
         file`."""
         ...
 
@@ -25,8 +25,8 @@ class HostDevices(Protocol):
     """Devices under the host's /dev."""
 
     async def find(self, path_on_host: str, path_in_container: str, access: str) -> tuple[DeviceNode, ...]:
-        """Return the device at a path, or all devices below a directory. Raises PortError(INVALID) if the path is not a
-        device."""
+        """Return the device at a path, or all devices below a directory. Raises DriverError(INVALID) if the path is not
+        a device."""
         ...
 
     async def all(self) -> tuple[DeviceNode, ...]:
@@ -34,7 +34,7 @@ class HostDevices(Protocol):
         ...
 
     async def numbers(self, path: str) -> tuple[int, int]:
-        """Return (major, minor) of a path. Raises PortError if it does not exist."""
+        """Return (major, minor) of a path. Raises DriverError if it does not exist."""
         ...
 
     async def specifications(self, folders: Sequence[str]) -> tuple[list[Specification], list[str]]:

@@ -52,11 +52,11 @@ class Logs(Protocol):
         no effect on the reader from then on. A missing file is an empty log. Invalid lines are skipped.
 
         ended: returns when all output is written and no more will come. It is called again after each wait, so it must
-        be cancel-safe. Only used with follow; without it, following never ends. Raises PortError for unreadable files.
-        Leave the loop with `contextlib.aclosing`, so that files are closed at once.
+        be cancel-safe. Only used with follow; without it, following never ends. Raises DriverError for unreadable
+        files. Leave the loop with `contextlib.aclosing`, so that files are closed at once.
         """
         ...
 
     def plugin_decoder(self) -> Callable[[bytes], list[LogEntry]]:
-        """Return a function that takes the parts of a log plugin's response in order, and raises PortError."""
+        """Return a function that takes the parts of a log plugin's response in order, and raises DriverError."""
         ...

@@ -167,8 +167,8 @@ class Sandboxes(Protocol):
         ...
 
     async def enter(self, container_id: ContainerID, pid: int) -> int:
-        """Return an fd of the namespace of a running container's first process. The caller closes it. Raises PortError
-        if the process has ended."""
+        """Return an fd of the namespace of a running container's first process. The caller closes it. Raises
+        DriverError if the process has ended."""
         ...
 
     def hold(self, container_id: ContainerID, endpoint_id: str, netns_fd: int) -> str:
@@ -177,11 +177,11 @@ class Sandboxes(Protocol):
 
     async def free_interface(self, container_id: ContainerID, pid: int, prefix: str = DEFAULT_PREFIX) -> str:
         """Return the first free name `<prefix>N` in a running container's namespace. Names that a disconnect freed are
-        reused. Raises PortError if the process has ended."""
+        reused. Raises DriverError if the process has ended."""
         ...
 
     async def join(self, container_id: ContainerID, netns_fd: int, joins: Sequence[Join]) -> None:
-        """Join endpoints and publish their ports, all or none. Raises PortError(`Bind for 0.0.0.0:80 failed: port is
+        """Join endpoints and publish their ports, all or none. Raises DriverError(`Bind for 0.0.0.0:80 failed: port is
         already allocated`) if another process uses a host port."""
         ...
 

@@ -1,6 +1,6 @@
 """Port: plugins for networks and for their addresses (IPAM). See docs/design/plugins.md.
 
-All methods raise PortError: `PluginRefused` if the plugin answered with an error, a retriable one if it has not seen
+All methods raise DriverError: `PluginRefused` if the plugin answered with an error, a retriable one if it has not seen
 the request. Returned addresses are valid and in their normal form.
 """
 

@@ -48,5 +48,5 @@ class NriPlugins(Protocol):
         ...
 
     async def adjust(self, container: NriContainer) -> Adjustment:
-        """Ask all plugins in order. Raises PortError if one refuses, fails, or asks for what is not supported."""
+        """Ask all plugins in order. Raises DriverError if one refuses, fails, or asks for what is not supported."""
         ...

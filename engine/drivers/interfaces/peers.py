@@ -10,17 +10,17 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 LOST_S = 4.0
 """A connection ends if the other machine does not acknowledge data for this long: it may have lost its power."""
 
 
-class PeerGone(PortError):  # noqa: N818 - it says what the peer is
+class PeerGone(DriverError):  # noqa: N818 - it says what the peer is
     """The connection has ended, or an invalid message arrived."""
 
     def __init__(self, words: str, errno: int = 0) -> None:
-        super().__init__("talk to another node", words, fault=Fault.UNAVAILABLE, errno=errno, retriable=True)
+        super().__init__("talk to another node", words, kind=ErrorKind.UNAVAILABLE, errno=errno, retriable=True)
 
 
 class Credentials(NamedTuple):
@@ -72,7 +72,7 @@ class PeerNetwork(Protocol):
     """No method has a deadline; callers set their own."""
 
     async def listen(self, host: str, port: int) -> PeerListener:
-        """port: 0 for any free one. Raises PortError in Docker's words."""
+        """port: 0 for any free one. Raises DriverError in Docker's words."""
         ...
 
     async def connect(self, host: str, port: int, credentials: Credentials) -> Channel:

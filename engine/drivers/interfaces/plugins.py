@@ -10,7 +10,7 @@ from typing import ClassVar, Protocol, TypeVar
 import msgspec
 
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 NETWORK, IPAM, METRICS = "networkdriver", "ipamdriver", "metricscollector"
 AUTHORIZATION, VOLUME, LOG, SECRET = "authz", "volumedriver", "logdriver", "secretprovider"
@@ -31,7 +31,7 @@ class Answer(msgspec.Struct, frozen=True, rename="pascal"):
         return self.err
 
 
-class PluginRefused(PortError):  # noqa: N818 - it says what happened
+class PluginRefused(DriverError):  # noqa: N818 - it says what happened
     """The plugin has answered with an error. After other errors it is unknown what the plugin has done."""
 
 
@@ -70,7 +70,7 @@ class Plugin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plugins(Protocol):
-    """All methods raise PortError: NOT_FOUND for a name that no plugin has."""
+    """All methods raise DriverError: NOT_FOUND for a name that no plugin has."""
 
     async def find(self, name: str, kind: str, *, patient: bool = False) -> Plugin:
         """Return a plugin of this kind; the first call makes the handshake. patient: wait some seconds for a plugin
@@ -116,7 +116,7 @@ class PluginFolders(msgspec.Struct, frozen=True, kw_only=True):
 
 class PluginFiles(Protocol):
     """The files of plugins. A tree is the root file system of one release, with the blobs that it was made from.
-    Methods raise PortError. A tree is durable when they return; after a failure, `keep_only` removes its remains."""
+    Methods raise DriverError. A tree is durable when they return; after a failure, `keep_only` removes its remains."""
 
     async def receive(self, tree: str, archive: AsyncIterator[bytes]) -> tuple[bytes, Descriptor, str]:
         """Make a tree from a tar with `config.json` and `rootfs`. Returns the former, the layer and its DiffID."""
@@ -161,16 +161,16 @@ class PluginFiles(Protocol):
         ...
 
 
-def not_found(name: str) -> PortError:
-    return PortError("find plugin", f'plugin "{name}" not found', fault=Fault.NOT_FOUND)
+def not_found(name: str) -> DriverError:
+    return DriverError("find plugin", f'plugin "{name}" not found', kind=ErrorKind.NOT_FOUND)
 
 
 async def exists(plugins: Plugins, name: str, kind: str) -> bool:
-    """Raises PortError if the plugin's handshake fails."""
+    """Raises DriverError if the plugin's handshake fails."""
     try:
         await plugins.find(name, kind)
-    except PortError as error:
-        if error.fault is not Fault.NOT_FOUND:
+    except DriverError as error:
+        if error.kind is not ErrorKind.NOT_FOUND:
             raise
         return False
     return True

@@ -11,7 +11,7 @@ import msgspec
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.storage import Descriptor
-from engine.errors import PortError
+from engine.errors import DriverError
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,7 +67,7 @@ class WebContent(msgspec.Struct, frozen=True, kw_only=True):
     is_unchanged: bool = False
 
 
-class WebStatusError(PortError):
+class WebStatusError(DriverError):
     """A web server has answered with the status of an error."""
 
     status = 0
@@ -88,13 +88,13 @@ class Registry(Protocol):
         self, reference: Reference, credentials: Credentials | None, *, to_pull: bool = True
     ) -> RemoteManifest:
         """Return the manifest or index of a tag or digest, with its digest verified. to_pull: use Docker's error
-        messages for a pull (a denied repository is reported as not found), else the registry's. Raises PortError
+        messages for a pull (a denied repository is reported as not found), else the registry's. Raises DriverError
         NOT_FOUND, UNAUTHORIZED, FORBIDDEN, UNAVAILABLE (registry down)."""
         ...
 
     async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
         """Return the digest that the registry gives for a tag, or "" if it gives none. Docker Hub does not count this
-        as a pull. Raises PortError like `manifest`."""
+        as a pull. Raises DriverError like `manifest`."""
         ...
 
     def blob(
@@ -109,7 +109,7 @@ class Registry(Protocol):
         """Stream exactly the bytes of a blob from `start` up to `end`, with one attempt. They are not verified here.
 
         Raises:
-            PortError: The request failed, or the server did not send this range.
+            DriverError: The request failed, or the server did not send this range.
         """
         ...
 
@@ -134,7 +134,7 @@ class Registry(Protocol):
         credentials: Credentials | None,
     ) -> None:
         """Upload a blob of exactly `descriptor.size` bytes. source: returns the stream from an offset on; called again
-        for each attempt. The caller measures progress by what the stream has yielded. Raises PortError, including
+        for each attempt. The caller measures progress by what the stream has yielded. Raises DriverError, including
         FORBIDDEN and UNAUTHORIZED."""
         ...
 
@@ -148,17 +148,17 @@ class Registry(Protocol):
     async def search(
         self, domain: str, term: str, limit: int, credentials: Credentials | None
     ) -> tuple[SearchResult, ...]:
-        """Return the repositories that match a term, in the registry's order. Raises PortError, INVALID if the registry
-        cannot be reached."""
+        """Return the repositories that match a term, in the registry's order. Raises DriverError, INVALID if the
+        registry cannot be reached."""
         ...
 
     def download(
         self, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
     ) -> AbstractAsyncContextManager[WebContent]:
-        """What is at a URL, which need be no registry's; read within the block. Raises PortError, before it or while it
-        is read. With the header `Accept-Encoding: gzip`, content that the server has compressed is decompressed."""
+        """What is at a URL, which need be no registry's; read within the block. Raises DriverError, before it or while
+        it is read. With the header `Accept-Encoding: gzip`, content that the server has compressed is decompressed."""
         ...
 
     async def login(self, server: str, credentials: Credentials) -> str:
-        """Check credentials. Returns an identity token or "". Raises PortError UNAUTHORIZED."""
+        """Check credentials. Returns an identity token or "". Raises DriverError UNAUTHORIZED."""
         ...

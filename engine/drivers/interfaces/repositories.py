@@ -50,6 +50,6 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
 
 class Repositories(Protocol):
     async def check_out(self, repository: Repository, wanted: Checkout, directory: str) -> Commit:
-        """Check out into an empty directory and return the commit. Raises PortError with git's message, without
+        """Check out into an empty directory and return the commit. Raises DriverError with git's message, without
         secrets, also if the server sends nothing for a minute."""
         ...

@@ -16,7 +16,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.logging.subject import LogSubject
 
 ConfirmPid = Callable[[ContainerID, int], Awaitable[None]]
-"""Raises PortError with ESRCH unless the pid still belongs to the container."""
+"""Raises DriverError with ESRCH unless the pid still belongs to the container."""
 
 
 class RootFilesystem(msgspec.Struct, frozen=True, kw_only=True):
@@ -160,7 +160,7 @@ class Runtime(Protocol):
         ...
 
     async def start(self, launch: Launch, prerequisite: Prerequisite | None = None) -> int:
-        """Start the container's first process and return its pid, once exec has succeeded. Raises PortError with
+        """Start the container's first process and return its pid, once exec has succeeded. Raises DriverError with
         exit_code 126, 127 or 128 if it has not; everything is undone then.
 
         prerequisite: is called at most once, and has ended when this returns or raises. Meanwhile the driver may begin
@@ -209,7 +209,8 @@ class Runtime(Protocol):
 
 
 class Checkpoints(Protocol):
-    """Saves the processes of containers that an OCI runtime runs. All methods have a deadline, and raise PortError."""
+    """Saves the processes of containers that an OCI runtime runs. All methods have a deadline, and raise
+    DriverError."""
 
     async def exists(self, container_id: ContainerID, checkpoint: Checkpoint) -> bool: ...
 

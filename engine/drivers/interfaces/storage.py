@@ -73,7 +73,7 @@ class BlobStore(Protocol):
         resume: bool = False,
     ) -> Descriptor:
         """Store a stream; it becomes visible after verification. size: from the descriptor; a longer stream is refused.
-        Raises PortError(INVALID) on a mismatch and PortError(DISK_FULL); nothing is stored then.
+        Raises DriverError(INVALID) on a mismatch and DriverError(DISK_FULL); nothing is stored then.
 
         resume: the stream starts after the first `partial(expected)` bytes. If it breaks off, the received bytes are
         kept until `discard` or a mismatch, also after a crash. One call at a time per digest.
@@ -93,7 +93,7 @@ class BlobStore(Protocol):
         ...
 
     def stream(self, digest: Digest, offset: int = 0) -> AsyncIterator[bytes]:
-        """Yield a blob in chunks, from `offset` on. Raises PortError(NOT_FOUND) before the first chunk."""
+        """Yield a blob in chunks, from `offset` on. Raises DriverError(NOT_FOUND) before the first chunk."""
         ...
 
     async def discard(self, digest: Digest) -> None:
@@ -111,7 +111,7 @@ class LayerStore(Protocol):
     async def unpack(
         self, blob: Digest, media_type: str, diff_id: DiffID, parent: ChainID | None, progress: Progress | None = None
     ) -> Layer:
-        """Decompress a blob, verify its DiffID and unpack it on top of `parent`. Raises PortError(INVALID) for a
+        """Decompress a blob, verify its DiffID and unpack it on top of `parent`. Raises DriverError(INVALID) for a
         corrupt or malicious archive; nothing is stored then."""
         ...
 
@@ -172,7 +172,7 @@ class Files(Protocol):
     async def stat(self, root: FilesRoot, path: str) -> PathStat: ...
 
     def archive(self, root: FilesRoot, path: str) -> AsyncIterator[bytes]:
-        """Yield a tar of the path. Raises PortError(NOT_FOUND) before the first chunk."""
+        """Yield a tar of the path. Raises DriverError(NOT_FOUND) before the first chunk."""
         ...
 
     async def extract(
@@ -184,8 +184,8 @@ class Files(Protocol):
         no_overwrite_dir_non_dir: bool,
         copy_uid_gid: bool,
     ) -> None:
-        """Unpack a tar (compressed or not) into a directory. Raises PortError: NOT_FOUND, INVALID if the path is not a
-        directory or is read-only, or if the data is not an archive."""
+        """Unpack a tar (compressed or not) into a directory. Raises DriverError: NOT_FOUND, INVALID if the path is not
+        a directory or is read-only, or if the data is not an archive."""
         ...
 
     def export(self, root: FilesRoot) -> AsyncIterator[bytes]:
@@ -291,7 +291,7 @@ class ImageArchives(Protocol):
     ) -> AbstractAsyncContextManager[tuple[LoadedImage, ...]]:
         """Load a docker-archive or OCI layout, compressed or not. platforms: the images of an index to load, else all
         that exist. Layers are already unpacked while the archive is being received; `unpack` within the block finds
-        them. Raises PortError(INVALID); nothing is stored then."""
+        them. Raises DriverError(INVALID); nothing is stored then."""
         ...
 
     async def import_layer(
@@ -322,7 +322,7 @@ class ContainerFolders(Protocol):
 
     async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
         """Change one of these files in place; the container may have changed it before. Does nothing if it does not
-        exist. Raises PortError if it is too large."""
+        exist. Raises DriverError if it is too large."""
         ...
 
     def path(self, container_id: ContainerID) -> str: ...

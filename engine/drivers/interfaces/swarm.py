@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.aggregates.values.swarm.data_path import DataPath, DataPeer, VirtualIPs
 from engine.drivers.interfaces.csi import ClusterStorage
-from engine.errors import PortError
+from engine.errors import DriverError
 
 
 class VipUpdate(NamedTuple):
@@ -52,14 +52,14 @@ class Overlays(Protocol):
 
     async def admit_ipv6(self, netns_fd: int, endpoint: Endpoint, ports: Collection[str]) -> frozenset[str]:
         """Return those of the ports (`80/tcp`) on which a sandbox listens with IPv6, and let it answer the mesh there.
-        Return none if this node's mesh has no IPv6. endpoint: on the gateway bridge. Idempotent; raises PortError."""
+        Return none if this node's mesh has no IPv6. endpoint: on the gateway bridge. Idempotent; raises DriverError."""
         ...
 
     async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
-        """Give a new sandbox its virtual addresses. One without backends refuses connections. Raises PortError."""
+        """Give a new sandbox its virtual addresses. One without backends refuses connections. Raises DriverError."""
         ...
 
-    async def rebalance(self, updates: Sequence[VipUpdate]) -> Sequence[PortError | None]:
+    async def rebalance(self, updates: Sequence[VipUpdate]) -> Sequence[DriverError | None]:
         """Change the virtual addresses of running sandboxes. UDP flows to backends that are gone move to others.
 
         Returns:
@@ -70,7 +70,7 @@ class Overlays(Protocol):
 
 class MemoryFiles(Protocol):
     """Files that never reach a disk and outlive the engine, as containers do. Each owner has a folder. Methods raise
-    PortError."""
+    DriverError."""
 
     def write(self, owner: str, name: str, data: bytes, *, uid: int = 0, gid: int = 0, mode: int = 0o600) -> str:
         """Replace a file as a whole, and return its path. uid, gid: as containers see them."""

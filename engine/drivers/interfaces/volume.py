@@ -65,7 +65,7 @@ class HostPaths(Protocol):
 
     async def ensure(self, path: str, *, create: bool) -> None:
         """Check that a bind's source exists. create: create a missing directory, as `-v` does. Raises
-        PortError(INVALID) `bind source path does not exist: ...`."""
+        DriverError(INVALID) `bind source path does not exist: ...`."""
         ...
 
     async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:
@@ -74,10 +74,10 @@ class HostPaths(Protocol):
         ...
 
     async def check_propagation(self, path: str, propagation: str) -> None:
-        """Raises PortError unless the mount that a bind's source is on passes mounts on in this mode."""
+        """Raises DriverError unless the mount that a bind's source is on passes mounts on in this mode."""
         ...
 
     async def relabel(self, path: str, label: str) -> None:
         """Give a tree an SELinux label, unless its top has it. Follows no link inside it, and skips file systems
-        without labels. Raises PortError, INVALID for a folder of the system."""
+        without labels. Raises DriverError, INVALID for a folder of the system."""
         ...

@@ -14,7 +14,7 @@ import trio
 
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.peers import LOST_S, Caller, Channel, Credentials, PeerGone, PeerListener
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.sockets.accepting import accept_forever
 from engine.tls.socket_stream import TlsSocket
 
@@ -36,7 +36,7 @@ class TlsNetwork:
             return _Listener((await trio.open_tcp_listeners(port, host=host))[0])
         except OSError as error:
             words = f"listen tcp {host}:{port}: bind: {(error.strerror or str(error)).lower()}"
-            raise PortError("listen for other nodes", words, fault=Fault.SYSTEM, errno=error.errno or 0) from error
+            raise DriverError("listen for other nodes", words, kind=ErrorKind.SYSTEM, errno=error.errno or 0) from error
 
     async def connect(self, host: str, port: int, credentials: Credentials) -> Channel:
         try:

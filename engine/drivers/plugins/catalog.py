@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from engine.drivers.interfaces.plugins import A, Answer, Plugin, not_found
 from engine.drivers.plugins import client
 from engine.drivers.plugins.discovery import discover
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 PATIENCE_S = 15.0
 _SCAN_S = 2.0
@@ -39,14 +39,14 @@ class HostPlugins:
         plugin = await self._activated(name, patient=patient)
         if kind not in plugin.kinds:
             words = f'plugin "{name}" does not provide "{kind}" capability'
-            raise PortError("find plugin", words, fault=Fault.NOT_FOUND)
+            raise DriverError("find plugin", words, kind=ErrorKind.NOT_FOUND)
         return plugin
 
     async def call(self, name: str, method: str, request: object, answer: type[A]) -> A:
         plugin = await self._activated(name, patient=True)
         try:
             return await self._call(plugin, method, request, answer, self._patience_s)
-        except PortError as error:
+        except DriverError as error:
             if error.retriable and not plugin.managed:
                 self._known.pop(name, None)  # it may come back at another address
             raise
@@ -62,7 +62,7 @@ class HostPlugins:
             try:
                 plugin = await self._activated(name, patient=False)
                 await client.post(plugin, self._tls.get(name), "Plugin.Activate", None, 0)
-            except PortError as error:
+            except DriverError as error:
                 if error.retriable and name in self._known and not self._known[name].managed:
                     del self._known[name]  # it may come back at another address
                 return error.message
@@ -79,7 +79,7 @@ class HostPlugins:
                 names.update(os.path.splitext(file)[0] for file in os.listdir(folder))
         self._known = {name: plugin for name, plugin in self._known.items() if plugin.managed or name in names}
         for name in sorted(names):
-            with contextlib.suppress(PortError), trio.move_on_after(_SCAN_S):
+            with contextlib.suppress(DriverError), trio.move_on_after(_SCAN_S):
                 await self._activated(name, patient=False)
         return self.active(kind)
 

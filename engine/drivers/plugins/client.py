@@ -15,7 +15,7 @@ import trio
 
 from engine.drivers.interfaces.plugins import A, Answer, Plugin, PluginRefused
 from engine.drivers.plugins.sockets import pinned
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat.json_matching import fold
 from engine.sockets.http_backend import NetworkBackend
 
@@ -31,8 +31,8 @@ _BROKEN = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.UnsupportedPr
 async def post(
     plugin: Plugin, tls: ssl.SSLContext | None, method: str, request: object, patience_s: float
 ) -> tuple[int, bytes]:
-    """Return status and body. Connecting is tried again for `patience_s`. Raises PortError, retriable if the plugin has
-    not seen the request."""
+    """Return status and body. Connecting is tried again for `patience_s`. Raises DriverError, retriable if the plugin
+    has not seen the request."""
     deadline, wait_s = trio.current_time() + patience_s, _WAIT_S_MIN
     body = b"" if request is None else msgspec.json.encode(request)
     while True:
@@ -42,11 +42,11 @@ async def post(
                     return response.status, await _body(method, response)
         except httpcore.ConnectError as error:
             if trio.current_time() >= deadline:
-                raise PortError(
+                raise DriverError(
                     method, f"{method}: cannot connect to {plugin.address}: {error}", retriable=True
                 ) from error
         except trio.TooSlowError as error:
-            raise PortError(method, f"{method}: context deadline exceeded") from error
+            raise DriverError(method, f"{method}: context deadline exceeded") from error
         except _BROKEN as error:
             raise _lost(method, error) from error
         await trio.sleep(wait_s)
@@ -56,7 +56,7 @@ async def post(
 async def stream(
     plugin: Plugin, tls: ssl.SSLContext | None, method: str, request: object
 ) -> AsyncGenerator[bytes, None]:
-    """Yield the body of a response as it comes. There is no deadline: the reader ends it. Raises PortError."""
+    """Yield the body of a response as it comes. There is no deadline: the reader ends it. Raises DriverError."""
     try:
         async with _posted(plugin, tls, method, msgspec.json.encode(request)) as response:
             if response.status != 200:
@@ -67,8 +67,8 @@ async def stream(
         raise _lost(method, error) from error
 
 
-def _lost(method: str, error: Exception) -> PortError:
-    return PortError(method, f"{method}: {str(error)[:MESSAGE_LENGTH_MAX] or 'connection lost'}")
+def _lost(method: str, error: Exception) -> DriverError:
+    return DriverError(method, f"{method}: {str(error)[:MESSAGE_LENGTH_MAX] or 'connection lost'}")
 
 
 @contextlib.asynccontextmanager
@@ -94,22 +94,22 @@ async def _body(method: str, response: httpcore.Response) -> bytes:
     async for part in response.aiter_stream():
         answer += part
         if len(answer) > ANSWER_BYTES_MAX:
-            raise PortError(method, f"{method}: the response is longer than {ANSWER_BYTES_MAX} bytes")
+            raise DriverError(method, f"{method}: the response is longer than {ANSWER_BYTES_MAX} bytes")
     return bytes(answer)
 
 
 def decode(method: str, status: int, body: bytes, wanted: type[A]) -> A:
-    """Raises PortError for an error of the plugin: NOT_IMPLEMENTED if it does not have the method."""
+    """Raises DriverError for an error of the plugin: NOT_IMPLEMENTED if it does not have the method."""
     text = body.decode(errors="replace").strip()
     if not text and wanted is Answer and status == 200:
         return wanted()
-    fault = Fault.NOT_IMPLEMENTED if status == 404 else Fault.SYSTEM
+    fault = ErrorKind.NOT_IMPLEMENTED if status == 404 else ErrorKind.SYSTEM
     quoted = f"status {status}" if wanted.IS_SECRET else text
     try:
         answer = msgspec.convert(fold(msgspec.json.decode(text) or {}, wanted), wanted)
     except (msgspec.MsgspecError, RecursionError) as error:
-        kind, words = (PortError, f"invalid response: {error}") if status == 200 else (PluginRefused, quoted)
-        raise kind(method, f"{method}: {words[:MESSAGE_LENGTH_MAX]}", fault=fault) from error
+        kind, words = (DriverError, f"invalid response: {error}") if status == 200 else (PluginRefused, quoted)
+        raise kind(method, f"{method}: {words[:MESSAGE_LENGTH_MAX]}", kind=fault) from error
     if answer.refusal or status != 200:
-        raise PluginRefused(method, f"{method}: {(answer.refusal or quoted)[:MESSAGE_LENGTH_MAX]}", fault=fault)
+        raise PluginRefused(method, f"{method}: {(answer.refusal or quoted)[:MESSAGE_LENGTH_MAX]}", kind=fault)
     return answer

@@ -8,7 +8,7 @@ import trio
 from google.protobuf.message import Message
 
 from engine.drivers.plugins.sockets import pinned
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.rpc import grpc
 from engine.rpc.http2 import Connection, Gone
 from engine.rpc.messages import M, decode, encode
@@ -16,17 +16,17 @@ from engine.rpc.messages import M, decode, encode
 CALL_S = 120
 ANSWER_BYTES_MAX = 64 << 10
 MESSAGE_LENGTH_MAX = 512
-_FAULTS = {
-    grpc.NOT_FOUND: Fault.NOT_FOUND,
+_ERROR_KINDS = {
+    grpc.NOT_FOUND: ErrorKind.NOT_FOUND,
     **dict.fromkeys(
         (grpc.INVALID, grpc.EXISTS, grpc.DENIED, grpc.OUT_OF_RANGE, grpc.UNIMPLEMENTED, grpc.UNAUTHENTICATED),
-        Fault.INVALID,
+        ErrorKind.INVALID,
     ),
 }
 
 
 async def call(address: str, method: str, request: Message, answer: type[M]) -> M:
-    """address: `unix://PATH`. method: such as `Node/NodeGetInfo`. Raises PortError, without the request's secrets."""
+    """address: `unix://PATH`. method: such as `Node/NodeGetInfo`. Raises DriverError, without the request's secrets."""
     try:
         with trio.fail_after(CALL_S), pinned(address.removeprefix("unix://")) as path:
             outcome = await _exchange(path, method, encode(request))
@@ -45,7 +45,7 @@ async def call(address: str, method: str, request: Message, answer: type[M]) -> 
     for secret in sorted(filter(None, secrets), key=len, reverse=True):
         words = words[:ANSWER_BYTES_MAX].replace(secret, "***")
     words = "".join(each if each.isprintable() else " " for each in words[:MESSAGE_LENGTH_MAX])
-    raise PortError(name, f"{name}: {words}", fault=_FAULTS.get(outcome.code, Fault.SYSTEM), retriable=True)
+    raise DriverError(name, f"{name}: {words}", kind=_ERROR_KINDS.get(outcome.code, ErrorKind.SYSTEM), retriable=True)
 
 
 async def _exchange(path: str, method: str, request: bytes) -> bytes | grpc.Status:

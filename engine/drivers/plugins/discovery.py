@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.gocompat import regexp
 from engine.gocompat.json_matching import fold
 
@@ -33,7 +33,7 @@ class _Spec(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def discover(name: str, folders: Iterable[str]) -> tuple[str, ssl.SSLContext | None] | None:
-    """Return address and TLS settings, or None if there is no such plugin. Raises PortError for an invalid file."""
+    """Return address and TLS settings, or None if there is no such plugin. Raises DriverError for an invalid file."""
     if not _NAME.fullmatch(name):
         return None
     for folder in (place for each in folders for place in (Path(each), Path(each, name))):
@@ -43,7 +43,7 @@ def discover(name: str, folders: Iterable[str]) -> tuple[str, ssl.SSLContext | N
             try:
                 return _read(path)
             except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
-                raise PortError("find plugin", f"invalid plugin file {path}: {error}") from error
+                raise DriverError("find plugin", f"invalid plugin file {path}: {error}") from error
     return None
 
 

@@ -22,7 +22,7 @@ from engine.aggregates.values.network.subnet import Pool, parse_mac_address
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.interfaces.network_plugins import GLOBAL_SPACE, MAC_OPTION, EndpointOptions, IpamDriver, Options
 from engine.drivers.interfaces.plugins import IPAM, NETWORK, Answer, PluginRefused, Plugins
-from engine.errors import Fault, PortError, Rejected
+from engine.errors import DriverError, ErrorKind, Rejected
 
 _LABEL = "com.docker.network."
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP, "sctp": socket.IPPROTO_SCTP}
@@ -210,8 +210,8 @@ class RemoteNetworks:
             kind, request = NETWORK, {"NetworkID": network_id, "EndpointID": grant.owner}
         try:
             await self._find(grant.plugin, kind)
-        except PortError as error:
-            raise PortError(error.operation, error.message, retriable=True) from error
+        except DriverError as error:
+            raise DriverError(error.operation, error.message, retriable=True) from error
         with _optional():
             given = {name: value for name, value in request.items() if value}
             await self._call(grant.plugin, _RELEASES[grant.kind], given, _IpamAnswer)
@@ -223,7 +223,7 @@ def _optional() -> Iterator[None]:
     try:
         yield
     except PluginRefused as error:
-        if error.fault is not Fault.NOT_IMPLEMENTED:
+        if error.kind is not ErrorKind.NOT_IMPLEMENTED:
             raise
 
 
@@ -232,7 +232,7 @@ def _checked(method: str) -> Iterator[None]:
     try:
         yield
     except (ValueError, Rejected) as error:
-        raise PortError(method, f"{method}: invalid response of the plugin: {error!s:.200}") from error
+        raise DriverError(method, f"{method}: invalid response of the plugin: {error!s:.200}") from error
 
 
 def _parsed(text: str, *, six: bool) -> tuple[str, int]:

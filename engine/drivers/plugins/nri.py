@@ -21,7 +21,7 @@ from engine.concurrency.bulkhead import Bulkhead
 from engine.config.daemon import NriConfig
 from engine.drivers.interfaces.nri import Adjustment, Listing, NriContainer
 from engine.drivers.plugins.nri_adjustments import Adjustments, described
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.gocompat import regexp
 from engine.printable import printable
 from engine.rpc.messages import M
@@ -63,7 +63,7 @@ class _Plugin:
     async def validate(self, request: pb.Validate) -> None:
         verdict = await self.call("ValidateContainerAdjustment", request, pb.Validated)
         if verdict.rejects:
-            raise PortError("validate", f"rejected: {verdict.reason}")
+            raise DriverError("validate", f"rejected: {verdict.reason}")
 
     async def introduce(self, version: str, listing: Listing) -> None:
         configure = pb.Configure(
@@ -78,7 +78,7 @@ class _Plugin:
             request = pb.Synchronize(pods=(pod,), containers=(container,), more=True)
             await self.call("Synchronize", request, pb.Synchronized)
         if (await self.call("Synchronize", pb.Synchronize(), pb.Synchronized)).updates:
-            raise PortError("synchronize", "container updates during sync are not implemented")
+            raise DriverError("synchronize", "container updates during sync are not implemented")
         self.events = events or CREATES | VALIDATES
         self.settled.set()
 
@@ -124,8 +124,8 @@ class HostNriPlugins:
             for plugin in plugins:
                 if plugin.events & VALIDATES:
                     await plugin.validate(adjustments.validation())
-        except PortError as error:
-            raise PortError("create", f"NRI plugin {plugin.name}: {printable(error.message[:1000])}") from error
+        except DriverError as error:
+            raise DriverError("create", f"NRI plugin {plugin.name}: {printable(error.message[:1000])}") from error
         return adjustments.result()
 
     async def _launch(self, program: Path, configs: Path, listing: Listing, task_status: trio.TaskStatus[None]) -> None:
@@ -179,7 +179,7 @@ class HostNriPlugins:
                     nursery.start_soon(self._admit, plugin, listing, nursery.cancel_scope, name="NRI registration")
                     await plugin.connection.receive(plugin.handle)
                     nursery.cancel_scope.cancel()
-            except* PortError as errors:
+            except* DriverError as errors:
                 reason = printable(str(errors.exceptions[0]))
         return reason
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from engine.aggregates.values.container.config import Mount
 from engine.drivers.interfaces.nri import Adjustment, NriContainer
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.rpc.messages import encode
 from engine.rpc.proto import nri_pb2 as pb
 from engine.rpc.ttrpc import read
@@ -54,7 +54,7 @@ class Adjustments:
         return request
 
     def add(self, plugin: pb.Plugin, answer: pb.Created) -> None:
-        """Raises PortError."""
+        """Raises DriverError."""
         wanted = _supported(answer)
         self._plugins.append(plugin)
         self._variables += wanted.env
@@ -67,7 +67,7 @@ class Adjustments:
             if self._claim(MOUNTS, mount.destination, plugin):
                 self._mounts[mount.destination] = mount
             elif self._mounts.pop(mount.destination[1:], None) is None:
-                raise PortError("adjust", "only the mounts of other plugins can be removed")
+                raise DriverError("adjust", "only the mounts of other plugins can be removed")
 
     def validation(self) -> pb.Validate:
         fields = (pb.OwnedField(field=field, keys=pb.KeyOwners(plugins=keys)) for field, keys in self._owners.items())
@@ -93,7 +93,7 @@ class Adjustments:
             owners.pop(key[1:], None)
             return False
         if owners.setdefault(key, name) != name:
-            raise PortError("adjust", f"{owners[key]} has set {key} already")
+            raise DriverError("adjust", f"{owners[key]} has set {key} already")
         return True
 
 
@@ -115,9 +115,9 @@ def _supported(answer: pb.Created) -> pb.Adjustment:
         "mount options other than ro": any(set(mount.options) - {"ro", "readonly"} for mount in wanted.mounts),
     }
     if unsupported := [name for name, value in others.items() if value]:
-        raise PortError("adjust", f"unsupported container adjustments: {','.join(unsupported)}")
+        raise DriverError("adjust", f"unsupported container adjustments: {','.join(unsupported)}")
     if any(not one.key or "=" in one.key or "\0" in one.key + one.value for one in wanted.env):
-        raise PortError("adjust", "invalid environment variable")
+        raise DriverError("adjust", "invalid environment variable")
     if any("\0" in one.source + one.destination for one in wanted.mounts):
-        raise PortError("adjust", "invalid mount")
+        raise DriverError("adjust", "invalid mount")
     return wanted

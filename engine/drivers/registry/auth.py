@@ -19,7 +19,7 @@ import msgspec
 import trio
 
 from engine.drivers.interfaces.registry import Credentials
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
 CLIENT_ID = "docker"
@@ -57,11 +57,11 @@ def challenges(response: httpx.Response) -> tuple[Challenge, ...]:
     """Return the challenges of a response. Registries send each in a header of its own.
 
     Raises:
-        PortError: The headers are too long.
+        DriverError: The headers are too long.
     """
     headers = response.headers.get_list("www-authenticate")
     if sum(map(len, headers)) > CHALLENGES_LENGTH_MAX:
-        raise PortError("registry", f"the registry's WWW-Authenticate is longer than {CHALLENGES_LENGTH_MAX} bytes")
+        raise DriverError("registry", f"the registry's WWW-Authenticate is longer than {CHALLENGES_LENGTH_MAX} bytes")
     found = []
     for header in headers:
         scheme, _, rest = header.strip().partition(" ")
@@ -92,7 +92,7 @@ class Tokens:
         self, offered: tuple[Challenge, ...], scope: str, credentials: Credentials | None, url: str
     ) -> str | None:
         """Return the Authorization header for a challenge; None if there is no way to authenticate. Raises
-        PortError(UNAUTHORIZED) if the token server refuses."""
+        DriverError(UNAUTHORIZED) if the token server refuses."""
         schemes = {challenge.scheme: challenge for challenge in reversed(offered)}
         if credentials is not None and credentials.registry_token:
             return f"Bearer {credentials.registry_token}"
@@ -100,7 +100,7 @@ class Tokens:
             return f"Bearer {await self._token(schemes['bearer'], scope, credentials)}"
         if "basic" in schemes:
             if credentials is None or not credentials.username:
-                raise PortError("registry", f'Get "{url}": no basic auth credentials', fault=Fault.UNAUTHORIZED)
+                raise DriverError("registry", f'Get "{url}": no basic auth credentials', kind=ErrorKind.UNAUTHORIZED)
             return basic(credentials.username, credentials.password)
         return None
 
@@ -122,7 +122,7 @@ class Tokens:
         answer = await self._ask(challenge, scope, credentials, offline=False)
         token = answer.token or answer.access_token
         if not token:
-            raise PortError("registry", "authorization server did not include a token in the response")
+            raise DriverError("registry", "authorization server did not include a token in the response")
         lifetime = min(max(answer.expires_in, _EXPIRES_S_DEFAULT), _EXPIRES_S_MAX) - _EXPIRES_EARLY_S
         self._cache[key] = (token, trio.current_time() + lifetime)
         forget_oldest(self._cache)
@@ -136,10 +136,10 @@ class Tokens:
         except httpx.InvalidURL:
             realm = httpx.URL()
         if realm.scheme not in ("http", "https") or not realm.host:
-            raise PortError("registry", f"invalid realm {challenge.parameters.get('realm', '')!r} in a challenge")
+            raise DriverError("registry", f"invalid realm {challenge.parameters.get('realm', '')!r} in a challenge")
         if credentials is not None and not self._may_send_credentials(realm):
-            raise PortError(
-                "registry", f"refusing to send credentials to {realm.host} in the clear", fault=Fault.FORBIDDEN
+            raise DriverError(
+                "registry", f"refusing to send credentials to {realm.host} in the clear", kind=ErrorKind.FORBIDDEN
             )
         query = {"service": challenge.parameters.get("service", ""), "scope": scope}
         query = {name: value for name, value in query.items() if value}
@@ -154,7 +154,7 @@ class Tokens:
         try:
             return msgspec.json.decode(body, type=TokenAnswer)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise PortError("registry", "unable to decode token response") from error
+            raise DriverError("registry", "unable to decode token response") from error
 
     async def _get(
         self, realm: httpx.URL, query: dict[str, str], credentials: Credentials | None, *, offline: bool
@@ -168,10 +168,12 @@ class Tokens:
         return await self._send("GET", str(realm.copy_merge_params(query)), headers=headers, data=None)
 
 
-def _token_refused(response: httpx.Response, body: bytes, realm: httpx.URL) -> PortError:
+def _token_refused(response: httpx.Response, body: bytes, realm: httpx.URL) -> DriverError:
     from engine.drivers.registry.errors import refusal
 
     error = refusal(response, body, None, "registry")
     if response.status_code in (401, 403):
-        return PortError("registry", f'Get "{realm.copy_with(query=None)}": {error.message}', fault=Fault.UNAUTHORIZED)
+        return DriverError(
+            "registry", f'Get "{realm.copy_with(query=None)}": {error.message}', kind=ErrorKind.UNAUTHORIZED
+        )
     return error

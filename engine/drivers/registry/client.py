@@ -28,7 +28,7 @@ from engine.drivers.registry.policy import HUB_LOGIN_SERVERS, Endpoint, Registry
 from engine.drivers.registry.searching import search
 from engine.drivers.registry.session import Ask, Session
 from engine.drivers.registry.uploads import Uploads
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 ATTEMPTS = 5
 BACKOFF_S = (0.2, 0.5, 1.0, 2.0)
@@ -71,7 +71,9 @@ class RegistryClient:
         if (promised.startswith("sha256:") and promised != found.digest) or (
             reference.digest and promised != found.digest
         ):
-            raise PortError("pull manifest", f"manifest verification failed for digest {promised}", fault=Fault.INVALID)
+            raise DriverError(
+                "pull manifest", f"manifest verification failed for digest {promised}", kind=ErrorKind.INVALID
+            )
         return RemoteManifest(descriptor=found, body=body)
 
     async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
@@ -101,9 +103,9 @@ class RegistryClient:
                             received += len(fresh)
                             yield fresh
                     return
-            except (httpx.TransportError, PortError) as error:
+            except (httpx.TransportError, DriverError) as error:
                 failures = 1 if received else failures + 1
-                if failures >= ATTEMPTS or (isinstance(error, PortError) and not error.retriable):
+                if failures >= ATTEMPTS or (isinstance(error, DriverError) and not error.retriable):
                     raise self._session.translated(error, ask) from error
             await trio.sleep(self._backoff_s[failures - 1])
 
@@ -124,7 +126,7 @@ class RegistryClient:
                 response = await self._session.open(stack, ask)
                 content_range = response.headers.get("content-range", "")
                 if response.status_code != 206 or not content_range.startswith(f"bytes {span}/"):
-                    raise PortError(ask.operation, "the registry does not support ranges")
+                    raise DriverError(ask.operation, "the registry does not support ranges")
                 async for chunk in response.aiter_raw():
                     remaining -= len(chunk)
                     if remaining < 0:
@@ -133,7 +135,7 @@ class RegistryClient:
         except httpx.TransportError as error:
             raise self._session.translated(error, ask) from error
         if remaining:
-            raise PortError(ask.operation, f"the registry's answer for the range {span} has the wrong length")
+            raise DriverError(ask.operation, f"the registry's answer for the range {span} has the wrong length")
 
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]:
         found: list[str] = []
@@ -146,9 +148,9 @@ class RegistryClient:
             try:
                 found += msgspec.convert(bounded_json.decode(body).get("tags") or [], type=list[str])
             except (*UNREADABLE, AttributeError) as error:
-                raise PortError("list tags", f"the registry's list of tags makes no sense: {error}") from error
+                raise DriverError("list tags", f"the registry's list of tags makes no sense: {error}") from error
             if len(found) > bounded_json.VALUES_MAX:
-                raise PortError("list tags", f"the repository has more than {bounded_json.VALUES_MAX} tags")
+                raise DriverError("list tags", f"the repository has more than {bounded_json.VALUES_MAX} tags")
             following = response.links.get("next", {}).get("url")
             if not following:
                 break
@@ -169,7 +171,7 @@ class RegistryClient:
     async def login(self, server: str, credentials: Credentials) -> str:
         host = server.rpartition("://")[2].partition("/")[0]
         domain = DEFAULT_DOMAIN if host in HUB_LOGIN_SERVERS else host
-        trouble: PortError | None = None
+        trouble: DriverError | None = None
         for endpoint in await self._session.hosts.default_endpoints(domain):
             if endpoint.mirror:
                 continue
@@ -179,7 +181,7 @@ class RegistryClient:
                 trouble = trouble or unreachable(error, f"{endpoint.base}/v2/", "login")
                 if not is_tls_failure(error):
                     trouble = unreachable(error, f"{endpoint.base}/v2/", "login")
-        raise trouble or PortError("login", f"no endpoint for {server}")
+        raise trouble or DriverError("login", f"no endpoint for {server}")
 
     async def _login(self, endpoint: Endpoint, credentials: Credentials) -> str:
         url = f"{endpoint.base}/v2/"
@@ -195,8 +197,8 @@ class RegistryClient:
             response, _ = await self._session.transport.send("GET", url, headers=headers, verify=endpoint.verify)
         if response.status_code != 200:
             words = f"login attempt to {url} failed with status: {response.status_code} {response.reason_phrase}"
-            fault = Fault.UNAUTHORIZED if response.status_code in (401, 403) else Fault.SYSTEM
-            raise PortError("login", words, fault=fault)
+            fault = ErrorKind.UNAUTHORIZED if response.status_code in (401, 403) else ErrorKind.SYSTEM
+            raise DriverError("login", words, kind=fault)
         return identity
 
     async def has_blob(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> bool:
@@ -229,9 +231,9 @@ class RegistryClient:
                 async with AsyncExitStack() as stack:
                     response = await self._session.open(stack, ask)
                     return response, await bounded(response, limit)
-            except (httpx.TransportError, PortError) as error:
+            except (httpx.TransportError, DriverError) as error:
                 final = attempt == ATTEMPTS - 1 or isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
-                if final or (isinstance(error, PortError) and not error.retriable):
+                if final or (isinstance(error, DriverError) and not error.retriable):
                     raise self._session.translated(error, ask) from error
             await trio.sleep(self._backoff_s[attempt])
         raise AssertionError("the last attempt returns or raises")

@@ -17,9 +17,9 @@ import trio
 from engine.drivers.interfaces.registry import GET, WebContent, WebRequest, WebStatusError
 from engine.drivers.registry.errors import unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, Transport, bounded, url_of
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
-_FAULTS = {400: Fault.INVALID, 401: Fault.UNAUTHORIZED, 403: Fault.FORBIDDEN, 404: Fault.NOT_FOUND}
+_ERROR_KINDS = {400: ErrorKind.INVALID, 401: ErrorKind.UNAUTHORIZED, 403: ErrorKind.FORBIDDEN, 404: ErrorKind.NOT_FOUND}
 _CHUNK_BYTES = 1 << 20
 _GZIP_WBITS = 16 + zlib.MAX_WBITS
 
@@ -31,9 +31,9 @@ async def download(
     """See engine/drivers/interfaces/registry.py, Registry.download."""
     target = url_of(url)
     if target.scheme not in ("http", "https"):
-        raise PortError("download", f'Get "{url}": unsupported protocol scheme "{target.scheme}"')
+        raise DriverError("download", f'Get "{url}": unsupported protocol scheme "{target.scheme}"')
     if not target.host:
-        raise PortError("download", f'Get "{url}": http: no Host in request URL', fault=Fault.INVALID)
+        raise DriverError("download", f'Get "{url}": http: no Host in request URL', kind=ErrorKind.INVALID)
     try:
         async with transport.stream(
             request.method, url, headers=headers or {}, content=request.body, for_registry=False
@@ -87,9 +87,9 @@ async def _decompressed(chunks: AsyncGenerator[bytes, None], url: str) -> AsyncG
                     pending = member.unused_data if member.eof else member.unconsumed_tail
                     await trio.lowlevel.checkpoint()
     except zlib.error as error:
-        raise PortError("download", f'Get "{url}": gzip: {error}', fault=Fault.INVALID) from error
+        raise DriverError("download", f'Get "{url}": gzip: {error}', kind=ErrorKind.INVALID) from error
     if not member.eof:
-        raise PortError("download", f'Get "{url}": gzip: unexpected EOF', fault=Fault.INVALID)
+        raise DriverError("download", f'Get "{url}": gzip: unexpected EOF', kind=ErrorKind.INVALID)
 
 
 async def _chunks(response: httpx.Response, url: str) -> AsyncGenerator[bytes, None]:
@@ -105,6 +105,6 @@ async def _refusal(response: httpx.Response, url: str) -> WebStatusError:
     words = (
         f"failed to {response.request.method} {url} with status {response.status_code} {response.reason_phrase}: {said}"
     )
-    error = WebStatusError("download", words, fault=_FAULTS.get(response.status_code, Fault.SYSTEM))
+    error = WebStatusError("download", words, kind=_ERROR_KINDS.get(response.status_code, ErrorKind.SYSTEM))
     error.status = response.status_code
     return error

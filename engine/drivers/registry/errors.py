@@ -1,4 +1,4 @@
-"""Converts a registry's errors and broken connections to PortError, with Docker's messages.
+"""Converts a registry's errors and broken connections to DriverError, with Docker's messages.
 
 Sources: distribution spec, "Error codes"; moby daemon/internal/distribution/errors.go for messages; Go's net errors for
 those of failed connections.
@@ -16,46 +16,50 @@ import msgspec
 
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.registry.auth import challenges
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """What decoding foreign JSON can raise."""
 RETRIABLE_STATUS = frozenset({408, 429, 500, 502, 503, 504})
 
 
-def refusal(response: httpx.Response, body: bytes, reference: Reference | None, operation: str) -> PortError:
-    """Return a PortError for an unsuccessful response. body: at most its first 64 KiB."""
+def refusal(response: httpx.Response, body: bytes, reference: Reference | None, operation: str) -> DriverError:
+    """Return a DriverError for an unsuccessful response. body: at most its first 64 KiB."""
     code, words = _bearer_error(response) or _first_error(body)
     status = response.status_code
     cause = f"{code.lower().replace('_', ' ')}: {words}" if code else _status_words(response)
     retriable = status in RETRIABLE_STATUS
     if code == "TOOMANYREQUESTS" or status == 429:
-        return PortError(operation, cause, fault=Fault.UNAVAILABLE, retriable=True)
+        return DriverError(operation, cause, kind=ErrorKind.UNAVAILABLE, retriable=True)
     if reference is not None:
         if code == "DENIED" or (not code and status == 403):
             words = f"pull access denied for {reference.familiar_name}, repository does not exist or may require "
             words += "'docker login'"
-            return PortError(operation, f"{words}: {cause}", fault=Fault.NOT_FOUND)
+            return DriverError(operation, f"{words}: {cause}", kind=ErrorKind.NOT_FOUND)
         if code == "MANIFEST_UNKNOWN" or (not code and status == 404):
             cause = cause if code else "manifest unknown: manifest unknown"
-            return PortError(operation, f"manifest for {reference.familiar} not found: {cause}", fault=Fault.NOT_FOUND)
+            return DriverError(
+                operation, f"manifest for {reference.familiar} not found: {cause}", kind=ErrorKind.NOT_FOUND
+            )
         if code == "NAME_UNKNOWN":
-            return PortError(
-                operation, f"repository {reference.familiar_name} not found: {cause}", fault=Fault.NOT_FOUND
+            return DriverError(
+                operation, f"repository {reference.familiar_name} not found: {cause}", kind=ErrorKind.NOT_FOUND
             )
     if code == "UNAUTHORIZED" or status == 401:
         cause = cause if code else "unauthorized: authentication required"
-        return PortError(operation, cause, fault=Fault.UNAUTHORIZED)
+        return DriverError(operation, cause, kind=ErrorKind.UNAUTHORIZED)
     if code == "DENIED":
-        return PortError(operation, cause, fault=Fault.FORBIDDEN)
-    fault = {403: Fault.FORBIDDEN, 404: Fault.NOT_FOUND}.get(status, Fault.UNAVAILABLE if retriable else Fault.SYSTEM)
-    return PortError(operation, cause, fault=fault, retriable=retriable)
+        return DriverError(operation, cause, kind=ErrorKind.FORBIDDEN)
+    fault = {403: ErrorKind.FORBIDDEN, 404: ErrorKind.NOT_FOUND}.get(
+        status, ErrorKind.UNAVAILABLE if retriable else ErrorKind.SYSTEM
+    )
+    return DriverError(operation, cause, kind=fault, retriable=retriable)
 
 
-def unreachable(error: httpx.HTTPError, url: str, operation: str, method: str = "Get") -> PortError:
-    """Return a PortError for a failed or broken connection. The message is Go's, which scripts look for."""
+def unreachable(error: httpx.HTTPError, url: str, operation: str, method: str = "Get") -> DriverError:
+    """Return a DriverError for a failed or broken connection. The message is Go's, which scripts look for."""
     words = _connection_words(error, httpx.URL(url))
-    return PortError(operation, f'{method} "{url}": {words}', fault=Fault.UNAVAILABLE, retriable=True)
+    return DriverError(operation, f'{method} "{url}": {words}', kind=ErrorKind.UNAVAILABLE, retriable=True)
 
 
 def is_tls_failure(error: BaseException) -> bool:

@@ -38,7 +38,7 @@ class Hosts:
         """The endpoints from `hosts.toml`, by domain."""
 
     async def endpoints(self, domain: str) -> tuple[Endpoint, ...]:
-        """Return the endpoints for the repositories of a domain, in order. Raises PortError for an invalid file.
+        """Return the endpoints for the repositories of a domain, in order. Raises DriverError for an invalid file.
 
         As in moby, a file with mirrors replaces `registry-mirrors` and `insecure-registries`.
         """

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from engine.drivers.registry.policy import EVERYTHING, HUB_HOST, Capability, Endpoint, TlsSettings
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 T = TypeVar("T")
 
@@ -37,7 +37,7 @@ def read_hosts_file(certs_dir: str, domain: str) -> tuple[Endpoint, ...]:
     """Return the mirrors of a registry in order, and then its server; nothing if it has no such file.
 
     Raises:
-        PortError: The file is unreadable or invalid.
+        DriverError: The file is unreadable or invalid.
     """
     name, colon, port = domain.rpartition(":")
     names = (*([f"{name}_{port}_"] if colon else ()), domain, "_default")
@@ -54,7 +54,7 @@ def read_hosts_file(certs_dir: str, domain: str) -> tuple[Endpoint, ...]:
     except FileNotFoundError:
         return ()
     except (OSError, ValueError, msgspec.ValidationError) as error:
-        raise PortError("registry", f"invalid {path}: {error}", fault=Fault.INVALID) from error
+        raise DriverError("registry", f"invalid {path}: {error}", kind=ErrorKind.INVALID) from error
 
 
 def _endpoint(url: str, settings: _Host, folder: str, domain: str, own_host: str) -> Endpoint:

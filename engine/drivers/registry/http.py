@@ -28,7 +28,7 @@ from engine.drivers.registry.policy import (
     tls_context,
     trust_state,
 )
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.sockets.http_backend import Subnet
 from engine.sockets.http_transport import HttpTransport
 
@@ -85,7 +85,7 @@ class Transport:
         verify: bool = True,
         for_registry: bool = True,
     ) -> AsyncIterator[httpx.Response]:
-        """Send one request and yield the response with its body unread. Raises httpx.HTTPError, and PortError for too
+        """Send one request and yield the response with its body unread. Raises httpx.HTTPError, and DriverError for too
         many redirects.
 
         Args:
@@ -108,13 +108,13 @@ class Transport:
             if (following.scheme, _host(following)) != (target.scheme, _host(target)):
                 sent.pop("Authorization", None)
             if target.scheme == "https" and following.scheme == "http" and verify:
-                raise PortError(
+                raise DriverError(
                     "registry",
                     f"refusing a redirect from https to {following.host} in the clear",
-                    fault=Fault.FORBIDDEN,
+                    kind=ErrorKind.FORBIDDEN,
                 )
             target = following
-        raise PortError("registry", f"stopped after {_REDIRECTS_MAX} redirects")
+        raise DriverError("registry", f"stopped after {_REDIRECTS_MAX} redirects")
 
     async def send(
         self,
@@ -180,22 +180,22 @@ def _check_host(url: httpx.URL) -> None:
 
 
 def url_of(text: str, base: httpx.URL | None = None) -> httpx.URL:
-    """Parse a URL from a user or a registry. Raises PortError(INVALID)."""
+    """Parse a URL from a user or a registry. Raises DriverError(INVALID)."""
     try:
         return httpx.URL(text) if base is None else base.join(text)
     except httpx.InvalidURL as error:
-        raise PortError("registry", f"unable to parse server address: {error}", fault=Fault.INVALID) from error
+        raise DriverError("registry", f"unable to parse server address: {error}", kind=ErrorKind.INVALID) from error
 
 
 async def bounded(response: httpx.Response, limit: int) -> bytes:
-    """Return the body. Raises PortError(INVALID) if it is longer than `limit` bytes."""
+    """Return the body. Raises DriverError(INVALID) if it is longer than `limit` bytes."""
     parts: list[bytes] = []
     length = 0
     async for part in response.aiter_raw():
         parts.append(part)
         length += len(part)
         if length > limit:
-            raise PortError("registry", f"the registry's answer is longer than {limit} bytes", fault=Fault.INVALID)
+            raise DriverError("registry", f"the registry's answer is longer than {limit} bytes", kind=ErrorKind.INVALID)
     return b"".join(parts)
 
 

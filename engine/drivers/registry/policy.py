@@ -16,7 +16,7 @@ from typing import Literal
 import msgspec
 
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.sockets.http_backend import Subnet
 
 HUB_HOST = "registry-1.docker.io"
@@ -122,7 +122,7 @@ def trust_state(policy: RegistryPolicy, host: str) -> tuple[tuple[str, int], ...
 
 
 def tls_context(policy: RegistryPolicy, host: str, *, verify: bool) -> ssl.SSLContext:
-    """Return the TLS context with trusted certificates and client certificates for one host. Raises PortError for
+    """Return the TLS context with trusted certificates and client certificates for one host. Raises DriverError for
     inconsistent files."""
     context = ssl.create_default_context()
     if not verify:
@@ -148,7 +148,7 @@ def tls_context(policy: RegistryPolicy, host: str, *, verify: bool) -> ssl.SSLCo
 
 
 def apply_settings(context: ssl.SSLContext, settings: TlsSettings) -> None:
-    """Add the certificates that a `hosts.toml` names. Raises PortError."""
+    """Add the certificates that a `hosts.toml` names. Raises DriverError."""
     try:
         for path in settings.authorities:
             context.load_verify_locations(cafile=path)
@@ -166,8 +166,8 @@ def _load_client_certificate(context: ssl.SSLContext, path: str, names: list[str
     context.load_cert_chain(path, os.path.join(os.path.dirname(path), key))
 
 
-def _bad_certificates(words: str) -> PortError:
-    return PortError("registry", words, fault=Fault.INVALID)
+def _bad_certificates(words: str) -> DriverError:
+    return DriverError("registry", words, kind=ErrorKind.INVALID)
 
 
 def insecure_ranges(policy: RegistryPolicy) -> tuple[Subnet, ...]:

@@ -16,7 +16,7 @@ from engine.drivers.registry.auth import challenges
 from engine.drivers.registry.errors import UNREADABLE, unreachable
 from engine.drivers.registry.policy import Endpoint
 from engine.drivers.registry.session import Session
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _HUB_INDEX = Endpoint(base=f"https://{LEGACY_DEFAULT_DOMAIN}", host=LEGACY_DEFAULT_DOMAIN)
 _ANSWER_BYTES_MAX = 4 << 20
@@ -32,7 +32,7 @@ async def search(
 ) -> tuple[SearchResult, ...]:
     """See engine/drivers/interfaces/registry.py, Registry.search."""
     places = (_HUB_INDEX,) if domain == DEFAULT_DOMAIN else await session.hosts.default_endpoints(domain)
-    failures: list[PortError] = []
+    failures: list[DriverError] = []
     for endpoint in places:
         url = str(httpx.URL(f"{endpoint.base}/v1/search", params={"q": term, "n": limit}))
         try:
@@ -50,9 +50,9 @@ async def search(
             f"{session.hosts.policy.certs_dir}/{domain}/ca.crt"
         )
         words = f"invalid registry endpoint {where}: {failures[0].message}{hint}"
-        raise PortError("search", words, fault=Fault.INVALID)
+        raise DriverError("search", words, kind=ErrorKind.INVALID)
     words = f'invalid registry endpoint "{where}". HTTPS attempt: {failures[0].message}. '
-    raise PortError("search", words + f"HTTP attempt: {failures[1].message}", fault=Fault.INVALID)
+    raise DriverError("search", words + f"HTTP attempt: {failures[1].message}", kind=ErrorKind.INVALID)
 
 
 async def _ask(
@@ -70,8 +70,8 @@ async def _ask(
         if authorization is not None:
             response, body = await sent({**given.meta, "Authorization": authorization})
     if response.status_code != 200:
-        raise PortError("search", f"unexpected status code {response.status_code}")
+        raise DriverError("search", f"unexpected status code {response.status_code}")
     try:
         return bounded_json.decode_as(body, _Answer).results or ()
     except UNREADABLE as error:
-        raise PortError("search", f"error decoding registry search results: {error}") from error
+        raise DriverError("search", f"error decoding registry search results: {error}") from error

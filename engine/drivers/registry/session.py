@@ -18,7 +18,7 @@ from engine.drivers.registry.auth import Challenge, Tokens, challenges, forget_o
 from engine.drivers.registry.errors import is_tls_failure, refusal, unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, SILENCE_S, Transport, bounded, url_of
 from engine.drivers.registry.policy import Endpoint, RegistryPolicy
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 READ, WRITE = "pull", "pull,push"
 
@@ -62,9 +62,9 @@ class Session:
 
     async def open(self, stack: AsyncExitStack, ask: Ask) -> httpx.Response:
         """Return the response of the first endpoint that succeeds, body unread. Raises the registry's own error
-        (PortError), else the last endpoint's, as moby does; httpx.TransportError if it could not be reached. A mirror's
-        error never hides the registry's."""
-        trouble: PortError | httpx.TransportError | None = None
+        (DriverError), else the last endpoint's, as moby does; httpx.TransportError if it could not be reached. A
+        mirror's error never hides the registry's."""
+        trouble: DriverError | httpx.TransportError | None = None
         domain = ask.reference.domain
         candidates = await self._candidates(ask)
         if "://" in ask.path:  # A URL from the registry is valid only for its own host, so no other endpoint is tried.
@@ -73,8 +73,8 @@ class Session:
         for endpoint in candidates:
             try:
                 response = await self._ask(stack, endpoint, ask)
-            except (httpx.TransportError, PortError) as error:
-                if isinstance(error, PortError) and not endpoint.mirror:
+            except (httpx.TransportError, DriverError) as error:
+                if isinstance(error, DriverError) and not endpoint.mirror:
                     raise
                 if not (was_working and is_tls_failure(error)):  # A registry that speaks HTTP always fails at TLS.
                     trouble = error
@@ -87,9 +87,9 @@ class Session:
         assert trouble is not None
         raise trouble
 
-    def translated(self, error: httpx.TransportError | PortError, ask: Ask) -> PortError:
-        """Return the PortError for an exception of `open` or of reading a body."""
-        if isinstance(error, PortError):
+    def translated(self, error: httpx.TransportError | DriverError, ask: Ask) -> DriverError:
+        """Return the DriverError for an exception of `open` or of reading a body."""
+        if isinstance(error, DriverError):
             return error
         base = self.hosts.known_endpoints(ask.reference.domain)[-1].base
         if is_tls_failure(error):
@@ -97,7 +97,7 @@ class Session:
         return unreachable(error, f"{base}/v2/", ask.operation)
 
     async def _candidates(self, ask: Ask) -> tuple[Endpoint, ...]:
-        """Return the endpoints that may serve a request, in order. Raises PortError.
+        """Return the endpoints that may serve a request, in order. Raises DriverError.
 
         If both https and http are allowed, the one that last worked comes first. All parts of a push go to one host.
         """
@@ -105,7 +105,7 @@ class Session:
         needed = "push" if ask.actions != READ else "resolve" if ask.by_tag else "pull"
         capable = [endpoint for endpoint in await self.hosts.endpoints(domain) if needed in endpoint.capabilities]
         if not capable:
-            raise PortError(ask.operation, f"no host of {domain} has the capability {needed}", fault=Fault.INVALID)
+            raise DriverError(ask.operation, f"no host of {domain} has the capability {needed}", kind=ErrorKind.INVALID)
         if needed == "push":
             capable = [endpoint for endpoint in capable if endpoint.host == capable[0].host]
         working = self._working.get(domain)
@@ -126,10 +126,10 @@ class Session:
         for final in (False, True):
             try:
                 authorization = await self.tokens.authorization(offered, scope, own, url) if offered else None
-            except (httpx.TransportError, PortError) as error:
+            except (httpx.TransportError, DriverError) as error:
                 # The token server of a remembered challenge may have moved. The registry names the new one.
                 self._challenges.pop(endpoint.base, None)
-                if final or (isinstance(error, PortError) and error.fault is Fault.UNAUTHORIZED):
+                if final or (isinstance(error, DriverError) and error.kind is ErrorKind.UNAUTHORIZED):
                     raise
                 authorization = None
             if authorization is not None and not _same_origin(url, endpoint.base):

@@ -23,7 +23,7 @@ from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.http import ERROR_BYTES_MAX, bounded, url_of
 from engine.drivers.registry.session import WRITE, Ask, Session
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
 OCTETS = "application/octet-stream"
@@ -56,8 +56,8 @@ class Uploads:
         )  # fmt: skip
         try:
             await self._persistently(ask)
-        except PortError as error:
-            if error.fault is Fault.NOT_FOUND:
+        except DriverError as error:
+            if error.kind is ErrorKind.NOT_FOUND:
                 return False
             raise
         return True
@@ -97,9 +97,9 @@ class Uploads:
                 upload = upload or await self._begun(start)
                 upload = await self._streamed(start, upload, descriptor, source)
                 await self._ended(start, upload, descriptor, source)
-            except PortError as error:
+            except DriverError as error:
                 # An error for a resumed upload may only mean that the registry cannot resume it.
-                hopeless = not error.retriable and not (had and error.fault in (Fault.NOT_FOUND, Fault.SYSTEM))
+                hopeless = not error.retriable and not (had and error.kind in (ErrorKind.NOT_FOUND, ErrorKind.SYSTEM))
                 failures += 1
                 if hopeless or failures >= self._attempts:
                     raise
@@ -140,7 +140,7 @@ class Uploads:
         ask = replace(start, method="GET", path=upload.place, headers={}, expected=frozenset({200, 204}))
         try:
             answer = await self._once(ask)
-        except PortError:
+        except DriverError:
             return None
         having = _HAVING.fullmatch(answer.headers.get("range", ""))
         if having is None or not 0 < int(having[1]) < size:
@@ -164,7 +164,7 @@ class Uploads:
         for attempt in range(self._attempts):
             try:
                 return await self._once(ask)
-            except PortError as error:
+            except DriverError as error:
                 never_made = isinstance(error.__cause__, httpx.ConnectError | httpx.ConnectTimeout)
                 if never_made or not error.retriable or attempt == self._attempts - 1:
                     raise
@@ -172,18 +172,18 @@ class Uploads:
         raise AssertionError("the last attempt returns or raises")
 
     async def _once(self, ask: Ask) -> httpx.Response:
-        """Send one request and return the response; its small body is read and dropped. Raises PortError."""
+        """Send one request and return the response; its small body is read and dropped. Raises DriverError."""
         try:
             async with AsyncExitStack() as stack:
                 response = await self._session.open(stack, ask)
                 await bounded(response, ERROR_BYTES_MAX)
                 return response
-        except (httpx.TransportError, PortError) as error:
+        except (httpx.TransportError, DriverError) as error:
             raise self._session.translated(error, ask) from error
 
 
 def _place(response: httpx.Response, location: str) -> str:
     """Return the URL at which an upload continues."""
     if not location:
-        raise PortError("push", "the registry began an upload and did not say where")
+        raise DriverError("push", "the registry began an upload and did not say where")
     return str(url_of(location, response.request.url))

@@ -28,7 +28,7 @@ import trio
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Decider
 from engine.clock import Clock
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.archive import states
 from engine.eventlog.archive.retention import Level
 from engine.eventlog.archive.segment import SegmentError
@@ -132,7 +132,7 @@ class Keeper:
         while True:
             try:
                 await self.look()
-            except (PortError, SegmentError, OSError) as error:
+            except (DriverError, SegmentError, OSError) as error:
                 if str(error) != self._last_warning:
                     _LOGGER.warning("cannot move older events to the archive: %s", error)
                 self._last_warning = str(error)

@@ -24,7 +24,7 @@ _DECIDERS = tuple(each for each in ALL_DECIDERS if each.name in ("container", "i
 
 
 def views_at(archive: Archive, read: Callable[[int, int], Sequence[Recorded]], position: int) -> Views:
-    """Return the projections at a position, inclusive. The feed stays empty. Raises LogError, PortError."""
+    """Return the projections at a position, inclusive. The feed stays empty. Raises LogError, DriverError."""
     living = living_at(archive, _DECIDERS, position)
     after = living.position
     while after < position and (page := read(after, min(PAGE_EVENTS, position - after))):

@@ -25,7 +25,7 @@ from engine.aggregates.decider import Cause, Command, Decider, Recorded
 from engine.aggregates.system import segment
 from engine.clock import Clock
 from engine.concurrency.bulkhead import run_forever
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.eventlog.archive import records
 from engine.eventlog.archive.segment import Row
 from engine.eventlog.archive.store import Archive, SegmentEntry
@@ -146,7 +146,7 @@ class Application:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Application]:
         """Open the log, bring projections to its end, and write until the block is left. Then commit what waits and
-        save a checkpoint. Raises PortError if the log cannot be used."""
+        save a checkpoint. Raises DriverError if the log cannot be used."""
         failure: Exception | None = None
         try:
             await trio.to_thread.run_sync(self._open, limiter=self._limiter)
@@ -225,9 +225,9 @@ class Application:
         """Decide all commands in order, and append their events as one transaction, or none of them.
 
         Returns when the events are on disk and in all projections. Raises Rejected if a rule refuses a command, and
-        PortError DISK_FULL or SYSTEM if the log cannot be written; nothing was appended then. The events that a refusal
-        depends on are on disk when it is raised, so that the client sees the reason. Cancelling a waiting caller does
-        not undo the decision.
+        DriverError DISK_FULL or SYSTEM if the log cannot be written; nothing was appended then. The events that a
+        refusal depends on are on disk when it is raised, so that the client sees the reason. Cancelling a waiting
+        caller does not undo the decision.
         term: in a cluster's log, decide only while this node leads in that term.
         segments: entries of the archive's manifest, for the same transaction.
         """
@@ -342,15 +342,15 @@ class Application:
 
     async def add_segment(self, *segments: SegmentEntry) -> None:
         """Add segments to the manifest. From then on, their positions are read from them. The same commit has an event
-        that records the change. One call at a time. Raises PortError."""
+        that records the change. One call at a time. Raises DriverError."""
         if self._closing:
-            raise PortError("seal history", "the log is being closed")
+            raise DriverError("seal history", "the log is being closed")
         archive = self.archive
         wanted = records.records(archive.segments, segments, recorded=archive.recorded)
         await self.execute(*wanted, cause=_KEEPER, segments=segments)
 
     async def delete_sealed_rows(self) -> bool:
-        """Delete some rows of events.db that are in the archive. Returns whether there are more. Raises PortError."""
+        """Delete some rows of events.db that are in the archive. Returns whether there are more. Raises DriverError."""
         return await self._file.run(self._recorder.delete_sealed_rows)
 
     def position_before(self, time_ns: int) -> int:
@@ -386,7 +386,7 @@ class Application:
         show()
         self._publish(Group(call))
 
-    def abandon_queue(self, error: PortError) -> None:
+    def abandon_queue(self, error: DriverError) -> None:
         """This node may no longer decide. Calls that were decided but not passed to the committer fail with this error;
         nothing of them was appended."""
         self._writer.refuse_queue(error)
@@ -438,7 +438,7 @@ class Application:
     def _save(self, checkpoint: Checkpoint) -> None:
         try:
             self._recorder.confirm(checkpoint.head.position)
-        except PortError as error:
+        except DriverError as error:
             _LOGGER.warning("derived state is not checkpointed, the next start takes longer: %s", error)
             return
         self._checkpoints.save(checkpoint)

@@ -10,13 +10,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.mapper import Stored
 from engine.eventlog.write.log_file import LogFile
 from engine.eventlog.write.recorder import LogRecorder
 
-Settle = Callable[[PortError | None], None]
+Settle = Callable[[DriverError | None], None]
 """Called once with a group's outcome, in the order of the log: None if its events were appended, else the error."""
 
 
@@ -28,7 +28,7 @@ class Committer(Protocol):
         segments: new entries of the archive's manifest, written in the same transaction."""
         ...
 
-    def refusal(self, term: int | None) -> PortError | None:
+    def refusal(self, term: int | None) -> DriverError | None:
         """Return why this node may not decide now, or None if it may. term: only the leader of that term may decide."""
         ...
 
@@ -44,12 +44,12 @@ class LocalCommitter:
         try:
             insert = self._recorder.insert_events
             await self._file.write(partial(insert, segments=segments) if segments else insert, events, len(events))
-        except PortError as error:
+        except DriverError as error:
             settle(error)
             return
         settle(None)
         if self._file.wants_rewind:
             await self._file.restart_wal()
 
-    def refusal(self, term: int | None) -> PortError | None:
+    def refusal(self, term: int | None) -> DriverError | None:
         return None

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.write.recorder import LogRecorder
 
 WAL_COMMITS = 1024
@@ -96,11 +96,11 @@ class LogFile:
             self._wake()
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Run another blocking function on the writer's connection, between two groups. Raises PortError, also while
+        """Run another blocking function on the writer's connection, between two groups. Raises DriverError, also while
         the log is being closed."""
         async with self._turn():
             if self._closed:
-                raise PortError("seal history", "the log is being closed")
+                raise DriverError("seal history", "the log is being closed")
             result = await trio.to_thread.run_sync(job, limiter=self._limiter)
             # Deleting rows fills the write-ahead log as commits do, even if there are no commits.
             self._commits += JOB_COMMITS
@@ -127,7 +127,7 @@ class LogFile:
         """Copy committed pages to the main file. Blocking; any thread, concurrent with the writer."""
         try:
             self._recorder.checkpoint()
-        except PortError as error:
+        except DriverError as error:
             _LOGGER.warning("cannot copy the write-ahead log: %s", error)
 
     @property
@@ -140,7 +140,7 @@ class LogFile:
         async with self._turn():
             try:
                 done = await trio.to_thread.run_sync(self._recorder.restart_wal, limiter=self._limiter)
-            except PortError as error:
+            except DriverError as error:
                 _LOGGER.warning("cannot restart the write-ahead log, it keeps growing: %s", error)
                 done = True
         if done:

@@ -26,7 +26,7 @@ from typing import Any
 from eventsourcing.persistence import PersistenceError, StoredEvent
 from eventsourcing.sqlite import SQLiteApplicationRecorder, SQLiteDatastore, SQLiteFactory
 
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog import chain
 from engine.eventlog.archive import records, store
 from engine.eventlog.archive.segment import Row, SegmentError
@@ -75,7 +75,7 @@ class LogRecorder(SQLiteApplicationRecorder):
         return [*super().construct_create_table_statements(), *own]
 
     def open(self) -> None:
-        """Open the writer's connection and find the end of the log. Raises PortError if the file cannot be used."""
+        """Open the writer's connection and find the end of the log. Raises DriverError if the file cannot be used."""
         with _translated("open the log"):
             self._writer = self._connected()
             self._reader = self._connected()
@@ -114,7 +114,7 @@ class LogRecorder(SQLiteApplicationRecorder):
         segments: new entries of the archive's manifest, written in the same transaction as the events that record them.
         They follow the existing ones, or replace one with the same first position.
 
-        Raises PortError DISK_FULL or SYSTEM. Then nothing was appended, and the next call may succeed.
+        Raises DriverError DISK_FULL or SYSTEM. Then nothing was appended, and the next call may succeed.
         """
         writer = self._writer
         assert writer is not None, "the recorder is not open"
@@ -139,7 +139,7 @@ class LogRecorder(SQLiteApplicationRecorder):
             # A failed COMMIT may leave the transaction open. The position in memory must match the file again.
             with contextlib.suppress(sqlite3.Error):
                 writer.execute("ROLLBACK")
-            with contextlib.suppress(PortError), _translated("append to the log"):
+            with contextlib.suppress(DriverError), _translated("append to the log"):
                 self._load_head()
             with _translated("append to the log"):
                 raise
@@ -150,7 +150,7 @@ class LogRecorder(SQLiteApplicationRecorder):
 
     @contextlib.contextmanager
     def _transaction(self, operation: str) -> Iterator[sqlite3.Cursor]:
-        """A transaction on the writer's connection that appends no events. Raises PortError; then nothing was
+        """A transaction on the writer's connection that appends no events. Raises DriverError; then nothing was
         changed."""
         assert self._writer is not None, "the recorder is not open"
         with _translated(operation):
@@ -231,7 +231,7 @@ class LogRecorder(SQLiteApplicationRecorder):
 
     def confirm(self, position: int) -> None:
         """Ensure that the next start finds the log up to a position, before state derived from it is saved. Blocking,
-        any thread. Raises PortError. Does nothing here, because every position is on disk."""
+        any thread. Raises DriverError. Does nothing here, because every position is on disk."""
 
     def checkpoint(self) -> None:
         """Copy committed pages from the write-ahead log to the main file, concurrent with the writer. Blocking, any
@@ -324,8 +324,8 @@ class LogFactory(SQLiteFactory):
     application_recorder_class = LogRecorder
 
 
-def _damaged(how: str) -> PortError:
-    return PortError("open the log", f"the log is damaged: {how} (see `replay verify`)")
+def _damaged(how: str) -> DriverError:
+    return DriverError("open the log", f"the log is damaged: {how} (see `replay verify`)")
 
 
 @contextlib.contextmanager
@@ -335,7 +335,7 @@ def _translated(operation: str) -> Iterator[None]:
         try:
             yield
         except SegmentError as error:
-            raise PortError(operation, f"the log is damaged: {error} (see `replay verify`)") from error
+            raise DriverError(operation, f"the log is damaged: {error} (see `replay verify`)") from error
         except PersistenceError as error:
             cause = error.args[0] if error.args else error
             raise cause if isinstance(cause, sqlite3.Error) else sqlite3.OperationalError(str(error)) from error

@@ -16,7 +16,7 @@ from eventsourcing.application import Application
 from eventsourcing.persistence import InfrastructureFactory, PersistenceError
 from eventsourcing.utils import Environment, EnvType
 
-from engine.errors import LogDamaged, PortError
+from engine.errors import DriverError, LogDamaged
 from engine.eventlog.codec import LogError
 from engine.eventlog.mapper import EventMapper
 from engine.eventlog.write.recorder import LogFactory, LogRecorder
@@ -73,7 +73,7 @@ def _is_damage(error: BaseException | None) -> bool:
             return False
         case sqlite3.Error():
             return getattr(error, "sqlite_errorcode", 0) & 0xFF in _DAMAGE_CODES
-        case PortError():
+        case DriverError():
             return "the log is damaged" in error.message or _is_damage(error.__cause__)
         case PersistenceError():
             return any(_is_damage(each) for each in (error.__cause__, *error.args) if isinstance(each, BaseException))

@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from engine.aggregates.decider import Recorded
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.derived.folds import Fold
 from engine.eventlog.mapper import Stored
@@ -41,7 +41,7 @@ class Group:
         self.calls = list(calls)
         self.size = 0  # in bytes, if there is a limit
         self.done = trio.Event()
-        self.error: PortError | None = None
+        self.error: DriverError | None = None
 
     def __len__(self) -> int:
         return len(self.calls)
@@ -50,7 +50,7 @@ class Group:
         """Whether the group appends to one of the streams."""
         return any(not call.written.keys().isdisjoint(streams) for call in self.calls)
 
-    def fail(self, error: PortError) -> None:
+    def fail(self, error: DriverError) -> None:
         self.error = error
         self.done.set()
 
@@ -122,7 +122,7 @@ class GroupWriter:
         """The last group that waits, if any does."""
         return self._queue or self._in_flight or None
 
-    def refuse_queue(self, error: PortError) -> None:
+    def refuse_queue(self, error: DriverError) -> None:
         """Fail the calls that were not passed to the committer. Nothing of them was appended."""
         queue, self._queue = self._queue, Group()
         queue.fail(error)
@@ -168,7 +168,7 @@ class GroupWriter:
             self._room.set()
             self._room = None
 
-    def _settle(self, group: Group, error: PortError | None) -> None:
+    def _settle(self, group: Group, error: DriverError | None) -> None:
         self._in_flight = self._nothing
         if error is None:
             self._publish(group)

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.container.exec import ExecSpec
-from engine.aggregates.container.shared_namespaces import Kind, check_donor, donors
+from engine.aggregates.container.shared_namespaces import Kind, check_namespace_owner, namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.container.mounts import MountPoint
@@ -27,7 +27,7 @@ from engine.oci import spec as oci
 from engine.oci.resources import DeviceNode, limited_devices
 from engine.operations.container.networking.etc_files import EtcPaths
 from engine.operations.container.networking.legacy_links import LegacyLinks
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 
 class Sandboxing(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,9 +54,9 @@ class ProcessInput(msgspec.Struct, frozen=True, kw_only=True):
     selinux: SecurityLabels | None = None
 
 
-async def process_spec(context: ReactorContext, given: ProcessInput) -> dict[str, Any]:
-    """The OCI spec. Raises Rejected or PortError."""
-    ports, traits = context.ports, context.host_profile.traits
+async def process_spec(context: EngineContext, given: ProcessInput) -> dict[str, Any]:
+    """The OCI spec. Raises Rejected or DriverError."""
+    ports, traits = context.drivers, context.host_profile.traits
     wanted = oci.SpecInput(
         container_id=given.owner_id,
         config=given.config,
@@ -77,11 +77,11 @@ async def process_spec(context: ReactorContext, given: ProcessInput) -> dict[str
 
 
 class Processes:
-    def __init__(self, context: ReactorContext, legacy_links: LegacyLinks) -> None:
+    def __init__(self, context: EngineContext, legacy_links: LegacyLinks) -> None:
         self._context = context
         self._legacy_links = legacy_links
-        self._identities = context.ports.identities
-        self._devices = context.ports.devices
+        self._identities = context.drivers.identities
+        self._devices = context.drivers.devices
         self._traits = context.host_profile.traits
 
     async def of_container(
@@ -92,7 +92,7 @@ class Processes:
         files: EtcPaths,
         sandboxing: Sandboxing,
     ) -> dict[str, Any]:
-        """The spec of a start. Raises Rejected or PortError."""
+        """The spec of a start. Raises Rejected or DriverError."""
         edits = await self._device_edits(state)
         given = ProcessInput(
             owner_id=state.container_id,
@@ -134,7 +134,7 @@ class Processes:
             elif "z" in modes or (point.type == "volume" and point.driver == "local"):
                 wanted[point.source] = labels.shared
         for path, label in wanted.items():
-            await self._context.ports.host_paths.relabel(path, label)
+            await self._context.drivers.host_paths.relabel(path, label)
 
     async def _device_edits(self, state: ContainerState) -> tuple[cdi.Edits, ...]:
         """Specifications are read at each start, because a boot or a new driver changes them."""
@@ -162,11 +162,11 @@ class Processes:
 
     def donor(self, state: ContainerState, kind: Kind) -> ContainerState | None:
         """Return the container whose namespace is shared, if any. Raises Rejected if this is impossible."""
-        reference = donors(state.host).get(kind)
+        reference = namespace_owners(state.host).get(kind)
         if reference is None:
             return None
         donor = self._context.views.containers.find(reference)
-        check_donor(state, donor, kind)
+        check_namespace_owner(state, donor, kind)
         return donor
 
     def namespace_owners(self, state: ContainerState) -> dict[int, str]:
@@ -195,7 +195,7 @@ class Processes:
         if not self._traits.rootless:
             return False
         host, containers = state.host, self._context.views.containers
-        while (donor_id := donors(host).get(kind)) and (donor := containers.get(ContainerID(donor_id))):
+        while (donor_id := namespace_owners(host).get(kind)) and (donor := containers.get(ContainerID(donor_id))):
             host = donor.host
         return {Kind.NETWORK: host.network_mode, Kind.PID: host.pid_mode, Kind.IPC: host.ipc_mode}[kind] == "host"
 

@@ -18,8 +18,8 @@ import trio
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.volume import VolumeState, VolumeStatus
-from engine.errors import PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError
+from engine.operations.context import EngineContext
 from engine.planning import transactions
 
 logger = logging.getLogger("ishmael.volumes")
@@ -30,9 +30,9 @@ RELEASE_S = 10.0
 class VolumeMounts:
     """See the module."""
 
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self._volumes = context.ports.volumes
+        self._volumes = context.drivers.volumes
         self._lookers: Counter[VolumeName] = Counter()
 
     def with_device(self, state: ContainerState) -> tuple[VolumeName, ...]:
@@ -51,7 +51,7 @@ class VolumeMounts:
         return any(user is not None and (user.alive or user.starting) for user in users)
 
     async def release(self, name: VolumeName) -> None:
-        """Unmount a volume that is no longer in use. Idempotent; raises PortError."""
+        """Unmount a volume that is no longer in use. Idempotent; raises DriverError."""
         volume = self._context.views.volumes.get(name)
         if volume is not None and volume.status is VolumeStatus.READY:
             await self._volumes.unmount(name, volume.local_options, unless=partial(self._is_used, name))
@@ -68,14 +68,14 @@ class VolumeMounts:
         with trio.move_on_after(RELEASE_S, shield=True) as soon:
             try:
                 await self.release(volume.name)
-            except PortError as error:
+            except DriverError as error:
                 logger.warning("volume %s stays mounted: %s", volume.name, error.message)
         if soon.cancelled_caught:
             logger.warning("volume %s stays mounted: its unmounting takes too long", volume.name)
 
     @asynccontextmanager
     async def looking(self, state: ContainerState) -> AsyncIterator[None]:
-        """Mount the volumes of a stopped container during the block. Raises PortError."""
+        """Mount the volumes of a stopped container during the block. Raises DriverError."""
         names = self.with_device(state)
         self._lookers.update(names)
         try:

@@ -27,7 +27,7 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference
 from engine.errors import Reason, Rejected
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning import transactions
 from engine.planning.transactions import NO_DIGEST
 
@@ -44,7 +44,7 @@ class Belonging(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Additions:
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._ranks = {platform: rank for rank, platform in enumerate(fallbacks(context.host_profile.platform))}
         self._moving = trio.Lock()

@@ -32,7 +32,7 @@ from engine.dockerfile.changes import apply_changes
 from engine.drivers.interfaces.storage import ImportedLayer
 from engine.errors import Reason, Rejected
 from engine.gocompat.rfc3339 import fixed_time_of
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.additions import Additions
 from engine.operations.image.content.arrivals import Arrivals
 from engine.operations.image.content.holds import Hold
@@ -44,11 +44,11 @@ EMPTY_TAR = DiffID("sha256:5f70bf18a086007016e948b04aed3b82103a36bea41755b6cddfa
 
 
 class Commits:
-    def __init__(self, context: ReactorContext, additions: Additions, arrivals: Arrivals) -> None:
+    def __init__(self, context: EngineContext, additions: Additions, arrivals: Arrivals) -> None:
         self._context = context
-        self._rootfs = context.ports.rootfs
-        self._blobs = context.ports.blobs
-        self._layers = context.ports.layers
+        self._rootfs = context.drivers.rootfs
+        self._blobs = context.drivers.blobs
+        self._layers = context.drivers.layers
         self._additions = additions
         self._arrivals = arrivals
 
@@ -61,7 +61,7 @@ class Commits:
 
     async def commit(self, state: ContainerState, request: CommitRequest, cause: Cause) -> ImageID:
         """Return the new image. Raises Rejected (invalid changes, a container that is being removed, a missing image)
-        or PortError; then nothing is left."""
+        or DriverError; then nothing is left."""
         parent = self._parent(state)
         own = self._config_of(state)
         config = inherit(apply_changes(request.config or own, request.changes), own)

@@ -22,7 +22,7 @@ from engine.aggregates.values.image.manifest import ImageConfig
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
 from engine.config.daemon import DaemonConfig
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.additions import Additions
 from engine.operations.image.commit import Commits
 from engine.operations.image.content.arrivals import Arrivals
@@ -48,23 +48,23 @@ from engine.planning.transactions import NO_DIGEST
 class Images:
     """Implements ImageService of engine/api/context.py. First call `recover`, then start `run` in the root nursery."""
 
-    def __init__(self, context: ReactorContext, retry_step_s: float = 5.0) -> None:
+    def __init__(self, context: EngineContext, retry_step_s: float = 5.0) -> None:
         """retry_step_s: see `Downloads`."""
-        blobs, config = context.ports.blobs, context.config
+        blobs, config = context.drivers.blobs, context.config
         self._context = context
         self.host_platform = context.host_profile.platform
         self.configs = ImageConfigs(blobs)
         self.holds = Holds()
         self.additions = Additions(context)
         self.downloads = Downloads(
-            context.ports.registry,
+            context.drivers.registry,
             blobs,
             parallel=config.max_concurrent_downloads,
             attempts=config.max_download_attempts,
             retry_step_s=retry_step_s,
         )
         self._uploads = Uploads(
-            context.ports.registry, blobs, views=context.views.images, parallel=config.max_concurrent_uploads
+            context.drivers.registry, blobs, views=context.views.images, parallel=config.max_concurrent_uploads
         )
         discards = Discards(context)
         targets = Targets(context.views.images, blobs, self.configs, self.host_platform)
@@ -146,7 +146,7 @@ class Images:
     ) -> ImageID:
         async with AsyncExitStack() as stack:
             if request.url:
-                registry = self._context.ports.registry
+                registry = self._context.drivers.registry
                 archive = await stack.enter_async_context(fetched(registry, request.url, emit))
             await stack.enter_async_context(self._cleared_after_failure())
             return await self._loads.import_image(archive, request, cause)

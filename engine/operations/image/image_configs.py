@@ -15,7 +15,7 @@ from engine.aggregates.image.image import ImageState
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.manifest import ImageConfig, index_entries, parse_image_config
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 CACHED_MAX, CACHED_BYTES_MAX = 256, 32 << 20
 _BYTES_PER_VALUE = 128
@@ -39,16 +39,16 @@ class ImageConfigs:
         self._indexes = _DocumentCache(index_entries)
 
     async def of(self, state: ImageState) -> ImageConfig:
-        """Return the configuration of an image. Raises PortError if its blob cannot be read."""
+        """Return the configuration of an image. Raises DriverError if its blob cannot be read."""
         known = self._configs.get(state.image_id)
         if known is not None:
             return known
         if state.config is None:
-            raise PortError("image configuration", f"No such image: {state.image_id}", fault=Fault.NOT_FOUND)
+            raise DriverError("image configuration", f"No such image: {state.image_id}", kind=ErrorKind.NOT_FOUND)
         return self._configs.add(state.image_id, await self._blobs.read(state.config.digest))
 
     async def entries(self, index: Digest) -> Sequence[Mapping[str, Any]]:
-        """Return the descriptors of an index, unchanged. Raises PortError if its blob cannot be read."""
+        """Return the descriptors of an index, unchanged. Raises DriverError if its blob cannot be read."""
         known = self._indexes.get(index)
         if known is not None:
             return known

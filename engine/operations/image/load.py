@@ -24,7 +24,7 @@ from engine.aggregates.values.image.reference import Reference, parse
 from engine.dockerfile.changes import apply_changes
 from engine.drivers.interfaces.storage import LoadedImage, LoadedLayer
 from engine.errors import Reason, Rejected
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image import progress as messages
 from engine.operations.image.additions import Additions, Belonging
 from engine.operations.image.content.arrivals import Arrivals
@@ -51,11 +51,11 @@ class Arrived(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Loads:
-    def __init__(self, context: ReactorContext, additions: Additions, holds: Holds, arrivals: Arrivals) -> None:
+    def __init__(self, context: EngineContext, additions: Additions, holds: Holds, arrivals: Arrivals) -> None:
         self._context = context
-        self._archives = context.ports.archives
-        self._blobs = context.ports.blobs
-        self._layers = context.ports.layers
+        self._archives = context.drivers.archives
+        self._blobs = context.drivers.blobs
+        self._layers = context.drivers.layers
         self._additions = additions
         self._holds = holds
         self._arrivals = arrivals
@@ -63,7 +63,7 @@ class Loads:
     async def load(
         self, archive: AsyncIterator[bytes], request: LoadRequest, emit: Emit, cause: Cause
     ) -> tuple[ImageID, ...]:
-        """Load every image of an archive. Raises PortError, Rejected; images before the invalid one are kept."""
+        """Load every image of an archive. Raises DriverError, Rejected; images before the invalid one are kept."""
 
         async def work(hold: Hold, transfer: Transfer) -> tuple[ImageID, ...]:
             async with self._archives.load(archive, hold.add, request.platforms) as loaded:
@@ -72,7 +72,7 @@ class Loads:
         return await self._transfer("load", "", work, cause)
 
     async def import_image(self, archive: AsyncIterator[bytes], request: ImportRequest, cause: Cause) -> ImageID:
-        """Create an image with one layer from a tar of a root file system. Raises Rejected(INVALID), PortError."""
+        """Create an image with one layer from a tar of a root file system. Raises Rejected(INVALID), DriverError."""
         config = apply_changes(ContainerConfig(), request.changes)
 
         async def work(hold: Hold, transfer: Transfer) -> tuple[ImageID, ...]:

@@ -30,7 +30,7 @@ from engine.aggregates.values.image.platform import fallbacks
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import RemoteManifest
 from engine.errors import Reason, Rejected
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image import progress
 from engine.operations.image.additions import Additions, Belonging
 from engine.operations.image.content.downloads import Downloads
@@ -64,11 +64,11 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pulls:
-    def __init__(self, context: ReactorContext, downloads: Downloads, additions: Additions, holds: Holds) -> None:
+    def __init__(self, context: EngineContext, downloads: Downloads, additions: Additions, holds: Holds) -> None:
         self._context = context
-        self._registry = context.ports.registry
-        self._blobs = context.ports.blobs
-        self._layers = context.ports.layers
+        self._registry = context.drivers.registry
+        self._blobs = context.drivers.blobs
+        self._layers = context.drivers.layers
         self._downloads = downloads
         self._additions = additions
         self._holds = holds
@@ -78,7 +78,7 @@ class Pulls:
         """Pull an image (with `all_tags`: every tag of the repository). Return the id of the (last) one.
 
         Nothing is emitted before the registry has responded, so that an error is still an HTTP status. Raises
-        PortError, Rejected. Cancelled with its client; downloads that other pulls need continue.
+        DriverError, Rejected. Cancelled with its client; downloads that other pulls need continue.
         """
         reference = request.reference
         if not request.all_tags:

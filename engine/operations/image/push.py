@@ -23,7 +23,7 @@ from engine.aggregates.values.image.manifest import descriptor, render_for_regis
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image import progress
 from engine.operations.image.content.arrivals import Arrivals
 from engine.operations.image.content.compression import Compression
@@ -47,7 +47,7 @@ class _Sending(msgspec.Struct, frozen=True, kw_only=True):
 
 class Pushes:
     def __init__(
-        self, context: ReactorContext, uploads: Uploads, targets: Targets, compression: Compression, arrivals: Arrivals
+        self, context: EngineContext, uploads: Uploads, targets: Targets, compression: Compression, arrivals: Arrivals
     ) -> None:
         self._context = context
         self._uploads = uploads
@@ -60,7 +60,7 @@ class Pushes:
         """Push a tag, or without one every tag of the repository. built: what a build holds; it is pushed instead,
         by its digest if there is no tag.
 
-        Raises Rejected, PortError, both after the first message. Cancelled with its client; the registry keeps the
+        Raises Rejected, DriverError, both after the first message. Cancelled with its client; the registry keeps the
         content that it has received, without a name.
         """
         reference = request.reference

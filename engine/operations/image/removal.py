@@ -18,7 +18,7 @@ from engine.aggregates.image.image import ImageState, ImageStatus, ReportImageRe
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.concurrency.bulkhead import Bulkhead
 from engine.concurrency.keyed_tasks import RETRY_S_MAX, KeyedTasks, log_failure
-from engine.operations.context import ReactorContext, follow_states
+from engine.operations.context import EngineContext, follow_states
 from engine.operations.image.content.discards import Discards
 from engine.operations.image.content.holds import Holds
 from engine.operations.image.content.leases import release, transfers
@@ -30,10 +30,10 @@ LEASES_LOOKED_AT_S = 600.0
 class ImageReactor:
     """Run inside the root nursery, after reconciliation."""
 
-    def __init__(self, context: ReactorContext, holds: Holds) -> None:
+    def __init__(self, context: EngineContext, holds: Holds) -> None:
         self._context = context
-        self._blobs = context.ports.blobs
-        self._layers = context.ports.layers
+        self._blobs = context.drivers.blobs
+        self._layers = context.drivers.layers
         self._holds = holds
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -79,9 +79,9 @@ class Collector:
     """Discards content that nothing in the log uses: what crashes and failed transfers left, after its lease has
     ended."""
 
-    def __init__(self, context: ReactorContext, holds: Holds, discards: Discards) -> None:
+    def __init__(self, context: EngineContext, holds: Holds, discards: Discards) -> None:
         self._context = context
-        self._layers = context.ports.layers
+        self._layers = context.drivers.layers
         self._holds = holds
         self._discards = discards
 
@@ -100,7 +100,7 @@ class Collector:
                 await self._tried(partial(self.collect, "the end of a transfer"), "what nothing needs stays")
 
     async def _tried(self, verb: Callable[[], Awaitable[object]], trouble: str) -> None:
-        """Execute the operation. After a PortError, look for the remaining content again."""
+        """Execute the operation. After a DriverError, look for the remaining content again."""
         if not await log_failure(verb, trouble):
             await trio.sleep(RETRY_S_MAX)
             self._holds.look_again()
@@ -141,7 +141,7 @@ class Collector:
         return await release(self._context, reason, cause, until_ns=until_ns)
 
 
-def used(context: ReactorContext, without: str = "") -> tuple[frozenset[Digest], frozenset[ChainID]]:
+def used(context: EngineContext, without: str = "") -> tuple[frozenset[Digest], frozenset[ChainID]]:
     """Return the blobs and layers that images, containers and leases need. without: an image that is ignored."""
     images = (image for image in context.views.images if image.image_id != without)
     return content.used(images, context.views.containers, transfers(context))

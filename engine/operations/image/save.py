@@ -17,7 +17,7 @@ from engine.aggregates.values.image.reference import parse
 from engine.concurrency.keyed_tasks import log_failure
 from engine.drivers.interfaces.storage import LoadedLayer, SavedImage, SavedIndex
 from engine.errors import Reason, Rejected
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Holds
 
 
@@ -63,9 +63,9 @@ class _Chosen:
 
 
 class Saves:
-    def __init__(self, context: ReactorContext, holds: Holds) -> None:
+    def __init__(self, context: EngineContext, holds: Holds) -> None:
         self._context = context
-        self._archives = context.ports.archives
+        self._archives = context.drivers.archives
         self._holds = holds
 
     async def save(

@@ -15,8 +15,8 @@ from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.transfer import CANCELLED, BeginTransfer, LeaseContent, ReportTransferFailed
 from engine.aggregates.values.ids import ChainID, Digest
-from engine.errors import Fault, PortError, Rejected
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError, ErrorKind, Rejected
+from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Holds
 from engine.operations.image.content.leases import superseded
 from engine.printable import without_url_secrets
@@ -29,7 +29,7 @@ LEASE_KEPT_NS = 24 * 3600 * 1_000_000_000
 class Transfer:
     """A transfer in progress. cause: for its events."""
 
-    def __init__(self, context: ReactorContext, transfer_id: str, cause: Cause) -> None:
+    def __init__(self, context: EngineContext, transfer_id: str, cause: Cause) -> None:
         self._context = context
         self.transfer_id = transfer_id
         self.cause = cause
@@ -44,7 +44,7 @@ class Transfer:
 
 @asynccontextmanager
 async def recorded_transfer(
-    context: ReactorContext, kind: str, reference: str, cause: Cause, *, kept: bool = True
+    context: EngineContext, kind: str, reference: str, cause: Cause, *, kept: bool = True
 ) -> AsyncIterator[Transfer]:
     """Begin a transfer. An exception in the block is its failure; from an exception group, the most relevant one is
     raised. kept: whether its leased content survives a failure; it always survives a crash."""
@@ -59,7 +59,7 @@ async def recorded_transfer(
         failure = first_failure(error)
         words = CANCELLED if isinstance(failure, trio.Cancelled) else without_url_secrets(str(failure))
         with trio.CancelScope(shield=True):
-            full = isinstance(failure, PortError) and failure.fault is Fault.DISK_FULL
+            full = isinstance(failure, DriverError) and failure.kind is ErrorKind.DISK_FULL
             kept_until = 0 if full or not kept else context.clock.now_ns() + LEASE_KEPT_NS
             failed = ReportTransferFailed(
                 transfer_id=transfer_id, error=words or type(failure).__name__, kept_until=kept_until
@@ -73,12 +73,12 @@ async def recorded_transfer(
 
 
 def first_failure(error: BaseException) -> BaseException:
-    """Return the most relevant error of a group: PortError or Rejected before a bug, and any error before a
+    """Return the most relevant error of a group: DriverError or Rejected before a bug, and any error before a
     cancellation."""
     if not isinstance(error, BaseExceptionGroup):
         return error
     leaves = [first_failure(each) for each in error.exceptions]
-    for kinds in ((PortError, Rejected), (Exception,)):
+    for kinds in ((DriverError, Rejected), (Exception,)):
         for leaf in leaves:
             if isinstance(leaf, kinds):
                 return leaf

@@ -14,7 +14,7 @@ from engine.operations.image.content.layers import Emit, progress_of
 @asynccontextmanager
 async def fetched(registry: Registry, url: str, emit: Emit) -> AsyncIterator[AsyncIterator[bytes]]:
     """Yield the content after the server has responded, so that an error comes before the first message. Raises
-    PortError."""
+    DriverError."""
     async with registry.download(url) as content:
         await emit(messages.status(f"Downloading from {url}"))
         async with progress_of("", "Importing", emit) as progress:

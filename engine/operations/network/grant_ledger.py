@@ -30,7 +30,7 @@ from engine.aggregates.values.network.grants import Grant, bare_name
 from engine.concurrency.keyed_tasks import Turns, retry_until_done
 from engine.drivers.interfaces.network_plugins import NetworkPlugins
 from engine.drivers.interfaces.plugins import PluginRefused
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.eventlog.write.application import Application
 
 logger = logging.getLogger("ishmael.plugins")
@@ -42,12 +42,12 @@ RELEASE_ATTEMPTS = 3
 
 class Execute(Protocol):
     async def __call__(self, correlation: str, /, *commands: Command) -> object:
-        """Commit one transaction. Raises PortError."""
+        """Commit one transaction. Raises DriverError."""
         ...
 
 
 class GrantLedger:
-    """Methods wait while the log cannot be written, and raise the PortError of a plugin."""
+    """Methods wait while the log cannot be written, and raise the DriverError of a plugin."""
 
     def __init__(self, plugins: NetworkPlugins, log: Application, execute: Execute) -> None:
         self.plugins = plugins
@@ -70,7 +70,7 @@ class GrantLedger:
         await self.record(network_id, grant)
         try:
             yield
-        except PortError as error:
+        except DriverError as error:
             if _had_no_effect(error):
                 await self._write(ReportGrantReleased(network_id=network_id, grant=grant, error=error.message))
             raise
@@ -85,7 +85,7 @@ class GrantLedger:
             given: list[RecordGrant] = []
             try:
                 yield lambda it, pool_id: given.append(RecordGrant(network_id=network_id, grant=it, pool_id=pool_id))
-            except PortError as error:
+            except DriverError as error:
                 if _had_no_effect(error):
                     await self._write(ReportRequestEnded(network_id=network_id, grant=asked, error=error.message))
                 raise
@@ -149,7 +149,7 @@ class GrantLedger:
                 await self.plugins.release(network_id, grant, self.of(network_id).pool_ids.get(grant.subnet, ""))
             except PluginRefused as refusal:
                 return refusal.message
-            except PortError as error:
+            except DriverError as error:
                 if error.retriable:
                     raise
                 words = error.message
@@ -178,12 +178,12 @@ async def _cancelled_late() -> AsyncIterator[None]:
         with scope:
             try:
                 yield
-            except (PortError, Rejected) as error:  # Raised outside, so that it is in no group.
+            except (DriverError, Rejected) as error:  # Raised outside, so that it is in no group.
                 failure = error
         nursery.cancel_scope.cancel()
     if failure is not None:
         raise failure
 
 
-def _had_no_effect(error: PortError) -> bool:
+def _had_no_effect(error: DriverError) -> bool:
     return isinstance(error, PluginRefused) or error.retriable

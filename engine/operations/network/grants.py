@@ -13,7 +13,7 @@ from functools import partial
 from engine.aggregates.catalog import GRANTS
 from engine.aggregates.network.network import NetworkStatus
 from engine.concurrency.keyed_tasks import Turns
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.network.grant_ledger import GrantLedger
 from engine.operations.network.ipam_requests import Described, IpamPlugins
 
@@ -21,10 +21,10 @@ NAME = "network plugins"
 
 
 class Grants(GrantLedger):
-    """One per engine. Methods raise PortError."""
+    """One per engine. Methods raise DriverError."""
 
-    def __init__(self, context: ReactorContext) -> None:
-        super().__init__(context.ports.network_plugins(), context.application, partial(context.report, NAME))
+    def __init__(self, context: EngineContext) -> None:
+        super().__init__(context.drivers.network_plugins(), context.application, partial(context.report, NAME))
         self._context = context
         self._turns = Turns()
         self.ipams = IpamPlugins(self, context.application.live(GRANTS), self._describe, is_global=False)

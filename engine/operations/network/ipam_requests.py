@@ -50,7 +50,7 @@ class IpamPlugins:
         return network_id in self._unreplayed and self._describe(network_id) is not None
 
     async def caught_up(self, name: str) -> IpamDriver:
-        """Return a plugin when it is ready for new requests. Raises PortError."""
+        """Return a plugin when it is ready for new requests. Raises DriverError."""
         ipam = await self._ledger.plugins.ipam_driver(name, is_global=self._is_global)
         async with self._turns.turn(bare_name(name)):
             for key in sorted(self._unreplayed):
@@ -63,7 +63,7 @@ class IpamPlugins:
 
 
 class IpamRequests:
-    """Methods raise PortError or Rejected; what they have taken until then is in the ledger."""
+    """Methods raise DriverError or Rejected; what they have taken until then is in the ledger."""
 
     def __init__(self, ledger: GrantLedger, ipam: IpamDriver, network_id: str, settings: NetworkSettings) -> None:
         self._ledger, self._plugins = ledger, ledger.plugins

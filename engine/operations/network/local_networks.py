@@ -22,10 +22,10 @@ from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network.bridge_options import BRIDGE_NAME
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.drivers.interfaces.drivers import network_drivers
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.eventlog.network_secrets import encrypt_settings
-from engine.operations.context import ReactorContext
-from engine.planning.network.create import NewNetworks
+from engine.operations.context import EngineContext
+from engine.planning.network.create import NetworkPlanner
 from engine.planning.network.requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
 
 GATEWAY = CreateNetworkBody(
@@ -36,9 +36,9 @@ GATEWAY = CreateNetworkBody(
 
 
 class LocalNetworks:
-    """Methods raise Rejected and PortError."""
+    """Methods raise Rejected and DriverError."""
 
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._networks = context.views.networks
 
@@ -78,13 +78,13 @@ class LocalNetworks:
         )
 
     async def _planned(self, body: CreateNetworkBody) -> NetworkSettings:
-        context, port = self._context, self._context.ports.networks
+        context, port = self._context, self._context.drivers.networks
         routes = await port.host_subnets()
-        planning = NewNetworks(
+        planning = NetworkPlanner(
             self._networks, context.config, host_routes=routes, host_id=context.engine_id, decrypt=context.vault.open
         )
         whole = planning.configured(body)
-        available = await network_drivers(context.ports, whole.driver, whole.ipam_driver, whole.options or {})
+        available = await network_drivers(context.drivers, whole.driver, whole.ipam_driver, whole.options or {})
         return planning.settings(body, available)
 
     async def _create(self, network_id: NetworkID, settings: NetworkSettings, *, predefined: bool = False) -> None:
@@ -97,7 +97,7 @@ class LocalNetworks:
         )
         state = await self._context.pump.until(NETWORK, network_id, lambda now: now.settled)
         if state.error:
-            raise PortError("create network", state.error)
+            raise DriverError("create network", state.error)
 
 
 def _request(settings: NetworkSettings) -> CreateNetworkBody:

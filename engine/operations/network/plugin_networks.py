@@ -29,9 +29,9 @@ from engine.aggregates.values.network.subnet import Pool, claim_subnet, mac_addr
 from engine.concurrency.keyed_tasks import log_failure
 from engine.drivers.interfaces.network import Join
 from engine.drivers.interfaces.network_plugins import GLOBAL_SPACE, MAC_OPTION, EndpointOptions, IpamDriver
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.operations.container.networking.joins import NO_WISH, joins, spec_of
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.network.grants import NAME, Grants
 from engine.operations.network.ipam_requests import IpamRequests
 from engine.operations.network.local_networks import LocalNetworks
@@ -41,11 +41,11 @@ from engine.planning.transactions import add_gateway
 _ADDRESS_SPACES = {DEFAULT_IPAM: "LocalDefault", NULL_IPAM: "null"}
 
 
-class PluggedNetworks:
-    """One per engine. Methods raise PortError or Rejected; what they have taken until then is in the ledger."""
+class PluginNetworks:
+    """One per engine. Methods raise DriverError or Rejected; what they have taken until then is in the ledger."""
 
-    def __init__(self, context: ReactorContext) -> None:
-        self._context, self._plugins = context, context.ports.network_plugins()
+    def __init__(self, context: EngineContext) -> None:
+        self._context, self._plugins = context, context.drivers.network_plugins()
         self.grants = Grants(context)
         self._making_gateway = trio.Lock()
 
@@ -70,8 +70,8 @@ class PluggedNetworks:
         if network is not None and self.grants.ipams.awaits_replay(network_id):
             try:
                 await self.grants.ipams.caught_up(network.settings.ipam_plugin)
-            except PortError as error:
-                raise PortError(error.operation, error.message, retriable=True) from error
+            except DriverError as error:
+                raise DriverError(error.operation, error.message, retriable=True) from error
         await self.grants.release_due(network_id)
 
     # -- networks ------------------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ class PluggedNetworks:
                     await self._plugins.create_network(spec_of(network), network.settings.pools, space)
 
     async def _pools(self, ipam: IpamDriver, network: NetworkState) -> tuple[Pool, ...]:
-        key, routes = network.network_id, await self._context.ports.networks.host_subnets()
+        key, routes = network.network_id, await self._context.drivers.networks.host_subnets()
 
         def taken() -> tuple[str, ...]:
             return taken_subnets(each for each in self._context.views.networks if each.network_id != key)
@@ -112,7 +112,7 @@ class PluggedNetworks:
 
     async def attach(self, state: ContainerState, endpoint: Endpoint, netns_fd: int, correlation: str) -> None:
         """Complete an allocated endpoint in the log. `Sandboxes.leave` must follow some time, also after an error."""
-        network, sandboxes = self._network(endpoint.network_id), self._context.ports.sandboxes
+        network, sandboxes = self._network(endpoint.network_id), self._context.drivers.sandboxes
         key, settings, config = network.network_id, network.settings, _config(state, endpoint)
         await self.catch_up(key)  # The container's last run may have had the address that it wants.
         async with self._changing(endpoint):

@@ -25,10 +25,10 @@ Emit = Callable[[object], Awaitable[None]]
 
 
 class Remote:
-    """One reference, for one user. Methods raise Rejected or PortError."""
+    """One reference, for one user. Methods raise Rejected or DriverError."""
 
-    def __init__(self, ports: Drivers, reference: Reference, credentials: Credentials | None) -> None:
-        self._registry, self._files = ports.registry, ports.plugin_files
+    def __init__(self, drivers: Drivers, reference: Reference, credentials: Credentials | None) -> None:
+        self._registry, self._files = drivers.registry, drivers.plugin_files
         self._reference, self._credentials = reference, credentials
 
     async def describe(self, platform: Platform) -> tuple[Release, Digest]:

@@ -1,7 +1,7 @@
 """Managed plugins: the verbs of `docker plugin`, and enabled plugins across restarts of the engine (PLG-04 to PLG-07).
 
-Owns: names, who uses a plugin, and the order of files, process and event. Verbs raise Rejected or PortError. process.py
-and distribution.py are imported when there is a plugin.
+Owns: names, who uses a plugin, and the order of files, process and event. Verbs raise Rejected or DriverError.
+process.py and distribution.py are imported when there is a plugin.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.interfaces.plugins import LOG, METRICS
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.interfaces.runtime import Exit
-from engine.errors import PortError, Reason, Rejected
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError, Reason, Rejected
+from engine.operations.context import EngineContext
 from engine.operations.image import progress
 from engine.operations.plugin.distribution import Emit, Remote
 from engine.operations.plugin.process import PluginProcess
@@ -42,7 +42,7 @@ _UNSUPPORTED = frozenset({"secretprovider"})
 class PluginService:
     """`recover` comes before the engine's recovery, which would take the processes for strays."""
 
-    def __init__(self, context: ReactorContext, platform: Platform) -> None:
+    def __init__(self, context: EngineContext, platform: Platform) -> None:
         self._context, self._platform, self._config = context, platform, context.config
         self._processes: dict[str, PluginProcess] = {}
         self._unfinished: set[str] = set()
@@ -71,11 +71,11 @@ class PluginService:
         """Find the processes of enabled plugins. Changes nothing."""
         for state in self.all():
             if state.enabled:
-                inventory = await self._context.ports.runtime.list()
+                inventory = await self._context.drivers.runtime.list()
                 try:
                     self._new_process(state).adopt(inventory)
                     self._register(state)
-                except PortError as error:
+                except DriverError as error:
                     logger.warning("plugin %s does not run, because its settings are lost: %s", state.name, error)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -94,8 +94,8 @@ class PluginService:
     async def _check_log_driver(self, name: str) -> None:
         if name not in ("none", *self._context.host_profile.rules.log_drivers):
             try:
-                await self._context.ports.plugins.find(name, LOG)
-            except PortError as error:
+                await self._context.drivers.plugins.find(name, LOG)
+            except DriverError as error:
                 raise ConfigError(
                     f"failed to set log opts: logger: no log driver named '{name}' is registered"
                 ) from error
@@ -136,7 +136,7 @@ class PluginService:
 
     def _settings(self, state: p.PluginState) -> dict[str, str]:
         """They are lost with their key, which `docker info` reports."""
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             if state.settings is not None:
                 return msgspec.json.decode(self._context.vault.open(state.settings), type=dict[str, str])
         return {}
@@ -180,7 +180,7 @@ class PluginService:
     async def create(self, name: str, archive: AsyncIterator[bytes], cause: Cause) -> None:
         self._installation(name, p.Release())
         async with self._new_tree() as tree:
-            body, layer, diff_id = await self._context.ports.plugin_files.receive(tree, archive)
+            body, layer, diff_id = await self._context.drivers.plugin_files.receive(tree, archive)
             config = replace(values.parse_config(body), rootfs=values.RootFS(diff_ids=(diff_id,)))
             async with self._change():
                 await self._execute(
@@ -206,7 +206,7 @@ class PluginService:
         return p.InstallPlugin(plugin_id=self._context.entropy.hex_id(), name=name, release=release)
 
     def _remote(self, reference: Reference, credentials: Credentials | None) -> Remote:
-        return Remote(self._context.ports, reference, credentials)
+        return Remote(self._context.drivers, reference, credentials)
 
     @contextlib.asynccontextmanager
     async def _new_tree(self) -> AsyncIterator[str]:
@@ -232,7 +232,7 @@ class PluginService:
         kept = {name for state in self.all() for name in (state.plugin_id, state.release.tree)}
         vault = self._context.vault
         unused = [owner for owner in vault.owners() if owner.startswith("plugin:") and owner[7:] not in kept]
-        await self._context.ports.plugin_files.keep_only(kept | self._unfinished)
+        await self._context.drivers.plugin_files.keep_only(kept | self._unfinished)
         if unused:
             await vault.erase(*unused)
 
@@ -311,13 +311,13 @@ class PluginService:
 
     def _new_process(self, state: p.PluginState) -> PluginProcess:
         if state.settings is not None:
-            self._context.vault.open(state.settings)  # raises PortError: a plugin must not fall back to its defaults
+            self._context.vault.open(state.settings)  # raises DriverError: a plugin must not fall back to its defaults
         process = self._processes[state.plugin_id] = PluginProcess(self._context, state, self.configured(state))
         return process
 
     def _register(self, state: p.PluginState) -> None:
         for name in _names(state):
-            self._context.ports.plugins.register(name, self._processes[state.plugin_id].plugin)
+            self._context.drivers.plugins.register(name, self._processes[state.plugin_id].plugin)
         if METRICS in state.release.config.kinds:
             self.collects.set()
 
@@ -328,7 +328,7 @@ class PluginService:
         finally:
             self._processes.pop(state.plugin_id, None)
             for name in _names(state):
-                self._context.ports.plugins.register(name, None)
+                self._context.drivers.plugins.register(name, None)
 
 
 async def _unheard(_message: object) -> None:

@@ -22,10 +22,10 @@ from engine.aggregates.values.plugins import Mount, PluginConfig
 from engine.concurrency.keyed_tasks import log_failure
 from engine.drivers.interfaces.plugins import METRICS, PIPES, SOCKETS, Answer, Plugin
 from engine.drivers.interfaces.runtime import Inventory, Launch, LogSpec, RootFilesystem, Stdio
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.oci import spec as oci
 from engine.operations.container.oci_process import ProcessInput, process_spec
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 logger = logging.getLogger("ishmael.plugins")
 LISTEN_S, STOP_S, LOOK_AGAIN_S = 30.0, 10.0, 0.02
@@ -38,9 +38,9 @@ _PROPAGATIONS = frozenset({"private", "rprivate", "shared", "rshared", "slave", 
 class PluginProcess:
     """config: with the settings applied. `ended` must be set when the process with `process_id` exits."""
 
-    def __init__(self, context: ReactorContext, state: PluginState, config: PluginConfig) -> None:
-        self._context, self._ports, self._state, self._config = context, context.ports, state, config
-        folders = self._folders = context.ports.plugin_files.folders(state.plugin_id, state.release.tree)
+    def __init__(self, context: EngineContext, state: PluginState, config: PluginConfig) -> None:
+        self._context, self._ports, self._state, self._config = context, context.drivers, state, config
+        folders = self._folders = context.drivers.plugin_files.folders(state.plugin_id, state.release.tree)
         propagated = ((config.propagated_mount, folders.propagated),) if config.propagated_mount else ()
         self.plugin = Plugin(
             name=state.name,
@@ -61,7 +61,7 @@ class PluginProcess:
                 self.process_id, self.ended = each.container_id, trio.Event()
 
     async def start(self, listen_s: float = LISTEN_S) -> None:
-        """Start the process unless it runs, and wait until it listens. Raises Rejected or PortError."""
+        """Start the process unless it runs, and wait until it listens. Raises Rejected or DriverError."""
         if METRICS in self.plugin.kinds:
             self._ports.plugin_files.metrics_listener()
         async with self._launching:
@@ -74,13 +74,13 @@ class PluginProcess:
                     return
                 await trio.sleep(LOOK_AGAIN_S)
         how = "has ended" if self.ended.is_set() else f"does not listen on {self._config.interface.socket}"
-        raise PortError("enable plugin", f"plugin {self._state.name} {how}; its output is in {self._folders.output}")
+        raise DriverError("enable plugin", f"plugin {self._state.name} {how}; its output is in {self._folders.output}")
 
     async def try_to_start(self) -> None:
         """Like `start`, but a failure is logged."""
         try:
             await self.start()
-        except (Rejected, PortError) as error:
+        except (Rejected, DriverError) as error:
             logger.warning("cannot start plugin %s: %s", self._state.name, error.message)
 
     async def keep(self) -> None:
@@ -105,7 +105,7 @@ class PluginProcess:
                 await log_failure(call, f"plugin {self.plugin.name}")
 
     async def stop(self) -> None:
-        """SIGTERM, then SIGKILL. Raises PortError."""
+        """SIGTERM, then SIGKILL. Raises DriverError."""
         self._stopped = True
         if self.plugin.name in self._ports.plugins.active(METRICS):
             await self._tell_collector("StopMetrics")

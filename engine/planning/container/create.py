@@ -17,7 +17,7 @@ from engine.aggregates.container.commands import CreateContainer
 from engine.aggregates.container.log_options import check_log_options, with_daemon_defaults
 from engine.aggregates.container.mount_rules import following_data_root, mount_points
 from engine.aggregates.container.rules import HOST_NETWORK_AND_LINKS, RuleFacts, check, check_namespaces
-from engine.aggregates.container.shared_namespaces import Kind, donors
+from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.container.config import (
@@ -82,7 +82,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
 
 
-class NewContainers:
+class ContainerPlanner:
     """hostname: the host's own. new_name: returns a new name for an anonymous volume with each call."""
 
     def __init__(
@@ -143,7 +143,9 @@ class NewContainers:
         if self._facts.selinux is None:
             return None
         used = {state.selinux.level for state in self._views.containers if state.selinux}
-        shared = [self._named(name).selinux for kind, name in donors(host).items() if kind is not Kind.NETWORK]
+        shared = [
+            self._named(name).selinux for kind, name in namespace_owners(host).items() if kind is not Kind.NETWORK
+        ]
         return labels_of(host, self._facts.selinux, unused_level(container_id, used), shared)
 
     def _with_defaults(self, host: HostConfig) -> HostConfig:

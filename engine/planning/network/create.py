@@ -39,7 +39,7 @@ def is_for_swarm(body: CreateNetworkBody) -> bool:
     return not body.config_only and (body.ingress or body.scope == "swarm" or body.driver == OVERLAY.name)
 
 
-class NewNetworks:
+class NetworkPlanner:
     """networks: all existing ones. host_id: determines the host's own IPv6 pool."""
 
     def __init__(

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from engine.aggregates.swarm.membership import AddressWishes as AddressWishes
+from engine.aggregates.swarm.membership import AddressRequest as AddressRequest
 from engine.aggregates.swarm.membership import NodeAddresses
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.aggregates.values.network.subnet import parse_prefix
@@ -91,7 +91,7 @@ class SwarmStatus(msgspec.Struct, frozen=True, kw_only=True):
 class InitSwarm(msgspec.Struct, frozen=True, kw_only=True):
     """data_path_port, subnet_size: 0 for the default; pools: none for the default."""
 
-    addresses: AddressWishes = AddressWishes()
+    addresses: AddressRequest = AddressRequest()
     spec: ClusterSpec = ClusterSpec()
     signing_root: SigningRoot = SigningRoot()
     availability: Availability = Availability.ACTIVE
@@ -104,7 +104,7 @@ class InitSwarm(msgspec.Struct, frozen=True, kw_only=True):
 class JoinSwarm(msgspec.Struct, frozen=True, kw_only=True):
     """managers: one or more `host:port`."""
 
-    addresses: AddressWishes = AddressWishes()
+    addresses: AddressRequest = AddressRequest()
     managers: tuple[str, ...]
     token: str
     availability: Availability = Availability.ACTIVE
@@ -158,7 +158,7 @@ def data_path_port(port: int) -> int:
 
 
 def node_addresses(
-    wishes: AddressWishes, interfaces: Sequence[HostInterface], *, reached_by: str = ""
+    wishes: AddressRequest, interfaces: Sequence[HostInterface], *, reached_by: str = ""
 ) -> NodeAddresses:
     """The addresses on which a node listens and which other nodes use. reached_by: for a node that joins, its own
     address on the connection to the manager; used if the user gave none. Raises Rejected INVALID."""

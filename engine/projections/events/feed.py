@@ -24,8 +24,8 @@ from engine.projections.events.messages import (
     MESSAGE_MAKERS,
     MESSAGES_PER_EVENT_MAX,
     TOLD_KINDS,
+    EventTranslator,
     FeedMessage,
-    Narrator,
     Subjects,
 )
 from engine.projections.events.store import FeedStore
@@ -81,7 +81,7 @@ class EventsFeed:
 
     def __init__(self, store: FeedStore | None = None) -> None:
         self._store = store
-        self._narrator = Narrator()
+        self._narrator = EventTranslator()
         self._recent: list[FeedMessage] = []
         self._stored = 0
         self.cursor = 0
@@ -117,7 +117,7 @@ class EventsFeed:
         self._stored, self.cursor = dump.stored, dump.cursor
 
     def reset(self) -> None:
-        self._narrator = Narrator()
+        self._narrator = EventTranslator()
         self._recent = []
         self._stored = self.cursor = 0
         if self._store is not None:

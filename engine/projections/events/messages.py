@@ -99,7 +99,7 @@ class Subjects(msgspec.Struct, kw_only=True):
     transfers: dict[str, tuple[str, str, str]] = {}
 
 
-class Narrator:
+class EventTranslator:
     """Updates `subjects` and returns messages: call `messages_of` once for each event, in order."""
 
     def __init__(self) -> None:
@@ -352,7 +352,7 @@ _PLAIN_ACTIONS: Mapping[type[Event], str] = {
 }
 
 
-MessageMaker = Callable[[Narrator, str, Recorded], list[Draft]]
+MessageMaker = Callable[[EventTranslator, str, Recorded], list[Draft]]
 
 MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
     **dict.fromkeys(
@@ -374,27 +374,27 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
             container.ContainerDisconnected,
             *_PLAIN_ACTIONS,
         ),
-        Narrator._container,
+        EventTranslator._container,
     ),
-    **dict.fromkeys((exec_.ExecCreated, exec_.ExecStarted, exec_.ExecExited, exec_.ExecRemoved), Narrator._exec),
+    **dict.fromkeys((exec_.ExecCreated, exec_.ExecStarted, exec_.ExecExited, exec_.ExecRemoved), EventTranslator._exec),
     **dict.fromkeys(
         (image.ImageAdded, image.ImageTagged, image.ImageUntagged, image.ImageNoted, image.ImageRemoved),
-        Narrator._image,
+        EventTranslator._image,
     ),
-    **dict.fromkeys((network.NetworkCreateRequested, network.NetworkRemoved), Narrator._network),
-    **dict.fromkeys((volume.VolumeCreated, volume.VolumeRemoved), Narrator._volume),
+    **dict.fromkeys((network.NetworkCreateRequested, network.NetworkRemoved), EventTranslator._network),
+    **dict.fromkeys((volume.VolumeCreated, volume.VolumeRemoved), EventTranslator._volume),
     **dict.fromkeys(
         (transfer.TransferBegun, transfer.TransferDone, transfer.TransferFailed, transfer.TransferInterrupted),
-        Narrator._transfer,
+        EventTranslator._transfer,
     ),
-    daemon.DaemonReloaded: Narrator._daemon,
-    membership.ClusterChanged: Narrator._cluster,
-    conditions.ConditionRaised: Narrator._condition,
-    conditions.ConditionCleared: Narrator._condition,
-    drift.DriftMended: Narrator._drift,
-    drift.DriftLeft: Narrator._drift,
-    **dict.fromkeys(_PLUGIN_ACTIONS, Narrator._plugin),
-    prune.Pruned: Narrator._prune,
+    daemon.DaemonReloaded: EventTranslator._daemon,
+    membership.ClusterChanged: EventTranslator._cluster,
+    conditions.ConditionRaised: EventTranslator._condition,
+    conditions.ConditionCleared: EventTranslator._condition,
+    drift.DriftMended: EventTranslator._drift,
+    drift.DriftLeft: EventTranslator._drift,
+    **dict.fromkeys(_PLUGIN_ACTIONS, EventTranslator._plugin),
+    prune.Pruned: EventTranslator._prune,
 }
 """The events that make messages, or change the contents of later messages."""
 

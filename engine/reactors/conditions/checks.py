@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.volume.drivers import PLUGIN
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 ANSWER_TIMEOUT_S = 4.0
 """How long a share, a plugin or another process may take to answer a probe."""
@@ -37,7 +37,7 @@ def listed(names: Collection[str]) -> str:
     return ", ".join(sorted(names)[:_NAMES_MAX]) + more
 
 
-def damage(context: ReactorContext, log_damage: Callable[[], str]) -> Iterator[Condition]:
+def damage(context: EngineContext, log_damage: Callable[[], str]) -> Iterator[Condition]:
     """log_damage: returns why the engine is read-only, or ""."""
     remedy = "Restore a backup with `ishmaeld restore`."
     for subject, cause in (("log", log_damage()), ("keys", context.vault.damage)):
@@ -58,7 +58,7 @@ def network(unrepaired: Callable[[], Iterable[Outcome]]) -> Iterator[Condition]:
         yield Condition(kind="network", subject=difference.key, cause=cause, remedy=remedy)
 
 
-def unkillable(context: ReactorContext) -> Iterator[Condition]:
+def unkillable(context: EngineContext) -> Iterator[Condition]:
     remedy = "It ends when the disk or network share that it waits for answers, or is unmounted with `umount -f`."
     for state in context.views.containers:
         if state.unkillable:
@@ -66,9 +66,9 @@ def unkillable(context: ReactorContext) -> Iterator[Condition]:
             yield Condition(kind="unkillable", subject=state.name, cause=cause, remedy=remedy)
 
 
-def dropped_output(context: ReactorContext) -> Iterator[Condition]:
+def dropped_output(context: EngineContext) -> Iterator[Condition]:
     """One condition for all containers, so that they cannot flood the log with it."""
-    container_ids = context.ports.runtime.dropped_output(DROPPED_RECENTLY_S)
+    container_ids = context.drivers.runtime.dropped_output(DROPPED_RECENTLY_S)
     if container_ids:
         states = {container_id: context.views.containers.get(container_id) for container_id in container_ids}
         names = [state.name if state else container_id[:12] for container_id, state in states.items()]
@@ -81,7 +81,7 @@ def dropped_output(context: ReactorContext) -> Iterator[Condition]:
 
 
 def certificates(
-    context: ReactorContext, validities: Callable[[], Mapping[str, tuple[int, int]]]
+    context: EngineContext, validities: Callable[[], Mapping[str, tuple[int, int]]]
 ) -> Iterator[Condition]:
     """validities: returns the start and the end (ns) of the certificates in use, by the path of their file."""
     now = context.clock.now_ns()
@@ -98,8 +98,8 @@ def certificates(
             )
 
 
-async def disk(context: ReactorContext) -> list[Condition]:
-    usage, root = await context.ports.build_trees.disk(), context.config.data_root
+async def disk(context: EngineContext) -> list[Condition]:
+    usage, root = await context.drivers.build_trees.disk(), context.config.data_root
     if usage.free < low_space_bytes(usage.total):
         cause = f"the disk of {root} is nearly full: {usage.free >> 20} MiB are free"
     elif usage.is_out_of_inodes:
@@ -110,41 +110,41 @@ async def disk(context: ReactorContext) -> list[Condition]:
     return [Condition(kind="disk", subject=root, cause=cause, remedy=remedy)]
 
 
-async def exec_root(context: ReactorContext) -> list[Condition]:
+async def exec_root(context: EngineContext) -> list[Condition]:
     root = context.config.exec_root
-    if context.ports.host.has_room(root):
+    if context.drivers.host.has_room(root):
         return []
     cause = f"the file system of {root} is full, so containers cannot start"
     remedy = "Delete files there that are not the engine's, or enlarge it with `mount -o remount,size=...`."
     return [Condition(kind="disk", subject=root, cause=cause, remedy=remedy)]
 
 
-async def descriptors(context: ReactorContext) -> list[Condition]:
-    if context.ports.host.free_descriptors() >= _FREE_DESCRIPTORS_MIN:
+async def descriptors(context: EngineContext) -> list[Condition]:
+    if context.drivers.host.free_descriptors() >= _FREE_DESCRIPTORS_MIN:
         return []
     cause = "the engine has run out of file descriptors"
     remedy = "Close idle clients, or raise LimitNOFILE in the engine's systemd unit and restart it."
     return [Condition(kind="descriptors", cause=cause, remedy=remedy)]
 
 
-async def supervisor(context: ReactorContext) -> list[Condition]:
-    if await context.ports.runtime.is_responsive(ANSWER_TIMEOUT_S):
+async def supervisor(context: EngineContext) -> list[Condition]:
+    if await context.drivers.runtime.is_responsive(ANSWER_TIMEOUT_S):
         return []
     cause = "the supervisor does not answer, so containers cannot start or stop"
     remedy = f"If `ps` shows it as stopped, send it SIGCONT. Otherwise see {context.config.exec_root}/*.log."
     return [Condition(kind="supervisor", cause=cause, remedy=remedy)]
 
 
-async def resolver(context: ReactorContext) -> list[Condition]:
-    if await context.ports.resolver.is_responsive(ANSWER_TIMEOUT_S):
+async def resolver(context: EngineContext) -> list[Condition]:
+    if await context.drivers.resolver.is_responsive(ANSWER_TIMEOUT_S):
         return []
     cause = "the resolver does not answer, so containers on user-defined networks cannot look up names"
     remedy = f"The engine replaces it in about a minute. If this recurs, see {context.config.exec_root}/resolver.log."
     return [Condition(kind="resolver", cause=cause, remedy=remedy)]
 
 
-async def forwarding(context: ReactorContext) -> list[Condition]:
-    if context.ports.host.is_forwarding():
+async def forwarding(context: EngineContext) -> list[Condition]:
+    if context.drivers.host.is_forwarding():
         return []
     has_users = any(
         state.alive and state.host.network_mode not in ("host", "none") for state in context.views.containers
@@ -156,21 +156,21 @@ async def forwarding(context: ReactorContext) -> list[Condition]:
     return [Condition(kind="forwarding", cause=cause, remedy=remedy)]
 
 
-async def shares(context: ReactorContext) -> list[Condition]:
+async def shares(context: EngineContext) -> list[Condition]:
     sources = {mount.source for state in context.views.containers if state.alive for mount in state.mounts}
     sources.discard("")  # of a tmpfs
     remedy = "Bring its server back, or unmount it with `umount -f`. Containers that use it hang until then."
     return [
         Condition(kind="share", subject=path, cause=f"the file system at {path} does not answer", remedy=remedy)
-        for path in await context.ports.host_paths.unresponsive(sources, ANSWER_TIMEOUT_S)
+        for path in await context.drivers.host_paths.unresponsive(sources, ANSWER_TIMEOUT_S)
     ]
 
 
-async def plugins(context: ReactorContext) -> list[Condition]:
+async def plugins(context: EngineContext) -> list[Condition]:
     conditions = []
 
     async def probe(name: str) -> None:
-        if reason := await context.ports.plugins.probe(name, ANSWER_TIMEOUT_S):
+        if reason := await context.drivers.plugins.probe(name, ANSWER_TIMEOUT_S):
             remedy = "Restart the plugin. Requests that need it fail until then."
             cause = f"plugin {name} does not answer: {reason}"
             conditions.append(Condition(kind="plugin", subject=name, cause=cause, remedy=remedy))
@@ -181,7 +181,7 @@ async def plugins(context: ReactorContext) -> list[Condition]:
     return sorted(conditions, key=lambda condition: condition.subject)
 
 
-def _plugins_in_use(context: ReactorContext) -> set[str]:
+def _plugins_in_use(context: EngineContext) -> set[str]:
     views, built_in = context.views, context.host_profile.rules
     names = set(context.config.authorization_plugins)
     names |= {state.local_options.get(PLUGIN, "") for state in views.volumes}

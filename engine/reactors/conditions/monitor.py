@@ -18,8 +18,8 @@ from engine.aggregates.catalog import CONDITIONS
 from engine.aggregates.system.conditions import HOST, ConditionRaised, ReportConditions, decide
 from engine.aggregates.values.condition import Condition, Severity
 from engine.concurrency.bulkhead import Bulkhead, run_forever
-from engine.errors import PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError
+from engine.operations.context import EngineContext
 
 logger = logging.getLogger("ishmael.conditions")
 NAME = "conditions"
@@ -35,7 +35,7 @@ Probe = Callable[[], Awaitable[Iterable[Condition]]]
 class ConditionMonitor:
     """Combines checks and probes into one list."""
 
-    def __init__(self, context: ReactorContext, checks: Sequence[Check], probes: Mapping[str, Probe]) -> None:
+    def __init__(self, context: EngineContext, checks: Sequence[Check], probes: Mapping[str, Probe]) -> None:
         self._context = context
         self._checks = list(checks)
         self._probes = probes
@@ -83,7 +83,7 @@ class ConditionMonitor:
         report = ReportConditions(conditions=self.current())
         if not decide(self._context.application.state(CONDITIONS, HOST), report):
             return
-        with contextlib.suppress(PortError):  # The next round tries again.
+        with contextlib.suppress(DriverError):  # The next round tries again.
             committed = await self._context.report(NAME, NAME, report)
             for recorded in committed.recorded:
                 if isinstance(recorded.event, ConditionRaised):

@@ -7,7 +7,7 @@ from itertools import islice
 
 from engine.aggregates.swarm.node import NodeState, NodeStatus
 from engine.aggregates.values.condition import Condition, Severity
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning.swarm.node_conditions import LEADER_KINDS, STUCK_REMEDY, is_stuck
 from engine.planning.swarm.orchestration.restarts import is_in_crash_loop
 from engine.projections.swarm.views import ClusterViews
@@ -18,7 +18,7 @@ _OF_OTHER_NODES_MAX = 10
 _GUIDE = "See docs/swarm-in-trouble.md."
 
 
-def swarm_conditions(context: ReactorContext, swarm: SwarmService) -> Iterator[Condition]:
+def swarm_conditions(context: EngineContext, swarm: SwarmService) -> Iterator[Condition]:
     """Yield nothing on a node that is in no swarm."""
     status, now = swarm.status, context.clock.now_ns()
     if not status.node_id:

@@ -13,20 +13,20 @@ from engine.aggregates.container.commands import ReportVolumesFilled
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import VolumeName
 from engine.drivers.interfaces.volume import Fill
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.operations.container.volume_mounts import VolumeMounts
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.reactors.container import plan as effects
 
 logger = logging.getLogger("ishmael.lifecycle")
 NAME = "lifecycle"
 
 
-class Fills:
-    def __init__(self, context: ReactorContext, mounts: VolumeMounts) -> None:
+class CopyUpHandler:
+    def __init__(self, context: EngineContext, mounts: VolumeMounts) -> None:
         self._context = context
-        self._rootfs = context.ports.rootfs
-        self._volumes = context.ports.volumes
+        self._rootfs = context.drivers.rootfs
+        self._volumes = context.drivers.volumes
         self._mounts = mounts
 
     async def fill(self, effect: effects.Fill, correlation: str) -> None:
@@ -36,7 +36,7 @@ class Fills:
         try:
             async with self._mounts.looking(state):
                 await self._fill(state)
-        except PortError as failure:
+        except DriverError as failure:
             error = failure.message
         except Exception as failure:
             logger.exception("filling the volumes of %s failed unexpectedly", state.container_id)

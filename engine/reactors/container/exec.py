@@ -31,9 +31,9 @@ from engine.aggregates.values.ids import ContainerID, ExecID
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Stdio
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.operations.container.oci_process import Processes
-from engine.operations.context import ReactorContext, follow_log
+from engine.operations.context import EngineContext, follow_log
 
 logger = logging.getLogger("ishmael.execs")
 NAME = "execs"
@@ -84,9 +84,9 @@ class _Beginning:
 class ExecReactor:
     """Run inside the root nursery, after reconciliation. `ended` must be called with the exits of execs."""
 
-    def __init__(self, context: ReactorContext, processes: Processes) -> None:
+    def __init__(self, context: EngineContext, processes: Processes) -> None:
         self._context = context
-        self._runtime = context.ports.runtime
+        self._runtime = context.drivers.runtime
         self._processes = processes
         self._beginning: dict[ExecID, _Beginning] = {}
         self._expected: dict[ExecID, _Expected] = {}
@@ -127,7 +127,7 @@ class ExecReactor:
         """Determine what the start of an exec needs, and let the runtime prepare it. Failures are ignored."""
         if self._expected_launch(state) is not None:
             return
-        with contextlib.suppress(PortError, Rejected):  # the start itself reports the error
+        with contextlib.suppress(DriverError, Rejected):  # the start itself reports the error
             container = self._context.container(state.container_id)
             launch = await self._launch(state, container)
             self._expected[state.exec_id] = _Expected(state, container, launch)
@@ -150,7 +150,7 @@ class ExecReactor:
                 launch = await self._launch(state, self._context.container(state.container_id))
             pid = await self._runtime.execute(launch)
             outcome = await self._begun(state, beginning, pid)
-        except PortError as error:
+        except DriverError as error:
             outcome = self._failed(state, error.message, error.exit_code)
         except Exception as error:
             # A client waits for the outcome, and repeating could run the command twice, so a bug counts as a failure.
@@ -176,7 +176,7 @@ class ExecReactor:
 
     async def _launch(self, state: ExecState, container: ContainerState) -> ExecLaunch:
         if container.status is not Status.RUNNING:
-            raise PortError("exec", f"container {container.container_id} is not running")
+            raise DriverError("exec", f"container {container.container_id} is not running")
         assert state.secret is not None, "a created exec has its command line"
         secret = msgspec.json.decode(self._context.vault.open(state.secret), type=ExecSecret)
         process = await self._processes.of_exec(container, state.spec, secret.cmd, secret.env)

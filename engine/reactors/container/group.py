@@ -11,14 +11,14 @@ from engine.drivers.interfaces.runtime import Exit
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.oci_process import Processes
 from engine.operations.container.volume_mounts import VolumeMounts
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.reactors.container.exec import ExecReactor
 from engine.reactors.container.health import HealthReactor
 from engine.reactors.container.key_erasure import KeyReactor
-from engine.reactors.container.pause import Freezes
-from engine.reactors.container.reactor import Lifecycle
-from engine.reactors.container.start import Starts
-from engine.reactors.container.stop import Ends
+from engine.reactors.container.pause import PauseHandler
+from engine.reactors.container.reactor import ContainerReactor
+from engine.reactors.container.start import StartHandler
+from engine.reactors.container.stop import StopHandler
 
 
 class ContainerService:
@@ -26,7 +26,7 @@ class ContainerService:
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         network: ContainerNetwork,
         mounts: VolumeMounts,
         handle_step_exit: Callable[[Exit], bool],
@@ -37,11 +37,11 @@ class ContainerService:
         self.health = HealthReactor(context, processes)
         self.execs = ExecReactor(context, processes)
         self._names = network.names
-        self._starts = Starts(context, network, processes)
+        self._starts = StartHandler(context, network, processes)
         self.log_plugins = self._starts.log_plugins
-        freezes = Freezes(context)
-        ends = Ends(context, network, freezes, self._exec_ended, handle_step_exit)
-        self._lifecycle = Lifecycle(context, network, mounts, self._starts, freezes, ends)
+        freezes = PauseHandler(context)
+        ends = StopHandler(context, network, freezes, self._exec_ended, handle_step_exit)
+        self._lifecycle = ContainerReactor(context, network, mounts, self._starts, freezes, ends)
         self.removal_delay = self._lifecycle.removal_delay
         self.booted = self._lifecycle.booted
         self._keys = KeyReactor(context)

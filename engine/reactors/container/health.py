@@ -35,11 +35,11 @@ from engine.aggregates.values.ids import ContainerID
 from engine.concurrency.bulkhead import Bulkhead
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Stdio
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.gocompat.strconv import duration_text
 from engine.operations.attached_output import run_attached
 from engine.operations.container.oci_process import Processes
-from engine.operations.context import ReactorContext, follow_log
+from engine.operations.context import EngineContext, follow_log
 
 NAME = "health"
 NS = 1_000_000_000
@@ -148,10 +148,10 @@ class HealthReactor:
     """Run inside the root nursery. `ended` must be called with the exits of probes (their exec ids begin with
     PROBE)."""
 
-    def __init__(self, context: ReactorContext, processes: Processes) -> None:
+    def __init__(self, context: EngineContext, processes: Processes) -> None:
         self._context = context
-        self._runtime = context.ports.runtime
-        self._streams = context.ports.streams
+        self._runtime = context.drivers.runtime
+        self._streams = context.drivers.streams
         self._processes = processes
         self.probes = self.failed_probes = 0
         self.start_observers: list[Callable[[float], None]] = []
@@ -253,7 +253,7 @@ class HealthReactor:
         """Return a result that may enter the log. Probes print connection strings and whole pages."""
         sealed = None
         if result.output:
-            with suppress(PortError):  # on a full disk, the status matters more than the output
+            with suppress(DriverError):  # on a full disk, the status matters more than the output
                 sealed = await self._context.vault.seal(CONTAINER.stream(container_id), result.output.encode())
         return replace(result, output="", encrypted_output=sealed)
 
@@ -270,7 +270,7 @@ class HealthReactor:
                 code = TIMED_OUT
                 words = f"Health check exceeded timeout ({duration_text(round(timeout_s * NS))})".encode()
                 output[:0] = words + (b": " if output else b"")
-        except PortError as error:
+        except DriverError as error:
             code, output[:] = error.exit_code or TIMED_OUT, error.message.encode()
         finally:
             self._waiting.pop(exec_id)

@@ -21,8 +21,8 @@ from engine.aggregates.network.network import (
 )
 from engine.aggregates.volume import VolumeCreated, VolumeRemoved
 from engine.concurrency.bulkhead import run_forever
-from engine.errors import PortError
-from engine.operations.context import ReactorContext, follow_log
+from engine.errors import DriverError
+from engine.operations.context import EngineContext, follow_log
 
 logger = logging.getLogger("ishmael.keys")
 GATHER_S = 1.0
@@ -32,7 +32,7 @@ RETRY_S = 60.0
 class KeyReactor:
     """Run inside the root nursery."""
 
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._doomed: set[str] = set()
         self._more = trio.Event()
@@ -96,7 +96,7 @@ class KeyReactor:
                 await self._context.vault.erase(*doomed)
             except Exception as error:
                 logger.warning("%d keys could not be erased: %s; again in a minute", len(doomed), error)
-                if not isinstance(error, PortError):
+                if not isinstance(error, DriverError):
                     logger.exception("an erasure failed unexpectedly")
                 self._doomed |= doomed
                 self._more.set()

@@ -18,10 +18,10 @@ from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.drivers.interfaces.logs import LogEntry, LogQuery
 from engine.drivers.interfaces.plugins import LOG, Answer, PluginRefused
 from engine.drivers.interfaces.runtime import LogSpec
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.gocompat.rfc3339 import fixed_time_of
 from engine.operations.container.log_spec import log_spec
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 _ZERO_TIME = "0001-01-01T00:00:00Z"
 
@@ -37,7 +37,7 @@ class _Capabilities(Answer, frozen=True):
 class LogPlugins:
     """`begin` comes before the first start."""
 
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._decoding = trio.CapacityLimiter(1)
         self._works: KeyedTasks
@@ -51,32 +51,32 @@ class LogPlugins:
 
     @asynccontextmanager
     async def piped(self, state: ContainerState, log: LogSpec) -> AsyncIterator[LogSpec]:
-        """Surround the start of a process, and yield its log with the plugin's pipe, if any. Raises PortError."""
+        """Surround the start of a process, and yield its log with the plugin's pipe, if any. Raises DriverError."""
         if not self.has_plugin(state):
             yield log
             return
-        ports = self._context.ports
+        drivers = self._context.drivers
         pipe, seen_as = await self._pipe(state)
         self._watch(state)
-        with ports.plugin_files.opened(pipe):
+        with drivers.plugin_files.opened(pipe):
             try:
                 request = {"File": seen_as, "Info": _info(log.subject)}
-                await ports.plugins.call(log.driver, "LogDriver.StartLogging", request, Answer)
-            except PortError as error:
-                raise PortError("start", f"failed to initialize logging driver: {error.message}") from error
+                await drivers.plugins.call(log.driver, "LogDriver.StartLogging", request, Answer)
+            except DriverError as error:
+                raise DriverError("start", f"failed to initialize logging driver: {error.message}") from error
             yield replace(log, pipe=pipe)
 
     async def read(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None] | None:
-        """Return the batches of a log that its plugin keeps; None if no plugin can be read. Raises PortError."""
+        """Return the batches of a log that its plugin keeps; None if no plugin can be read. Raises DriverError."""
         if self.has_plugin(state):
-            plugins, name = self._context.ports.plugins, state.host.log_config.type
+            plugins, name = self._context.drivers.plugins, state.host.log_config.type
             with suppress(PluginRefused):
                 if (await plugins.call(name, "LogDriver.Capabilities", {}, _Capabilities)).cap.read_logs:
                     return self._batches(state, query)
         return None
 
     async def _batches(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None]:
-        context, decode = self._context, self._context.ports.logs.plugin_decoder()
+        context, decode = self._context, self._context.drivers.logs.plugin_decoder()
         log = log_spec(with_log_secrets(state, context.vault.open), env=context.env(state), folder="", hostname="")
         since, until = (fixed_time_of(each) if each else _ZERO_TIME for each in (query.since_ns, query.until_ns))
         config = {"Since": since, "Until": until, "Tail": query.tail, "Follow": query.follow and state.alive}
@@ -84,7 +84,7 @@ class LogPlugins:
             {"Info": _info(log.subject), "Config": config},
             {"stdout": query.stdout, "stderr": query.stderr},
         )
-        async with aclosing(context.ports.plugins.stream(log.driver, "LogDriver.ReadLogs", request)) as parts:
+        async with aclosing(context.drivers.plugins.stream(log.driver, "LogDriver.ReadLogs", request)) as parts:
             async for part in parts:
                 entries = await trio.to_thread.run_sync(decode, part, limiter=self._decoding)
                 timely = [each for each in entries if not query.until_ns or each.time <= until]
@@ -96,8 +96,8 @@ class LogPlugins:
         return state.host.log_config.type not in ("", "none", *self._context.host_profile.rules.log_drivers)
 
     async def _pipe(self, state: ContainerState) -> tuple[str, str]:
-        plugin = await self._context.ports.plugins.find(state.host.log_config.type, LOG, patient=True)
-        return self._context.ports.plugin_files.pipe(plugin, f"{state.container_id}-{state.run}")
+        plugin = await self._context.drivers.plugins.find(state.host.log_config.type, LOG, patient=True)
+        return self._context.drivers.plugin_files.pipe(plugin, f"{state.container_id}-{state.run}")
 
     def _watch(self, state: ContainerState) -> None:
         def is_over(now: ContainerState) -> bool:
@@ -110,9 +110,9 @@ class LogPlugins:
         self._works.begin((state.container_id, state.run), watch)
 
     async def _stop(self, state: ContainerState) -> None:
-        ports, (pipe, seen_as) = self._context.ports, await self._pipe(state)
-        if await ports.plugin_files.remove_pipe(pipe):
-            await ports.plugins.call(state.host.log_config.type, "LogDriver.StopLogging", {"File": seen_as}, Answer)
+        drivers, (pipe, seen_as) = self._context.drivers, await self._pipe(state)
+        if await drivers.plugin_files.remove_pipe(pipe):
+            await drivers.plugins.call(state.host.log_config.type, "LogDriver.StopLogging", {"File": seen_as}, Answer)
 
 
 def _info(subject: LogSubject) -> dict[str, object]:

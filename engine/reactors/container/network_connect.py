@@ -22,10 +22,10 @@ from engine.aggregates.values.container.etc_files import relinked
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment
 from engine.drivers.interfaces.network import Join
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.operations.container.networking.joins import gateways_of, joins, joins_of
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.reactors.container import plan as effects
 from engine.reactors.container.port_mover import NAME, PortMover
 
@@ -33,7 +33,7 @@ logger = logging.getLogger("ishmael.lifecycle")
 
 
 class NetworkConnections:
-    def __init__(self, context: ReactorContext, network: ContainerNetwork) -> None:
+    def __init__(self, context: EngineContext, network: ContainerNetwork) -> None:
         self._context = context
         self._network = network
         self._sandboxes = network.sandboxes
@@ -70,7 +70,7 @@ class NetworkConnections:
             made = [await self._make(state, join) for join in planned if join.endpoint is endpoint]
             await self._legacy_links.update_linking_containers(state)
             moved = await self._ports.follow(state, planned, correlation)
-        except (PortError, Rejected) as error:
+        except (DriverError, Rejected) as error:
             moved = await self._unmake(state, made, correlation)
             failed = c.ReportConnectFailed(container_id=effect.container_id, network_id=network_id, error=error.message)
             await self._release(state, network_id, correlation, *moved, failed)
@@ -102,15 +102,17 @@ class NetworkConnections:
             after = replace(state, endpoints=endpoints, networks=(*state.networks, *new))
             await self._names.serve_running(after, state.endpoints)
             await self._network.etc.update(state, endpoints)
-        except (PortError, Rejected) as error:  # The container may have ended, or have filled its files.
+        except (DriverError, Rejected) as error:  # The container may have ended, or have filled its files.
             logger.warning("cannot update the names that %s knows: %s", state.name, error.message)
 
     async def unlinked(self, state: ContainerState, alias: str) -> None:
         """Close the ports of a removed link and forget its name, if the container runs."""
         try:
             await self._legacy_links.update_open_ports(state)
-            await self._context.ports.folders.edit(state.container_id, "hosts", lambda text: relinked(text, alias, ()))
-        except PortError as error:
+            await self._context.drivers.folders.edit(
+                state.container_id, "hosts", lambda text: relinked(text, alias, ())
+            )
+        except DriverError as error:
             logger.warning("a removed link of %s stays until it ends: %s", state.name, error.message)
 
     async def _release(self, state: ContainerState, network_id: NetworkID, correlation: str, *reports: Command) -> None:
@@ -126,7 +128,7 @@ class NetworkConnections:
         network = self._context.application.state(NETWORK, effect.network_id)
         endpoint = network.endpoints.get(effect.container_id)
         if endpoint is None:
-            raise PortError("connect", f"the container holds no address on network {network.settings.name}")
+            raise DriverError("connect", f"the container holds no address on network {network.settings.name}")
         return endpoint
 
     async def _make(self, state: ContainerState, planned: Join) -> Join:
@@ -159,11 +161,11 @@ class NetworkConnections:
             for gateway in (join for join in planned if join.default_routes):
                 async with self._namespace(state) as netns_fd:
                     await self._sandboxes.route(state.container_id, netns_fd, replace(gateway, replaces=earlier))
-        except PortError as error:  # The container may have routes of its own, which must not prevent a disconnect.
+        except DriverError as error:  # The container may have routes of its own, which must not prevent a disconnect.
             logger.warning("cannot move the default route of %s: %s", state.name, error.message)
         try:
             return await self._ports.follow(state, planned, correlation)
-        except (PortError, Rejected) as error:
+        except (DriverError, Rejected) as error:
             logger.warning("cannot move the published ports of %s: %s", state.name, error.message)
             return ()
 

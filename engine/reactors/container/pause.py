@@ -10,18 +10,18 @@ import trio
 from engine.aggregates.container import commands as c
 from engine.aggregates.decider import Command
 from engine.aggregates.values.ids import ContainerID
-from engine.errors import Fault, PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError, ErrorKind
+from engine.operations.context import EngineContext
 from engine.reactors.container import plan as effects
 
 NAME = "lifecycle"
 Verb = Callable[[str], Awaitable[None]]
 
 
-class Freezes:
-    def __init__(self, context: ReactorContext) -> None:
+class PauseHandler:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self._runtime = context.ports.runtime
+        self._runtime = context.drivers.runtime
         self._turning: dict[str, trio.Event] = {}
 
     async def over(self, container_id: str) -> None:
@@ -46,8 +46,8 @@ class Freezes:
                 return
             try:
                 await self._runtime.thaw(container_id)
-            except PortError as error:
-                if error.fault is not Fault.CONFLICT:
+            except DriverError as error:
+                if error.kind is not ErrorKind.CONFLICT:
                     raise
 
     async def _turn(
@@ -60,8 +60,8 @@ class Freezes:
                 return
             try:
                 await verb(effect.container_id)
-            except PortError as error:
-                if error.fault is not Fault.CONFLICT:  # a conflict means that it has ended, and its exit follows
+            except DriverError as error:
+                if error.kind is not ErrorKind.CONFLICT:  # a conflict means that it has ended, and its exit follows
                     await back(effect.container_id)
                 report = c.ReportFreezeFailed(container_id=effect.container_id, error=error.message)
         await self._context.report(NAME, correlation, report)

@@ -21,7 +21,7 @@ from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.concurrency.keyed_tasks import retry_until_done
 from engine.drivers.interfaces.network import Join
 from engine.operations.container.networking.joins import joins_of
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning.transactions import ports_on
 
 NAME = "lifecycle"
@@ -32,13 +32,13 @@ def may_publish(state: ContainerState) -> bool:
 
 
 class PortMover:
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self._sandboxes = context.ports.sandboxes
+        self._sandboxes = context.drivers.sandboxes
 
     async def follow(self, state: ContainerState, planned: Sequence[Join], correlation: str) -> tuple[Command, ...]:
         """Move the ports to the gateway among the planned joins. The caller has the container's turn, and commits the
-        returned reports with its outcome. Raises PortError and Rejected."""
+        returned reports with its outcome. Raises DriverError and Rejected."""
         key, networks = state.container_id, self._context.views.networks
         new = next((join for join in planned if join.default_route), None)
         if new is None or not may_publish(state):

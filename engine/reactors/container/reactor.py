@@ -25,46 +25,46 @@ from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks, retry_until_done
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.volume_mounts import VolumeMounts
-from engine.operations.context import ReactorContext, follow_log
+from engine.operations.context import EngineContext, follow_log
 from engine.reactors.container import plan as effects
 from engine.reactors.container.checkpoint import save
-from engine.reactors.container.copy_up import Fills
+from engine.reactors.container.copy_up import CopyUpHandler
 from engine.reactors.container.network_connect import NetworkConnections
-from engine.reactors.container.pause import Freezes
+from engine.reactors.container.pause import PauseHandler
 from engine.reactors.container.removal_delay import RemovalDelay
-from engine.reactors.container.remove import Removes
+from engine.reactors.container.remove import RemoveHandler
 from engine.reactors.container.shutdown import request_stop
-from engine.reactors.container.start import Starts
-from engine.reactors.container.stop import Ends
-from engine.reactors.container.update import Updates
+from engine.reactors.container.start import StartHandler
+from engine.reactors.container.stop import StopHandler
+from engine.reactors.container.update import UpdateHandler
 
 NAME = "lifecycle"
 SURVIVORS_S = 12.0
 """A little more than the default stop timeout."""
 
 
-class Lifecycle:
+class ContainerReactor:
     """Run inside the root nursery, after reconciliation."""
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         network: ContainerNetwork,
         mounts: VolumeMounts,
-        starts: Starts,
-        freezes: Freezes,
-        ends: Ends,
+        starts: StartHandler,
+        freezes: PauseHandler,
+        ends: StopHandler,
     ) -> None:
         self._context = context
         self._starts = starts
         self._freezes = freezes
         self._ends = ends
-        self._fills = Fills(context, mounts)
-        self._updates = Updates(context)
+        self._fills = CopyUpHandler(context, mounts)
+        self._updates = UpdateHandler(context)
         self._connections = NetworkConnections(context, network)
         self._names = network.names
         self.removal_delay = RemovalDelay(context)
-        self._removes = Removes(context, self.removal_delay)
+        self._removes = RemoveHandler(context, self.removal_delay)
         kept = context.config.live_restore
         self._survivors = [] if kept else [it for it in context.views.containers if it.alive and it.stop is None]
         self.booted = trio.Event()

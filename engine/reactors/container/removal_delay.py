@@ -13,7 +13,7 @@ from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import ContainerID
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 DELAY_S = 1.0
 NAME_WAIT_S = 10.0
@@ -23,7 +23,7 @@ NAME_WAIT_S = 10.0
 class RemovalDelay:
     """The reactor calls `wait` before a removal and `forget` after it; the API calls the other methods."""
 
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._skipped: dict[ContainerID, trio.Event] = {}
 

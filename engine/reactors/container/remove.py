@@ -9,7 +9,7 @@ from engine.aggregates.container.exec import RemoveExec
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.volume import ReleaseVolume, RemoveVolume, VolumeStatus
 from engine.errors import Rejected
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning import transactions
 from engine.reactors.container import plan as effects
 from engine.reactors.container.removal_delay import RemovalDelay
@@ -17,12 +17,12 @@ from engine.reactors.container.removal_delay import RemovalDelay
 NAME = "lifecycle"
 
 
-class Removes:
-    def __init__(self, context: ReactorContext, delay: RemovalDelay) -> None:
+class RemoveHandler:
+    def __init__(self, context: EngineContext, delay: RemovalDelay) -> None:
         self._context = context
         self._delay = delay
-        self._rootfs = context.ports.rootfs
-        self._folders = context.ports.folders
+        self._rootfs = context.drivers.rootfs
+        self._folders = context.drivers.folders
 
     async def remove(self, effect: effects.Remove, correlation: str) -> None:
         """First execute the effects (each is an idempotent rename), then report the outcome and release everything that

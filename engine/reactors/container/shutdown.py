@@ -12,13 +12,13 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState, stop_deadline
 from engine.aggregates.values.container.signals import SIGTERM, parse_signal
 from engine.errors import Rejected
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 NAME = "shutdown"
 MARGIN_S = 5
 
 
-async def stop_containers(context: ReactorContext, timeout_s: int, default_s: int) -> None:
+async def stop_containers(context: EngineContext, timeout_s: int, default_s: int) -> None:
     """Stop every container and wait. This includes containers that are about to start. timeout_s: raised to the longest
     stop timeout plus five seconds; -1 waits without limit, and so does a container with a stop timeout of -1.
     default_s: for containers without a stop timeout.
@@ -38,13 +38,13 @@ def _timeout_s(state: ContainerState, default_s: int) -> int:
     return state.config.stop_timeout if state.config.stop_timeout is not None else default_s
 
 
-async def _stop(context: ReactorContext, state: ContainerState, default_s: int) -> None:
+async def _stop(context: EngineContext, state: ContainerState, default_s: int) -> None:
     await context.pump.until(CONTAINER, state.container_id, lambda after: not after.starting)
     if await request_stop(context, state, default_s):
         await context.pump.until(CONTAINER, state.container_id, lambda after: not after.alive)
 
 
-async def request_stop(context: ReactorContext, state: ContainerState, default_s: int) -> bool:
+async def request_stop(context: EngineContext, state: ContainerState, default_s: int) -> bool:
     """Begin a stop after which the restart policy still applies. Return False if the container does not need it."""
     now = context.clock.now_ns()
     signal = parse_signal(state.config.stop_signal) if state.config.stop_signal else SIGTERM

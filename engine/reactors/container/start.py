@@ -26,7 +26,7 @@ from engine.aggregates.container.lifecycle import STARTABLE, Status
 from engine.aggregates.container.mount_rules import is_propagation_requested
 from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.restart import wait_ns
-from engine.aggregates.container.shared_namespaces import Kind, dependencies, donors
+from engine.aggregates.container.shared_namespaces import Kind, dependencies, namespace_owners
 from engine.aggregates.container.state import ContainerState, with_log_secrets
 from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
@@ -38,12 +38,12 @@ from engine.concurrency.keyed_tasks import retry_until_done
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
 from engine.drivers.interfaces.network import Join
 from engine.drivers.interfaces.runtime import Launch, RootFilesystem, Stdio
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.operations.container.log_spec import log_spec
 from engine.operations.container.networking.joins import needs_gateway, started
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.oci_process import Processes, Sandboxing
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning import transactions
 from engine.reactors.container import plan as effects
 from engine.reactors.container.log_plugins import LogPlugins
@@ -55,13 +55,13 @@ TOGETHER_NS = 1_000_000_000
 NETWORK_SYSCTL = "net."
 
 
-class Starts:
-    def __init__(self, context: ReactorContext, network: ContainerNetwork, processes: Processes) -> None:
+class StartHandler:
+    def __init__(self, context: EngineContext, network: ContainerNetwork, processes: Processes) -> None:
         self._context = context
-        self._runtime = context.ports.runtime
-        self._rootfs = context.ports.rootfs
-        self._volumes = context.ports.volumes
-        self._paths = context.ports.host_paths
+        self._runtime = context.drivers.runtime
+        self._rootfs = context.drivers.rootfs
+        self._volumes = context.drivers.volumes
+        self._paths = context.drivers.host_paths
         self._network = network
         self._processes = processes
         self.log_plugins = LogPlugins(context)
@@ -82,7 +82,7 @@ class Starts:
         outcome: tuple[Command, ...]
         try:
             pid, endpoints, ports = await self._perform_on_free_ports(state, correlation)
-        except (PortError, Rejected) as error:
+        except (DriverError, Rejected) as error:
             if await self._has_already_run(state, error):
                 # The process was started and has ended: the start succeeded, and the exit is reported separately.
                 outcome = (self._started(state, 0, *self._held(state)),)
@@ -114,25 +114,25 @@ class Starts:
         )
         return (report, *transactions.release(self._with_networks(state), self._context.views.networks.lookup))
 
-    async def _port_program(self, state: ContainerState, error: PortError | Rejected) -> str:
+    async def _port_program(self, state: ContainerState, error: DriverError | Rejected) -> str:
         """Return the program whose port made a start fail, or "". Docker's message does not name it."""
-        if isinstance(error, PortError) and error.errno == errno.EADDRINUSE:
+        if isinstance(error, DriverError) and error.errno == errno.EADDRINUSE:
             for port in self._held(state)[1]:
                 if f":{port.host_port}:" in error.message and f"/{port.protocol}:" in error.message:
-                    return await self._context.ports.process_table.port_program(port.host_port, port.protocol)
+                    return await self._context.drivers.process_table.port_program(port.host_port, port.protocol)
         return ""
 
-    async def _has_already_run(self, state: ContainerState, error: PortError | Rejected) -> bool:
+    async def _has_already_run(self, state: ContainerState, error: DriverError | Rejected) -> bool:
         """Whether the process of a failed start has run and ended. If the supervisor was lost during a start, it may
         have started the process. If the exit is known, the start was successful, and must not be repeated. A process
         that still lives has no parent and is killed."""
-        if not (isinstance(error, PortError) and error.retriable):
+        if not (isinstance(error, DriverError) and error.retriable):
             return False
         inventory = await retry_until_done(self._runtime.list, f"the outcome of the start of {state.name} is unknown")
         run = (state.container_id, state.run, "")
         if any((exit_.container_id, exit_.run, exit_.exec_id) == run for exit_ in inventory.exits):
             return True
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             await self._runtime.forget(state.container_id, state.run)
         return False
 
@@ -211,7 +211,7 @@ class Starts:
         for _ in range(PORT_ATTEMPTS - 1):
             try:
                 return await self._perform(state, correlation)
-            except PortError as error:
+            except DriverError as error:
                 avoid |= {port.host_port for port in self._held(state)[1]}
                 others = transactions.other_ports(
                     self._with_networks(state),
@@ -234,7 +234,7 @@ class Starts:
             await retry_until_done(partial(self._undo, state), f"cannot release the network of {state.name}")
             raise
         except BaseException:
-            with trio.CancelScope(shield=True), contextlib.suppress(PortError):
+            with trio.CancelScope(shield=True), contextlib.suppress(DriverError):
                 await self._undo(state)
             raise
         self._network.names.watch(state.container_id, pid)
@@ -252,7 +252,7 @@ class Starts:
             state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
         )
         mounts = await self._sources(state, rootfs)
-        namespace_owners = self._processes.namespace_owners(state)  # before any of their pids is used
+        owner_pids = self._processes.namespace_owners(state)  # before any of their pids is used
         sandboxing = await self._open(state, joined=bool(planned))
         try:
             plugged = sandboxing.netns_fd >= 0 and any(map(self._network.has_plugins, endpoints))
@@ -261,7 +261,9 @@ class Starts:
                 endpoints, planned = self._held(state)[0], self._planned(state)
             connect = partial(self._connect, state, sandboxing.netns_fd, endpoints, planned)
             # Plugins may be slow, and must not hear of a run twice. The pids of donors in a spec must be fresh.
-            overlaps = bool(planned) and not (plugged or self.log_plugins.has_plugin(state) or donors(state.host))
+            overlaps = bool(planned) and not (
+                plugged or self.log_plugins.has_plugin(state) or namespace_owners(state.host)
+            )
             if not overlaps:
                 await connect()
             files = await self._network.etc.write(state, endpoints)
@@ -280,7 +282,7 @@ class Starts:
                 ),
                 runtime=runtime,
                 netns_fd=sandboxing.netns_fd,
-                namespace_owners=namespace_owners,
+                namespace_owners=owner_pids,
                 checkpoint=state.restored_from
                 and Checkpoint(name=state.restored_from).path(self._network.etc.folder(state)),
             )

@@ -17,7 +17,7 @@ from engine.aggregates.catalog import CONTAINER, EXEC
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.container.shared_namespaces import Kind, donors
+from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Recorded
 from engine.aggregates.system.daemon import ReportSupervisorLost
@@ -27,11 +27,11 @@ from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.drivers.interfaces.runtime import Exit, OutOfMemory
 from engine.operations.container.networking.joins import joins_of
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning import transactions
 from engine.reactors.container import plan as effects
 from engine.reactors.container.exit_messages import Message, exit_message, out_of_memory_message
-from engine.reactors.container.pause import Freezes
+from engine.reactors.container.pause import PauseHandler
 from engine.reactors.container.port_mover import may_publish
 
 logger = logging.getLogger("ishmael.containers")
@@ -42,20 +42,20 @@ KILL_AGAIN_S = 10.0
 """The time after which SIGKILL is sent again. Source: moby kill.go."""
 
 
-class Ends:
+class StopHandler:
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         network: ContainerNetwork,
-        freezes: Freezes,
+        freezes: PauseHandler,
         exec_ended: Callable[[Exit], None],
         handle_step_exit: Callable[[Exit], bool] = lambda _: False,
     ) -> None:
         """handle_step_exit: handles the exit of a build step's process, which belongs to no container.
         Returns whether it was one."""
         self._context = context
-        self._runtime = context.ports.runtime
-        self._streams = context.ports.streams
+        self._runtime = context.drivers.runtime
+        self._streams = context.drivers.streams
         self._network = network
         self._freezes = freezes
         self._exec_ended = exec_ended
@@ -103,7 +103,7 @@ class Ends:
         """Record why SIGKILL has no effect. Clients that wait for the end then get an error; the kill goes on."""
         if self._context.container(container_id).unkillable:
             return
-        if blocked := await self._context.ports.meter.survivors(container_id):
+        if blocked := await self._context.drivers.meter.survivors(container_id):
             now = self._context.clock.now_ns()
             overdue = c.ReportKillOverdue(container_id=container_id, run=run, at=now, blocked=blocked)
             await self._context.report(NAME, f"kill:{container_id}:{run}", overdue)
@@ -181,10 +181,10 @@ class Ends:
         """Whether it keeps the owner's network namespace; the addresses in it are released anyway."""
         if not (other.alive or other.starting):
             return False
-        donor = donors(other.host).get(Kind.NETWORK)
+        donor = namespace_owners(other.host).get(Kind.NETWORK)
         # The container that shares its namespace may itself share one, and have ended
         while donor is not None and donor != owner:
-            donor = donors(self._context.container(donor).host).get(Kind.NETWORK)
+            donor = namespace_owners(self._context.container(donor).host).get(Kind.NETWORK)
         return donor == owner
 
     async def _report(self, exited: Exit, state: ContainerState) -> None:
@@ -199,7 +199,7 @@ class Ends:
             lost=exited.lost,
             ran_for_ns=exited.ran_for_ns,
             signal=exited.signal,
-            memory_peak_bytes=self._context.ports.meter.memory_peak(state.container_id) if exited.oom_killed else 0,
+            memory_peak_bytes=self._context.drivers.meter.memory_peak(state.container_id) if exited.oom_killed else 0,
         )
         correlation = f"exit:{state.container_id}:{exited.run}"
         given_back = transactions.release(state, self._context.views.networks.lookup)

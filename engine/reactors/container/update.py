@@ -7,18 +7,18 @@ from engine.aggregates.container.resource_rules import UPDATABLE, with_device_ch
 from engine.aggregates.container.state import with_resources
 from engine.aggregates.decider import Command
 from engine.aggregates.values.container.config import Resources
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.oci.resources import limited_devices, limits
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.reactors.container import plan as effects
 
 NAME = "lifecycle"
 
 
-class Updates:
-    def __init__(self, context: ReactorContext) -> None:
+class UpdateHandler:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self._runtime = context.ports.runtime
+        self._runtime = context.drivers.runtime
 
     async def update(self, effect: effects.Update, correlation: str) -> None:
         """Apply all limits that an update may change, old and new, because memory and swap depend on each other."""
@@ -30,8 +30,8 @@ class Updates:
         merged = with_device_changes(merged, state.host, state.updating.resources)
         report: Command = c.ReportUpdated(container_id=effect.container_id, update=effect.number)
         try:
-            numbers = {path: await self._context.ports.devices.numbers(path) for path in limited_devices(merged)}
+            numbers = {path: await self._context.drivers.devices.numbers(path) for path in limited_devices(merged)}
             await self._runtime.update(effect.container_id, limits(merged, numbers))
-        except PortError as error:
+        except DriverError as error:
             report = c.ReportUpdateFailed(container_id=effect.container_id, update=effect.number, error=error.message)
         await self._context.report(NAME, correlation, report)

@@ -22,7 +22,7 @@ from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
 from engine.config.daemon import ConfigError
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning.network import default_bridge
 
 logger = logging.getLogger("ishmael.networks")
@@ -30,7 +30,7 @@ NO_BRIDGE = "none"
 _CAUSE = Cause(actor="reactor:defaults", correlation="start-up")
 
 
-async def ensure_default_networks(context: ReactorContext, *, host_routes: Sequence[str]) -> dict[str, NetworkID]:
+async def ensure_default_networks(context: EngineContext, *, host_routes: Sequence[str]) -> dict[str, NetworkID]:
     """Append missing networks. Return the ids by name. Idempotent. Call it before the networks reactor runs, because it
     does not wait for it.
 
@@ -61,17 +61,17 @@ async def ensure_default_networks(context: ReactorContext, *, host_routes: Seque
     return ids
 
 
-async def _given_addresses(context: ReactorContext) -> tuple[str, ...]:
+async def _given_addresses(context: EngineContext) -> tuple[str, ...]:
     """Return the addresses of the default network's bridge, with prefix lengths, if it exists. The bridge in `--bridge`
     must exist."""
     bridge = context.config.bridge
-    addresses = await context.ports.networks.addresses_of(bridge or context.config.default_bridge_name)
+    addresses = await context.drivers.networks.addresses_of(bridge or context.config.default_bridge_name)
     if addresses is None and bridge:
         raise ConfigError(f"bridge device with non default name {bridge} must be created manually")
     return addresses or ()
 
 
-async def _create(context: ReactorContext, settings: NetworkSettings) -> NetworkID:
+async def _create(context: EngineContext, settings: NetworkSettings) -> NetworkID:
     network_id = NetworkID(context.entropy.hex_id())
     await context.application.execute(
         ReserveName(kind=NameKind.NETWORK, name=settings.name, owner=network_id),
@@ -81,7 +81,7 @@ async def _create(context: ReactorContext, settings: NetworkSettings) -> Network
     return network_id
 
 
-async def _redefine(context: ReactorContext, network: NetworkState, settings: NetworkSettings) -> None:
+async def _redefine(context: EngineContext, network: NetworkState, settings: NetworkSettings) -> None:
     done = await context.application.execute(
         RedefineNetwork(network_id=network.network_id, settings=settings), cause=_CAUSE
     )
@@ -89,7 +89,7 @@ async def _redefine(context: ReactorContext, network: NetworkState, settings: Ne
         logger.warning("containers are on the default network: its new configuration waits for a start without them")
 
 
-async def _retire(context: ReactorContext, network: NetworkState) -> None:
+async def _retire(context: EngineContext, network: NetworkState) -> None:
     if network.status is NetworkStatus.REMOVING:
         return
     done = await context.application.execute(

@@ -11,7 +11,7 @@ from engine.aggregates.values.ids import NetworkID
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.config.daemon import ConfigError
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.reactors.network.default_networks import ensure_default_networks
 from engine.reactors.network.reactor import NetworkReactor
 
@@ -22,7 +22,7 @@ class NetworkService:
     host_routes: tuple[str, ...] = ()
     """Destinations that the host reached when the engine started. Set when this runs."""
 
-    def __init__(self, context: ReactorContext, network: ContainerNetwork, unrestored: Collection[NetworkID]) -> None:
+    def __init__(self, context: EngineContext, network: ContainerNetwork, unrestored: Collection[NetworkID]) -> None:
         """unrestored: see `NetworkReactor`."""
         self._context = context
         self._reactor = NetworkReactor(context, lambda: network.plugged, unrestored)
@@ -30,7 +30,7 @@ class NetworkService:
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Follow the log from `after`. `started` is called when the default networks can be joined. Raises ConfigError
         or Rejected if they cannot be created, because an engine without them must not start."""
-        self.host_routes = tuple(await self._context.ports.networks.host_subnets())
+        self.host_routes = tuple(await self._context.drivers.networks.host_subnets())
         defaults = await ensure_default_networks(self._context, host_routes=self.host_routes)
         async with trio.open_nursery() as nursery:
             await nursery.start(self._reactor.run, after)

@@ -20,12 +20,12 @@ from engine.aggregates.network.network import (
 from engine.aggregates.system.names import NameKind, ReleaseName
 from engine.aggregates.values.ids import NetworkID
 from engine.concurrency.keyed_tasks import KeyedTasks, Turns, log_failure, retry_until_done
-from engine.errors import Fault, PortError, Rejected
+from engine.errors import DriverError, ErrorKind, Rejected
 from engine.operations.container.networking.joins import spec_of
-from engine.operations.context import ReactorContext, follow_states
+from engine.operations.context import EngineContext, follow_states
 
 if TYPE_CHECKING:
-    from engine.operations.network.plugin_networks import PluggedNetworks
+    from engine.operations.network.plugin_networks import PluginNetworks
 
 NAME = "networks"
 
@@ -34,12 +34,12 @@ class NetworkReactor:
     """Run inside the root nursery, after reconciliation."""
 
     def __init__(
-        self, context: ReactorContext, plugged: Callable[[], PluggedNetworks], unrestored: Collection[NetworkID] = ()
+        self, context: EngineContext, plugged: Callable[[], PluginNetworks], unrestored: Collection[NetworkID] = ()
     ) -> None:
         """plugged: called only for networks with plugins. unrestored: existing networks that recovery could not create
         again."""
         self._context = context
-        self._networks = context.ports.networks
+        self._networks = context.drivers.networks
         self._unrestored = frozenset(unrestored)
         self._plugged = plugged
         self._turns = Turns()
@@ -83,8 +83,8 @@ class NetworkReactor:
                 await self._plugged().create(state.network_id, correlation)
                 state = self._context.application.state(NETWORK, state.network_id)
             await self._networks.create(spec_of(state))
-        except (PortError, Rejected) as error:
-            fault = error.fault if isinstance(error, PortError) else Fault.FORBIDDEN
+        except (DriverError, Rejected) as error:
+            fault = error.kind if isinstance(error, DriverError) else ErrorKind.FORBIDDEN
             await retry_until_done(partial(self._undo, state), f"cannot remove the bridge of {state.settings.name}")
             await self._context.report(
                 NAME,

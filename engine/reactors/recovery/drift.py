@@ -24,11 +24,11 @@ from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.volume import VolumeStatus
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.drift import Holder, Inspector, Ledger, LiveEndpoint, WatchingInspector
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.operations.container.networking.joins import joins_of, spec_of
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.container.volume_mounts import VolumeMounts
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.removal import used
 
 logger = logging.getLogger("ishmael.drift")
@@ -59,7 +59,7 @@ class Drift:
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         legacy_links: LegacyLinks,
         mounts: VolumeMounts,
         inspectors: Sequence[Inspector],
@@ -82,7 +82,7 @@ class Drift:
 
     async def watch(self) -> None:
         """Repair what another program changes, until `stop_watching`."""
-        inspector = self._context.ports.watching_inspector
+        inspector = self._context.drivers.watching_inspector
         if inspector is not None:
             with self._watching:
                 await Bulkhead("drift").keep_up(lambda: self._watch(inspector))
@@ -130,7 +130,7 @@ class Drift:
         """Return differences that a start repairs anyway, because it creates these objects without a check. After a
         reboot none of them exist, which is not drift. Only inspectors of drivers know such objects."""
         ledger = self._ledger(recovering=True)
-        found = [each.difference for each in await self._look(ledger, self._context.ports.inspectors)]
+        found = [each.difference for each in await self._look(ledger, self._context.drivers.inspectors)]
         if any(each.kind == "firewall table" for each in found):
             return ()
         return tuple(each for each in found if each.kind in MADE_ANYWAY and _made_anyway(each))
@@ -155,15 +155,15 @@ class Drift:
         difference = found.difference
         try:
             await found.inspector.mend(difference, ledger)
-        except (PortError, OSError) as error:
+        except (DriverError, OSError) as error:
             if tries > 1:
                 return await self._mend_one(found, ledger, tries - 1)
-            words = error.message if isinstance(error, PortError) else str(error)
+            words = error.message if isinstance(error, DriverError) else str(error)
             if difference not in self._unrepaired:
                 logger.warning("%s; it cannot be repaired: %s", difference.sentence, words)
                 left = ReportUnmended(at=self._context.clock.now_ns(), difference=difference, error=words)
                 await self._context.report(NAME, "drift", left)
-            if found.inspector is self._context.ports.watching_inspector:
+            if found.inspector is self._context.drivers.watching_inspector:
                 self._unrepaired[difference] = words
             return Outcome(difference=difference, error=words)
         return await self._mended(difference)

@@ -16,8 +16,8 @@ from engine.aggregates.values.ids import ContainerID, NetworkID, VolumeName
 from engine.drivers.interfaces.drift import Holder, Ledger
 from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.interfaces.runtime import Inventory, Runtime
-from engine.errors import Fault, PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError, ErrorKind
+from engine.operations.context import EngineContext
 
 NAME = "drift"
 ADDRESS_LEASE, PORT_LEASE = "address lease", "port lease"
@@ -39,10 +39,10 @@ def _missing(kind: str, subject: str, owner: str = "", words: str = "") -> Diffe
 
 
 class LeaseInspector:
-    """Finds addresses and ports of containers that neither run nor start, after an interrupted exit. Compares the log
+    """Finds addresses and drivers of containers that neither run nor start, after an interrupted exit. Compares the log
     with itself."""
 
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
 
     async def look(self, ledger: Ledger) -> Sequence[Difference]:
@@ -91,7 +91,7 @@ class ProcessInspector:
 
     async def mend(self, difference: Difference, ledger: Ledger) -> None:
         if difference.deviation is Deviation.MISSING:
-            raise PortError("mend", "its end is told by the engine's recovery", fault=Fault.UNAVAILABLE)
+            raise DriverError("mend", "its end is told by the engine's recovery", kind=ErrorKind.UNAVAILABLE)
         if difference.kind == GROUP:
             await self._runtime.forget(difference.subject, 0)
             return
@@ -116,11 +116,11 @@ def _lost(ledger: Ledger, inventory: Inventory) -> list[Difference]:
 class StorageInspector:
     """Finds directories of layers, containers and volumes. collect: discards unused layers and their blobs."""
 
-    def __init__(self, ports: Drivers, collect: Callable[[], Awaitable[int]]) -> None:
-        self._layers = ports.layers
-        self._rootfs = ports.rootfs
-        self._folders = ports.folders
-        self._volumes = ports.volumes
+    def __init__(self, drivers: Drivers, collect: Callable[[], Awaitable[int]]) -> None:
+        self._layers = drivers.layers
+        self._rootfs = drivers.rootfs
+        self._folders = drivers.folders
+        self._volumes = drivers.volumes
         self._collect = collect
 
     async def look(self, ledger: Ledger) -> Sequence[Difference]:
@@ -153,8 +153,8 @@ class StorageInspector:
                 name = VolumeName(difference.subject)
                 await self._volumes.create(name, ledger.volumes[name])
             case "volume", _:
-                raise PortError("mend", "it may be somebody's data: remove it by hand, or create the volume again")
+                raise DriverError("mend", "it may be somebody's data: remove it by hand, or create the volume again")
             case "layer", _:
-                raise PortError("mend", "pull or load its image again")
+                raise DriverError("mend", "pull or load its image again")
             case _:
-                raise PortError("mend", "nothing can bring it back")
+                raise DriverError("mend", "nothing can bring it back")

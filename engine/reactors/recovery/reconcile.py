@@ -25,10 +25,10 @@ from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.ids import ContainerID, NetworkID, short
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.drivers.interfaces.runtime import Inventory
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.operations.container.networking.joins import spec_of, started
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning import transactions
 from engine.reactors.recovery.drift import Drift
 
@@ -74,10 +74,10 @@ def compare(states: Iterable[ContainerState], inventory: Inventory) -> tuple[Fin
 class Reconcile:
     """Run once, after the ports are ready and before the reactors follow the log."""
 
-    def __init__(self, context: ReactorContext, network: ContainerNetwork, drift: Drift) -> None:
+    def __init__(self, context: EngineContext, network: ContainerNetwork, drift: Drift) -> None:
         self._context = context
-        self._runtime = context.ports.runtime
-        self._networks = context.ports.networks
+        self._runtime = context.drivers.runtime
+        self._networks = context.drivers.networks
         self._network = network
         self._drift = drift
         self.unrestored: set[NetworkID] = set()
@@ -86,12 +86,12 @@ class Reconcile:
     async def run(self) -> tuple[Outcome, ...]:
         """Complete every intent, and repair the remaining differences. Return them with their outcomes. If the
         supervisor dies in the meantime, everything is repeated, because its processes are then lost. Raises
-        PortError."""
+        DriverError."""
         for _ in range(ATTEMPTS - 1):
             try:
                 return await self._walk()
-            except PortError as error:
-                if not (error.retriable and error.fault is Fault.UNAVAILABLE):
+            except DriverError as error:
+                if not (error.retriable and error.kind is ErrorKind.UNAVAILABLE):
                     raise
                 logger.warning("recovery is repeated: %s: %s", error.operation, error.message)
         return await self._walk()
@@ -104,7 +104,7 @@ class Reconcile:
         findings = compare(list(self._context.views.containers), inventory)
         for finding in findings:
             await self._settle(finding)
-        await self._context.ports.resolver.release_unclaimed()
+        await self._context.drivers.resolver.release_unclaimed()
         await self._fail_starts_of_tasks()
         await self._report_recovered(findings)
         await self._settle_execs(inventory)
@@ -143,7 +143,7 @@ class Reconcile:
             if state.status is NetworkStatus.READY:
                 try:
                     await self._networks.create(spec_of(state))
-                except PortError as error:
+                except DriverError as error:
                     logger.warning("network %s could not be restored: %s", state.settings.name, error.message)
                     self.unrestored.add(state.network_id)
                 self._network.names.publish(state)
@@ -175,7 +175,7 @@ class Reconcile:
     async def _adopt(self, state: ContainerState, pid: int) -> None:
         try:
             await self._network.adopt(state, pid)
-        except (PortError, OSError) as error:
+        except (DriverError, OSError) as error:
             logger.warning("the sandbox of %s could not be adopted: %s", state.container_id, error)
 
     async def _report_lost(self, state: ContainerState) -> None:
@@ -223,5 +223,5 @@ class Reconcile:
 
     async def _end_streams(self, state: ExecState) -> None:
         """A client may be attached to an exec that was not started, and would wait without end."""
-        with contextlib.suppress(PortError):  # a lost supervisor has no clients
+        with contextlib.suppress(DriverError):  # a lost supervisor has no clients
             await self._runtime.forget(state.container_id, 0, exec_id=state.exec_id)

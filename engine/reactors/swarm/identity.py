@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from engine.aggregates.values.swarm.cluster import ClusterID, ClusterSpec, NodeID, Role, TrustRoot
 from engine.drivers.interfaces.peers import Credentials
 from engine.entropy import Entropy
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.cluster_keys import KEY_BYTES, KeyFile, NodeKeys, Sealer
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.peers import certificates
 from engine.peers.frames import PeerGone
 from engine.peers.secure import SecureStream, dial
@@ -38,7 +38,7 @@ class NodeIdentity:
     worker."""
 
     def __init__(
-        self, context: ReactorContext, file: KeyFile, keys: NodeKeys, unlock_key: bytes = b"", *, peer: int
+        self, context: EngineContext, file: KeyFile, keys: NodeKeys, unlock_key: bytes = b"", *, peer: int
     ) -> None:
         self._context = context
         self._file = file
@@ -89,9 +89,9 @@ class NodeIdentity:
         return certificates.request_of(self._next_key)
 
     def check_expiry(self) -> None:
-        """Of a worker, which cannot renew an expired certificate. Raises PortError in Docker's words."""
+        """Of a worker, which cannot renew an expired certificate. Raises DriverError in Docker's words."""
         if utc(self._context.clock.now_ns()) > certificates.identity_of(self.keys.certificate).not_after:
-            raise PortError("use the node's certificate", EXPIRED)
+            raise DriverError("use the node's certificate", EXPIRED)
 
     @property
     def credentials(self) -> Credentials:
@@ -99,7 +99,7 @@ class NodeIdentity:
 
     async def dial(self, address: str, node_id: str = "") -> SecureStream:
         """Connect as this node to the manager at `host:port`. See `engine.peers.secure.dial`. Raises PeerGone."""
-        connection = await dial(self._context.ports.peers, split_address(address, PORT), self.credentials, node_id)
+        connection = await dial(self._context.drivers.peers, split_address(address, PORT), self.credentials, node_id)
         if not node_id and connection.identity is not None and connection.identity.peer in self.keys.retired:
             await connection.frames.aclose()
             raise PeerGone(f"{address} is no longer a manager")
@@ -107,7 +107,7 @@ class NodeIdentity:
 
     async def take(self, roots: tuple[str, ...], certificate: bytes = b"", retired: tuple[int, ...] = ()) -> None:
         """Apply the leader's orders. certificate: the reply to `renewal_request`; anything else, such as b"", keeps
-        the current one. Raises PortError."""
+        the current one. Raises DriverError."""
         async with self._lock:
             keys = replace(self.keys, roots=roots, retired=retired or self.keys.retired)
             if certificate and certificates.is_for_key(certificate, self._next_key):
@@ -117,12 +117,12 @@ class NodeIdentity:
             self._renewed_at = utc(self._context.clock.now_ns())
 
     async def lock_with(self, unlock_key: bytes) -> None:
-        """unlock_key: b"" leaves the file unlocked. Raises PortError."""
+        """unlock_key: b"" leaves the file unlocked. Raises DriverError."""
         async with self._lock:
             await self._write(self.keys, unlock_key)
 
     async def hold(self, values: bytes, unlock_key: bytes = b"") -> None:
-        """Store the key of encrypted values for a new role; b"" for a worker. Raises PortError."""
+        """Store the key of encrypted values for a new role; b"" for a worker. Raises DriverError."""
         async with self._lock:
             await self._write(replace(self.keys, values=values), unlock_key)
 

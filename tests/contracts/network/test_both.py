@@ -22,7 +22,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import NameRecord, NetworkInventory
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.contracts.network.test_resolver import exchange_udp
 from tests.simulation.drivers.network import (
     SimulatedNetworkInspector,
@@ -141,7 +141,7 @@ async def test_joining_is_all_or_nothing(world: World) -> None:
         world.plan_join(first, container_id, 2, WEB, interface="eth0"),
         world.plan_join(second, container_id, 2, interface="eth1"),
     ]
-    with pytest.raises(PortError):
+    with pytest.raises(DriverError):
         await world.networking.sandboxes.join(container_id, netns_fd, joins)
     found = await inventory(world)
     assert found.veths == found.ports == ()
@@ -151,7 +151,7 @@ async def test_joining_is_all_or_nothing(world: World) -> None:
 async def test_an_interface_that_exists_is_not_joined_twice(world: World) -> None:
     first, second = await world.network(18), await world.network(19)
     one = await world.container(first, 2)
-    with pytest.raises(PortError, match="file exists"):
+    with pytest.raises(DriverError, match="file exists"):
         await world.networking.sandboxes.join(
             one.container_id, one.netns_fd, [world.plan_join(second, one.container_id, 3, interface="eth0")]
         )
@@ -197,7 +197,7 @@ async def test_a_bridge_that_is_gone_is_found_and_made_again(world: World) -> No
 async def test_a_namespace_of_nobody_is_not_entered(world: World) -> None:
     nobody = 2**22 - 1
     for asked in (world.networking.sandboxes.enter, world.networking.sandboxes.free_interface):
-        with pytest.raises(PortError):
+        with pytest.raises(DriverError):
             await asked(ContainerID(secrets.token_hex(32)), nobody)
 
 

@@ -13,7 +13,7 @@ from engine.drivers.interfaces.network import Join, NetworkSpec
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.support.network.netns import OUTSIDE_ADDRESS, link_names, new_networking, open_world
 
 pytestmark = pytest.mark.root
@@ -60,7 +60,7 @@ async def test_a_driver_of_another_kind_connects_containers(namespace: None) -> 
 async def test_a_driver_that_is_not_in_the_table_is_not_there(namespace: None) -> None:
     spec = NetworkSpec(network_id=NetworkID(secrets.token_hex(32)), name="lines", driver="cable")
     networking = new_networking()
-    with pytest.raises(PortError, match='network driver "cable" is not implemented'):
+    with pytest.raises(DriverError, match='network driver "cable" is not implemented'):
         await networking.networks.create(spec)
 
 
@@ -69,8 +69,8 @@ async def test_a_macvlan_container_is_on_the_wire_of_its_parent(namespace: None)
         settings = {"subnets": ("10.99.0.0/24",), "gateways": ("10.99.0.1",), "options": {"parent": "uplink"}}
         try:
             spec = await world.network(18, driver="macvlan", **settings)
-        except PortError as error:
-            if error.fault is not Fault.NOT_IMPLEMENTED:
+        except DriverError as error:
+            if error.kind is not ErrorKind.NOT_IMPLEMENTED:
                 raise
             pytest.skip(error.message)
         one = await world.container(spec, 7)

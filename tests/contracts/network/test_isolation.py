@@ -17,7 +17,7 @@ import trio
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.drivers.interfaces.network import NetworkSpec, Opening
 from engine.drivers.linux.network.state import NetworkingOptions
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.network.netns import (
     HOST_ADDRESS,
     Container,
@@ -191,7 +191,7 @@ async def test_a_refused_join_opens_nothing(world: World) -> None:
     netns_fd = await world.networking.sandboxes.open(container_id, {})
     first = msgspec.structs.replace(world.plan_join(spec, container_id, 4), openings=(opening(database, "80/tcp"),))
     second = world.plan_join(missing, container_id, 5, interface="eth1")
-    with pytest.raises(PortError, match="has no bridge"):
+    with pytest.raises(DriverError, match="has no bridge"):
         await world.networking.sandboxes.join(container_id, netns_fd, [first, second])
     os.close(netns_fd)
     inventory = await world.networking.networks.inventory()

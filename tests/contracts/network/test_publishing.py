@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network.publishing import hostports, userland_proxy
 from engine.drivers.linux.network.state import NetworkingOptions
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.network.netns import (
     HOST_ADDRESS,
     OUTSIDE_ADDRESS,
@@ -108,7 +108,7 @@ async def test_a_port_a_foreign_process_listens_on_is_refused_in_dockers_words_a
     spec = await world.network(18)
     await world.serve_tcp(HOST, 8080)
     before = link_names()
-    with pytest.raises(PortError) as refused:
+    with pytest.raises(DriverError) as refused:
         await world.container(spec, 2, published(8081), published(8080))
     assert refused.value.errno == errno.EADDRINUSE
     assert refused.value.message.startswith("driver failed programming external connectivity on endpoint web (")

@@ -19,7 +19,7 @@ from engine.drivers.interfaces.network import NetworkInventory, Networks, Sandbo
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.state import NetworkingOptions
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.network.netns import (
     HOST_ADDRESS,
     Container,
@@ -122,7 +122,7 @@ async def test_sysctls_are_written_in_the_sandbox_and_a_wrong_one_is_named(world
     assert open("/proc/sys/net/ipv4/ip_unprivileged_port_start").read() == before
     os.close(netns_fd)
     await world.networking.sandboxes.leave(container_id, [], sandbox_gone=True)
-    with pytest.raises(PortError, match=r"/proc/sys/net/no/such"):
+    with pytest.raises(DriverError, match=r"/proc/sys/net/no/such"):
         await world.networking.sandboxes.open(container_id, {"net.no.such": "1"})
 
 
@@ -198,7 +198,7 @@ async def test_a_bridge_that_the_user_made_is_used_and_never_deleted(world: Worl
 )
 async def test_options_that_can_not_be_honoured_are_refused(world: World, options: dict[str, str], words: str) -> None:
     before = link_names()
-    with pytest.raises(PortError, match=words):
+    with pytest.raises(DriverError, match=words):
         await world.network(18, options=options)
     assert link_names() == before
 
@@ -243,7 +243,7 @@ async def test_a_failed_join_of_several_undoes_the_first(world: World) -> None:
     good = world.plan_join(spec, container_id, 2, published(8080))
     lost = msgspec.structs.replace(spec, network_id="f" * 64)
     bad = world.plan_join(lost, container_id, 3, interface="eth1")
-    with pytest.raises(PortError, match="has no bridge"):
+    with pytest.raises(DriverError, match="has no bridge"):
         await world.networking.sandboxes.join(container_id, netns_fd, [good, bad])
     os.close(netns_fd)
     assert link_names() == before
@@ -376,7 +376,7 @@ async def test_a_bridge_without_room_refuses_a_container_and_keeps_nothing_of_it
         fill_ports(route, found.index)
         before = link_names()
         with pytest.raises(
-            PortError, match=f"adding interface veth[0-9a-f]{{7}} to bridge {bridge} failed: exchange full"
+            DriverError, match=f"adding interface veth[0-9a-f]{{7}} to bridge {bridge} failed: exchange full"
         ):
             await world.container(spec, 2)
         strays = list(set(link_names()) - set(before))

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.monitoring import otlp
 from engine.rpc import grpc
 from engine.rpc.http2 import Connection
@@ -140,7 +140,7 @@ async def test_spans_can_be_sent_by_grpc() -> None:
     async with trio.open_nursery() as nursery:
         await nursery.start(trio.serve_listeners, serve, [listener])
         await collector.export(b"spans")
-        with pytest.raises(PortError, match="refused"):
+        with pytest.raises(DriverError, match="refused"):
             await collector.export(b"spans")
         nursery.cancel_scope.cancel()
     assert taken == [(b"spans", "a b")]

@@ -15,7 +15,7 @@ import pytest
 
 from engine.drivers.interfaces.nri import NriContainer
 from engine.drivers.plugins.nri_adjustments import Adjustments
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.rpc import ttrpc
 from engine.rpc.messages import encode
 from engine.rpc.proto import nri_pb2 as pb
@@ -83,7 +83,7 @@ def test_damaged_answers_fail_only_their_request() -> None:
     )
     for _ in range(3000):
         damaged = bytes(chance.randrange(256) if chance.random() < 0.05 else byte for byte in whole)
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             for _, _, body in ttrpc.Frames().feed(damaged):
                 Adjustments(container).add(
                     pb.Plugin(), ttrpc.read(ttrpc.read(body, ttrpc_pb2.Response).payload, pb.Created)

@@ -19,7 +19,7 @@ from engine.cli.migration.importer import copy_files
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.linux.storage.kernel import exchange
 from engine.drivers.linux.storage.tar.unpack import remove_tree
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
@@ -142,7 +142,7 @@ async def test_an_import_of_dockers_volumes_copies_no_file_of_the_host(tmp_path:
     with repeating(lambda: exchange(f"{volume}/a", f"{volume}/b")):
         for attempt in range(20):
             (imported := tmp_path / f"imported/{attempt}").mkdir(parents=True)
-            with contextlib.suppress(PortError):
+            with contextlib.suppress(DriverError):
                 await copy_files(launcher, tmp_path, Path("volume"), imported)
     for folder, _, names in os.walk(tmp_path / "imported"):
         assert all(Path(folder, name).read_bytes() != SECRET for name in names)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from engine.drivers.interfaces.runtime import Stdio
 from engine.drivers.linux.host import apparmor
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.containers import RuntimeFixture, logged
 from tests.support.servers.registry import find_tool
 
@@ -43,7 +43,7 @@ async def test_output_and_exit_code(port: RuntimeFixture, binary: str) -> None:
 
 async def test_a_missing_program_is_127(port: RuntimeFixture, binary: str) -> None:
     launch = port.launch("nosuchcmd", runtime=binary)
-    with pytest.raises(PortError, match="executable file .*not found in") as caught:
+    with pytest.raises(DriverError, match="executable file .*not found in") as caught:
         await port.runtime.start(launch)
     assert caught.value.exit_code == 127
 
@@ -53,7 +53,7 @@ async def test_a_mount_that_only_the_native_runtime_can_make_is_refused(port: Ru
     launch = port.launch("true", runtime=binary)
     mount = {"destination": "/m", "type": "bind", "source": "/", "options": ["rbind"], "subpath": "etc"}
     launch = replace(launch, spec={**launch.spec, "mounts": [*launch.spec["mounts"], mount]})
-    with pytest.raises(PortError, match="a subpath or of an image .* is not implemented"):
+    with pytest.raises(DriverError, match="a subpath or of an image .* is not implemented"):
         await port.runtime.start(launch)
 
 
@@ -81,7 +81,7 @@ async def test_a_user_namespace_is_refused(port: RuntimeFixture, binary: str) ->
     """SEC-10: refused before anything is changed, not ignored."""
     launch = port.launch("true", runtime=binary)
     launch.spec["linux"]["namespaces"].append({"type": "user"})
-    with pytest.raises(PortError, match="a user namespace with the runtime .* is not implemented"):
+    with pytest.raises(DriverError, match="a user namespace with the runtime .* is not implemented"):
         await port.runtime.start(launch)
 
 
@@ -91,7 +91,7 @@ async def test_an_apparmor_profile_reaches_it(port: RuntimeFixture, binary: str)
         pytest.skip("this host has AppArmor: tests/e2e/security/test_security_options.py")
     launch = port.launch("true", runtime=binary)
     launch.spec["process"]["apparmorProfile"] = "docker-default"
-    with pytest.raises(PortError, match="(?i)apparmor"):
+    with pytest.raises(DriverError, match="(?i)apparmor"):
         await port.runtime.start(launch)
 
 
@@ -114,5 +114,5 @@ async def test_the_environment_of_an_exec_does_not_stay_on_disk(port: RuntimeFix
 
 
 async def test_a_runtime_that_writes_no_pid_fails_the_start(port: RuntimeFixture) -> None:
-    with pytest.raises(PortError, match="gave no reason"):
+    with pytest.raises(DriverError, match="gave no reason"):
         await port.runtime.start(port.launch("true", runtime="/bin/true"))

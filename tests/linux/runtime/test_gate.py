@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import HostConfig
 from engine.drivers.interfaces.runtime import Launch
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.oci.spec import Shared
 from tests.linux.supervisor.test_prefork import sleeper, until
 from tests.support.containers import RuntimeFixture, cgroups_of, logged
@@ -46,7 +46,7 @@ async def test_it_mounts_nothing_and_becomes_the_container(port: RuntimeFixture)
 
 
 async def test_the_second_way_passes_the_gate_too(port: RuntimeFixture) -> None:
-    with pytest.raises(PortError, match="executable file not found"):
+    with pytest.raises(DriverError, match="executable file not found"):
         await port.runtime.start(port.launch("nosuchcmd"), trio.lowlevel.checkpoint)
 
 
@@ -56,7 +56,7 @@ async def test_one_that_is_killed_has_not_run(port: RuntimeFixture) -> None:
     async def kill() -> None:
         os.kill(await waiting(launch), signal.SIGKILL)
 
-    with pytest.raises(PortError, match="killed before its program began"):
+    with pytest.raises(DriverError, match="killed before its program began"):
         await port.runtime.start(launch, kill)
     assert (await port.runtime.list()).exits == ()
     await until(lambda: not cgroups_of(launch.container_id))
@@ -70,7 +70,7 @@ async def test_it_dies_with_the_supervisor(port: RuntimeFixture) -> None:
         os.kill((await port.runtime._connection.request("hello"))["pid"], signal.SIGKILL)
         await until(lambda: not cgroups_of(launch.container_id))
 
-    with pytest.raises(PortError, match="not reachable"):
+    with pytest.raises(DriverError, match="not reachable"):
         await port.runtime.start(launch, kill)
     assert (await port.runtime.list()).exits == ()
     assert os.listdir(launch.rootfs.work) == []

@@ -10,7 +10,7 @@ import pytest
 
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.host import HostFacts
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 pytestmark = pytest.mark.root
 NOBODYS_DEVICE = os.makedev(10, 254)
@@ -24,15 +24,15 @@ def groups(tmp_path: Path) -> ContainerGroups:
 
 async def test_to_thaw_a_group_that_has_gone_is_a_conflict(groups: ContainerGroups, tmp_path: Path) -> None:
     """CTR-11: killing a container also thaws it. If it ends at that moment, this must not fail."""
-    with pytest.raises(PortError, match="is not running") as absent:
+    with pytest.raises(DriverError, match="is not running") as absent:
         await groups.set_frozen("absent", frozen=False)
     group = tmp_path / "docker/going"
     group.mkdir(parents=True)
     (group / "cgroup.freeze").touch()
     os.mknod(group / "cgroup.events", 0o600 | stat.S_IFCHR, NOBODYS_DEVICE)
-    with pytest.raises(PortError, match="is not running") as going:
+    with pytest.raises(DriverError, match="is not running") as going:
         await groups.set_frozen("going", frozen=False)
-    assert absent.value.fault is going.value.fault is Fault.CONFLICT
+    assert absent.value.kind is going.value.kind is ErrorKind.CONFLICT
 
 
 async def test_to_update_a_group_that_has_gone_is_a_conflict(groups: ContainerGroups, tmp_path: Path) -> None:
@@ -40,9 +40,9 @@ async def test_to_update_a_group_that_has_gone_is_a_conflict(groups: ContainerGr
     group = tmp_path / "docker/going"
     group.mkdir(parents=True)
     os.mknod(group / "pids.max", 0o600 | stat.S_IFCHR, NOBODYS_DEVICE)
-    with pytest.raises(PortError, match="is not running") as going:
+    with pytest.raises(DriverError, match="is not running") as going:
         await groups.update("going", {"pids": {"limit": 7}})
-    assert going.value.fault is Fault.CONFLICT
+    assert going.value.kind is ErrorKind.CONFLICT
 
 
 async def test_a_group_removed_while_its_claim_is_read_is_nobodys(groups: ContainerGroups, tmp_path: Path) -> None:

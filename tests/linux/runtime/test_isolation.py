@@ -14,7 +14,7 @@ from engine.aggregates.values.container.config import ContainerConfig, HostConfi
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.drivers.interfaces.runtime import ExecLaunch, Launch, Stdio
 from engine.drivers.linux.network.driver import LinuxNetworking
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.oci import spec as oci
 from tests.support.containers import RuntimeFixture, logged
 
@@ -238,17 +238,17 @@ async def test_a_pid_that_is_no_longer_the_containers_is_refused(port: RuntimeFi
     first, pid = await donor(port)
     for reused_pid, owner in ((os.getpid(), first.container_id), (pid, "e" * 64)):
         launch = port.launch("true", shared=oci.Shared(network=f"/proc/{reused_pid}/ns/net"))
-        with pytest.raises(PortError, match=f"container {owner} is not running"):
+        with pytest.raises(DriverError, match=f"container {owner} is not running"):
             await port.runtime.start(replace(launch, namespace_owners={reused_pid: owner}))
         networking = LinuxNetworking(tmp_path, confirm_pid=port.runtime.confirm)
-        with pytest.raises(PortError, match="the container is not running"):
+        with pytest.raises(DriverError, match="the container is not running"):
             await networking.sandboxes.enter(owner, reused_pid)
     os.close(await networking.sandboxes.enter(first.container_id, pid))
     process = first.spec["process"]
     stale = ExecLaunch(
         exec_id="e" * 64, container_id=first.container_id, process=process, stdio=Stdio(), container_pid=1
     )
-    with pytest.raises(PortError, match="is not running"):
+    with pytest.raises(DriverError, match="is not running"):
         await port.runtime.execute(stale)
 
 

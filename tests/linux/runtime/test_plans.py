@@ -10,7 +10,7 @@ from engine.drivers.linux.runtime.host import Hierarchy, HostFacts
 from engine.drivers.linux.runtime.mount_options import mount_entry
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tasks.users import resolve_user
-from engine.errors import Fault
+from engine.errors import ErrorKind
 from tests.support.containers import GROUP, PASSWD
 
 V2 = HostFacts(version=2, unified="/cg", controllers=frozenset({"memory", "cpu", "pids", "io"}), memory_swap=True)
@@ -103,4 +103,4 @@ def test_users_are_found_as_docker_finds_them(user: str, groups: tuple[str, ...]
 def test_unknown_users_are_refused_in_dockers_words(user: str, words: str) -> None:
     with pytest.raises(TaskError, match=words) as caught:
         resolve_user(user, (), read)
-    assert Fault(caught.value.fault) is Fault.INVALID
+    assert ErrorKind(caught.value.kind) is ErrorKind.INVALID

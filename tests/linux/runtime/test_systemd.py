@@ -17,7 +17,7 @@ from engine.drivers.linux.runtime import systemd
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.host import HostFacts
 from engine.drivers.linux.runtime.scope_plan import Scope
-from engine.errors import PortError
+from engine.errors import DriverError
 
 SCOPE = Scope(name="docker-x.scope", slice="system.slice")
 
@@ -107,12 +107,12 @@ async def test_a_unit_on_its_way_out_is_waited_for(tmp_path: Path, monkeypatch: 
 
 
 async def test_a_job_that_fails_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    refusal: PortError | None = None
+    refusal: DriverError | None = None
     async with managed(tmp_path, monkeypatch) as manager:
         manager.results = ["failed"]
         try:
             await systemd.start_scope(SCOPE, 7, [], description="x")
-        except PortError as error:
+        except DriverError as error:
             refusal = error
     assert refusal is not None
     assert refusal.message == "error creating systemd unit `docker-x.scope`: got `failed`"
@@ -121,12 +121,12 @@ async def test_a_job_that_fails_is_said(tmp_path: Path, monkeypatch: pytest.Monk
 async def test_what_is_not_there_can_be_stopped_and_not_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    refusal: PortError | None = None
+    refusal: DriverError | None = None
     async with managed(tmp_path, monkeypatch):
         await systemd.stop_scope(SCOPE)
         try:
             await systemd.set_properties(SCOPE, [("TasksMax", ("t", 5))])
-        except PortError as error:
+        except DriverError as error:
             refusal = error
     assert refusal is not None
     assert refusal.message == "SetUnitProperties: Unit docker-x.scope not loaded."
@@ -154,5 +154,5 @@ async def test_a_unit_whose_group_is_gone_already_goes_with_its_container(
 async def test_without_systemd_there_is_a_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(systemd, "SYSTEM_BUS", str(tmp_path / "no-bus"))
     monkeypatch.setattr(systemd, "PRIVATE", str(tmp_path / "nobody"))
-    with pytest.raises(PortError, match="cannot talk to systemd"):
+    with pytest.raises(DriverError, match="cannot talk to systemd"):
         await systemd.stop_scope(SCOPE)

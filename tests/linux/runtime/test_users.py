@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.linux.runtime.users import MIN_FILE_AGE_NS, LinuxIdentities
 from engine.drivers.linux.sandbox.launcher import Launcher
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.containers import RuntimeFixture
 from tests.support.processes import children
 
@@ -98,7 +98,7 @@ async def test_a_number_that_no_id_can_be_hurts_only_who_asks_for_it(port: Runti
     lines = (f"long:x:{'9' * 23}:7::/:/bin/sh", f"longer:x:{'9' * 5000}:7::/:/bin/sh", "ahab:x:11:7::/:/bin/sh")
     Path(f"/proc/{pid}/root/etc/passwd").write_text("\n".join(lines))
     for name in ("long", "longer"):
-        with pytest.raises(PortError, match="must be in range 0-2147483647"):
+        with pytest.raises(DriverError, match="must be in range 0-2147483647"):
             await identities.resolve(name, (), NOWHERE, pid=pid)
     assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
 
@@ -144,7 +144,7 @@ async def test_layers_are_merged_with_whiteouts_and_links_inside_the_root(tmp_pa
     assert (await identities.resolve("ahab", (), rootfs)).uid == 8
     (upper / "etc/passwd").unlink()
     (upper / "etc/passwd").symlink_to("passwd")
-    with pytest.raises(PortError, match="unable to find user ahab"):
+    with pytest.raises(DriverError, match="unable to find user ahab"):
         await identities.resolve("ahab", (), rootfs)
 
 

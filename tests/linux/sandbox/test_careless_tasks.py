@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from engine.drivers.linux.storage import workers
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, copy
 from tests.contracts.test_storage_files import root_of, rootfs_of, stream
 from tests.support.images import layer_of
@@ -73,11 +73,11 @@ async def test_hostile_archives_reach_no_file_of_the_host(storage: LinuxStorage,
     before = marker.stat()
     container = root_of(await rootfs_of(storage, layer_of({"a": None})))
     for number, hostile in enumerate(hostile_archives(marker)):
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             await rootfs_of(storage, hostile)
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             await storage.build_trees.receive(f"context{number}", stream(hostile))
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             options = {"no_overwrite_dir_non_dir": False, "copy_uid_gid": False}
             await storage.files.extract(container, "/a", stream(hostile), **options)
     assert_unharmed(marker, before, storage.places.data_root)
@@ -100,7 +100,7 @@ async def test_hostile_copies_reach_no_file_of_the_host(storage: LinuxStorage, m
         *(copy(name, "/", unpack=True) for name, _ in archives),
     ]
     for number, action in enumerate(actions):
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             await trees.edit(f"{STEP}{number}", (BASE,), [action], [(CONTEXT,)])
     assert await trees.read((CONTEXT,), ["out/marker", f"{UP}{marker}"]) == {}
     assert_unharmed(marker, before, storage.places.data_root)

@@ -25,7 +25,7 @@ from engine.drivers.linux.sandbox.policy import Policy
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile
 from engine.drivers.linux.storage import git
 from engine.drivers.linux.storage.workers import READ_TREES, WRITE_FILES, WRITE_LAYERS
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.architecture.imports import ROOT
 from tests.support.processes import children, descendants
 
@@ -181,16 +181,14 @@ async def test_landlock_holds_if_a_descriptor_of_the_host_slips_in(launcher: Lau
 async def test_a_worker_that_hits_a_limit_fails_with_its_name(
     launcher: Launcher, limits: dict[str, int], code: str, message: str
 ) -> None:
-    with pytest.raises(PortError, match=message):
+    with pytest.raises(DriverError, match=message):
         await run_code(launcher, code, replace(MOST_RIGHTS, **limits))
     assert await run_code(launcher, "result = 1") == 1
 
 
-@pytest.mark.parametrize(
-    "line", [b"[]", b'{"error": 1}', b'{"error": {"fault": "x"}}', b"[" * 99_999, b"\xff"], ids=len
-)
+@pytest.mark.parametrize("line", [b"[]", b'{"error": 1}', b'{"error": {"kind": "x"}}', b"[" * 99_999, b"\xff"], ids=len)
 async def test_a_false_report_fails_only_its_task(launcher: Launcher, line: bytes) -> None:
-    with pytest.raises(PortError):
+    with pytest.raises(DriverError):
         await run_code(launcher, f"os.write(2, {line!r} + b'\\n'); os._exit(0)")
 
 
@@ -202,7 +200,7 @@ async def test_a_worker_that_reports_a_result_and_goes_on_is_dead_when_its_calle
 
 
 async def test_a_worker_that_closes_its_reports_does_not_hold_its_request(launcher: Launcher) -> None:
-    with pytest.raises(PortError, match="ended with status"):
+    with pytest.raises(DriverError, match="ended with status"):
         await run_code(launcher, "os.close(1); os.close(2); time.sleep(999)")
 
 
@@ -213,7 +211,7 @@ async def test_a_killed_fork_server_fails_its_tasks_and_is_replaced(launcher: La
         await worker.ready()
         (keeper,) = children() - others
         os.kill(descendants(keeper)[0], signal.SIGKILL)
-        with pytest.raises(PortError, match="the fork server has exited"):
+        with pytest.raises(DriverError, match="the fork server has exited"):
             await worker.outcome()
     assert await run_code(launcher, "result = 1") == 1
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from engine.drivers.linux.runtime import connection, driver
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.linux.supervisor.test_prefork import until
 from tests.support.containers import DEADLINE_S, RuntimeFixture, logged
 
@@ -87,7 +87,7 @@ async def test_a_request_that_finds_no_descriptor_does_not_keep_the_supervisor(
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(os, "memfd_create", fail)
-    with pytest.raises(PortError, match="Too many open files"):
+    with pytest.raises(DriverError, match="Too many open files"):
         await port.runtime.start(port.launch("true", env=(f"LARGE={'x' * 100_000}",)))
     await until_dismissed(port)
 
@@ -104,7 +104,7 @@ async def test_a_start_without_its_log_server_makes_no_scope(
     monkeypatch.setattr(driver.systemd, "start_scope", start_scope)
     launch = port.launch("true", log_driver="syslog", log={"syslog-address": f"unix://{port.directory}/missing"})
     launch.spec["linux"]["cgroupsPath"] = f"system.slice:docker:{launch.container_id}"
-    with pytest.raises(PortError, match="failed to initialize logging driver"):
+    with pytest.raises(DriverError, match="failed to initialize logging driver"):
         await port.runtime.start(launch)
     assert not scopes
     await until_dismissed(port)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from engine.aggregates.values.container.config import HostConfig
 from engine.drivers.interfaces.runtime import ExecLaunch, Launch
 from engine.drivers.linux.supervisor.server.prefork import ROOM, WAIT_S
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.containers import RuntimeFixture
 
 pytestmark = [pytest.mark.root, pytest.mark.both_ways]
@@ -204,7 +204,7 @@ async def test_told_of_what_cannot_be(port: RuntimeFixture) -> None:
     async with attached(port, command):
         await until(lambda: near(namespace))
         port.runtime.prepare_exec(command)
-        with pytest.raises(PortError) as failed:
+        with pytest.raises(DriverError) as failed:
             await port.runtime.execute(command)
         assert failed.value.exit_code == 127
         await until(lambda: not near(namespace))

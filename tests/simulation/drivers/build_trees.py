@@ -20,7 +20,7 @@ from engine.aggregates.values.image.layers import chain_id as chain_id_of
 from engine.drivers.interfaces.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Claim, ImportedLayer, Layer, Progress
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.llb.keys import Selection
 from engine.llb.operations import Copy, FileAction, Stat
 from tests.simulation.drivers.storage import Part as Port
@@ -67,10 +67,10 @@ class SimulatedBuildTrees(Port):
         progress: Progress | None = None,
         preload: Sequence[str] = (),
     ) -> Received:
-        raise PortError("synchronize", "this machine has no clients that serve", fault=Fault.NOT_IMPLEMENTED)
+        raise DriverError("synchronize", "this machine has no clients that serve", kind=ErrorKind.NOT_IMPLEMENTED)
 
     async def send(self, tree: Tree, peer: Peer) -> None:
-        raise PortError("send", "this machine has no clients that serve", fault=Fault.NOT_IMPLEMENTED)
+        raise DriverError("send", "this machine has no clients that serve", kind=ErrorKind.NOT_IMPLEMENTED)
 
     async def archive(self, tree: Tree) -> AsyncIterator[bytes]:
         yield repr(sorted(self._files(tree).items())).encode()
@@ -89,7 +89,7 @@ class SimulatedBuildTrees(Port):
         return Disk(total=1 << 40, free=1 << 39)
 
     def secret_directory(self) -> NoReturn:
-        raise PortError("build", "simulated builds have no session, and so no secrets")
+        raise DriverError("build", "simulated builds have no session, and so no secrets")
 
     async def save(self, part: Part, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
         body = b"".join([chunk async for chunk in chunks])
@@ -98,7 +98,7 @@ class SimulatedBuildTrees(Port):
 
     @asynccontextmanager
     async def filling(self, part: Part) -> AsyncIterator[str]:
-        raise PortError("fill", "this machine has no directories", fault=Fault.NOT_IMPLEMENTED)
+        raise DriverError("fill", "this machine has no directories", kind=ErrorKind.NOT_IMPLEMENTED)
         yield ""
 
     async def write(self, part: Part, files: Mapping[str, bytes], mode: int = 0o644, mtime_ns: int = 0) -> None:
@@ -121,7 +121,7 @@ class SimulatedBuildTrees(Port):
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
         files = self._selected(tree, path)
         if not files:
-            raise PortError("list", f"lstat {path}: no such file or directory", fault=Fault.NOT_FOUND)
+            raise DriverError("list", f"lstat {path}: no such file or directory", kind=ErrorKind.NOT_FOUND)
         found = (Stat(path=name.rpartition("/")[2], size=len(body)) for name, body in sorted(files.items()))
         return tuple(one for one in found if fnmatch.fnmatch(one.path, pattern or "*"))
 
@@ -139,7 +139,7 @@ class SimulatedBuildTrees(Port):
         return min(self._files(first).keys() & self._files(second).keys(), default="")
 
     async def archive_time(self, part: Part) -> int:
-        raise PortError("read archive", "this machine's files have no times", fault=Fault.NOT_IMPLEMENTED)
+        raise DriverError("read archive", "this machine's files have no times", kind=ErrorKind.NOT_IMPLEMENTED)
 
     async def subtract(self, part: Part, lower: Tree, upper: Tree) -> None:
         await self.write(part, dict(self._files(upper).items() - self._files(lower).items()))
@@ -182,7 +182,7 @@ class SimulatedBuildTrees(Port):
     def _check(self, tree: Tree) -> None:
         for part in tree:
             if not part.startswith("sha256:") and part not in self.machine.parts:
-                raise PortError("build", f"layer {part} is not there any more", fault=Fault.NOT_FOUND)
+                raise DriverError("build", f"layer {part} is not there any more", kind=ErrorKind.NOT_FOUND)
 
     def _files(self, tree: Tree) -> dict[str, bytes]:
         return {path: body for part in tree for path, body in self.machine.parts.get(part, {}).items()}
@@ -198,7 +198,7 @@ class SimulatedBuildTrees(Port):
     def _copied(self, copy: Copy, source: Tree) -> dict[str, bytes]:
         found, wanted = self._selected(source, copy.src), copy.src.strip("/")
         if not found and not copy.empty_wildcard:
-            raise PortError("edit tree", f"lstat {copy.src}: no such file or directory", fault=Fault.NOT_FOUND)
+            raise DriverError("edit tree", f"lstat {copy.src}: no such file or directory", kind=ErrorKind.NOT_FOUND)
         place = copy.dest.strip("/")
         if list(found) == [wanted] and not copy.dest.endswith("/"):
             return {place: found[wanted]}

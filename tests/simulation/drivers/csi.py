@@ -9,7 +9,7 @@ import trio
 from engine.aggregates.values.swarm.cluster import CsiNode
 from engine.aggregates.values.swarm.cluster_volume import CsiVolume, VolumeInfo
 from engine.drivers.interfaces.csi import MountedVolume
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 PLUGIN = "san:latest"
 
@@ -46,7 +46,7 @@ class SimulatedStorage:
 
     async def create(self, volume: CsiVolume) -> VolumeInfo:
         if volume.settings.driver_opts.keys() - {"password"}:
-            raise PortError("create", "unknown parameter", fault=Fault.INVALID)
+            raise DriverError("create", "unknown parameter", kind=ErrorKind.INVALID)
         self._array.volumes.add(volume.settings.name)
         await self._answer("create")
         return VolumeInfo(volume_id=volume.settings.name, volume_context=volume.settings.driver_opts)
@@ -70,7 +70,7 @@ class SimulatedStorage:
 
     async def mount(self, volume: CsiVolume, context: Mapping[str, str]) -> MountedVolume:
         if (volume.info.volume_id, context.get("node")) not in self._array.attached:
-            raise PortError("mount", "not attached")
+            raise DriverError("mount", "not attached")
         self._array.mounted.add((volume.info.volume_id, self._node))
         await self._answer("mount")
         return MountedVolume(f"/published/{volume.id}")
@@ -82,4 +82,4 @@ class SimulatedStorage:
     async def _answer(self, call: str) -> None:
         await trio.sleep(self._call_s)
         if call in self._array.failing:
-            raise PortError(call, f"{call} has timed out")
+            raise DriverError(call, f"{call} has timed out")

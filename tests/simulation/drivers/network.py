@@ -13,7 +13,7 @@ from engine.aggregates.values.network.drivers import BRIDGED, DOCKERS
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import NO_NAMES, Join, NameRecord, NetworkInventory, NetworkSpec, OwnNames
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.simulation.drivers.runtime import namespace_of
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine
@@ -150,7 +150,7 @@ class SimulatedSandboxes:
         def find() -> int:
             process = self._machine.processes.get(pid)
             if process is None or process.namespace is None:
-                raise PortError("network", "the container is not running", errno=3)
+                raise DriverError("network", "the container is not running", errno=3)
             return process.namespace.enter()
 
         return await self._faults.perform(self._gate, "enter sandbox", find, prompt=True)
@@ -162,7 +162,7 @@ class SimulatedSandboxes:
         def find() -> str:
             process = self._machine.processes.get(pid)
             if process is None or process.namespace is None:
-                raise PortError("network", "the container is not running", errno=3)
+                raise DriverError("network", "the container is not running", errno=3)
             taken = process.namespace.interfaces
             return next(name for number in range(len(taken) + 1) if (name := f"{prefix}{number}") not in taken)
 
@@ -175,9 +175,9 @@ class SimulatedSandboxes:
             for join in joins:
                 if join.network.network_id[:12] not in machine.bridges:
                     words = f"network {join.network.network_id} has no bridge"
-                    raise PortError("join", words, fault=Fault.NOT_FOUND)
+                    raise DriverError("join", words, kind=ErrorKind.NOT_FOUND)
                 if join.interface in namespace.interfaces:
-                    raise PortError("join", "failed to set up container networking: file exists", errno=17)
+                    raise DriverError("join", "failed to set up container networking: file exists", errno=17)
             for join in joins:
                 endpoint = join.endpoint
                 bridge = join.network.network_id[:12]

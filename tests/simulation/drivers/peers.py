@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from engine.clock import Clock
 from engine.drivers.interfaces.peers import LOST_S, Caller, Channel, Credentials, PeerGone
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.peers.frames import HEAD_BYTES
 
 RETRANSMIT_S = 0.4
@@ -64,7 +64,7 @@ class SimulatedPeers:
         await trio.lowlevel.checkpoint()
         listener = _Listener(self, port or 40000 + len(self.switch.listeners))
         if self._dead or self.switch.listeners.setdefault((self.address, listener.port), listener) is not listener:
-            raise PortError("listen for other nodes", f"listen tcp {host}:{port}: bind: address already in use")
+            raise DriverError("listen for other nodes", f"listen tcp {host}:{port}: bind: address already in use")
         return listener
 
     async def connect(self, host: str, port: int, credentials: Credentials) -> Channel:

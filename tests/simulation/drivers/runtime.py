@@ -24,7 +24,7 @@ from engine.drivers.interfaces.runtime import (
     Sample,
     StreamEnd,
 )
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Behaviour, Key, Machine, Namespace, Process
 
@@ -94,8 +94,8 @@ class SimulatedRuntime:
         return done
 
     @staticmethod
-    def _lost(verb: str) -> PortError:
-        return PortError(verb, "the supervisor is not reachable", fault=Fault.UNAVAILABLE, retriable=True)
+    def _lost(verb: str) -> DriverError:
+        return DriverError(verb, "the supervisor is not reachable", kind=ErrorKind.UNAVAILABLE, retriable=True)
 
     # -- Runtime -------------------------------------------------------------------------------------------------------
 
@@ -115,12 +115,12 @@ class SimulatedRuntime:
                 words = f"run {launch.run} of {launch.container_id[:12]} was asked for beside run {running.key[1]}"
                 # The real driver refuses it, and an engine should not request it
                 self._machine.violations.append(words)
-                raise PortError("start", f"{PREFIX}container {launch.container_id} runs already", errno=17)
+                raise DriverError("start", f"{PREFIX}container {launch.container_id} runs already", errno=17)
             namespace = self._namespace(launch)
             arguments = list(launch.spec["process"]["args"])
             if arguments[:1] == ["nosuchcmd"]:
                 words = 'exec: "nosuchcmd": executable file not found in $PATH'
-                raise PortError("start", PREFIX + words, fault=Fault.INVALID, exit_code=127)
+                raise DriverError("start", PREFIX + words, kind=ErrorKind.INVALID, exit_code=127)
             if launch.container_id not in self._machine.rootfs | self._machine.parts.keys():
                 self._machine.violations.append(f"{launch.container_id[:12]} starts without a read-write layer")
             process = self._machine.spawn(key, Behaviour.of(arguments), namespace)
@@ -136,7 +136,7 @@ class SimulatedRuntime:
             if each["type"] == "network" and (found := re.fullmatch(r"/proc/(\d+)/ns/net", each.get("path", ""))):
                 donor = self._machine.processes.get(int(found[1]))
                 if donor is None:
-                    raise PortError("start", PREFIX + "no such process", exit_code=128)
+                    raise DriverError("start", PREFIX + "no such process", exit_code=128)
                 return donor.namespace
         return None
 
@@ -148,11 +148,11 @@ class SimulatedRuntime:
             first = self._machine.find(launch.container_id)
             if first is None:
                 words = f"{EXEC_PREFIX}container {launch.container_id} is not running"
-                raise PortError("execute", words, exit_code=128)
+                raise DriverError("execute", words, exit_code=128)
             arguments = list(launch.process["args"])
             if arguments[:1] == ["nosuchcmd"]:
                 words = EXEC_PREFIX + 'exec: "nosuchcmd": executable file not found in $PATH'
-                raise PortError("execute", words, fault=Fault.INVALID, exit_code=127)
+                raise DriverError("execute", words, kind=ErrorKind.INVALID, exit_code=127)
             key = (launch.container_id, first.key[1], launch.exec_id)
             process = self._machine.spawn(key, Behaviour.of(arguments), None)
             self._held[key] = process.pid
@@ -185,14 +185,14 @@ class SimulatedRuntime:
 
         def turn() -> None:
             if not self._machine.freeze(container_id, frozen=frozen):
-                raise PortError("freeze", f"container {container_id} is not running", fault=Fault.CONFLICT)
+                raise DriverError("freeze", f"container {container_id} is not running", kind=ErrorKind.CONFLICT)
 
         await self._faults.perform(self._gate, "freeze" if frozen else "thaw", turn)
 
     async def update(self, container_id: str, resources: Mapping[str, Any]) -> None:
         def write() -> None:
             if container_id not in self._machine.cgroups:
-                raise PortError("update", f"container {container_id} is not running", fault=Fault.CONFLICT)
+                raise DriverError("update", f"container {container_id} is not running", kind=ErrorKind.CONFLICT)
 
         await self._faults.perform(self._gate, "update", write)
 
@@ -301,7 +301,7 @@ def namespace_of(machine: Machine, fd: int) -> Namespace:
     for namespace in machine.living_namespaces():
         if os.fstat(namespace._reader).st_ino == inode:
             return namespace
-    raise PortError("network", "no such namespace", fault=Fault.NOT_FOUND)
+    raise DriverError("network", "no such namespace", kind=ErrorKind.NOT_FOUND)
 
 
 def _running(process: Process) -> Running:

@@ -14,7 +14,7 @@ from engine.aggregates.values.ids import ChainID, ContainerID, Digest, VolumeNam
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Change, Layer, StorageInventory
 from engine.drivers.interfaces.volume import Fill
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine
 
@@ -36,7 +36,7 @@ class SimulatedBlobs(Part):
     async def read(self, digest: Digest) -> bytes:
         def look() -> bytes:
             if digest not in self.machine.blobs:
-                raise PortError("read blob", f"no blob {digest}", fault=Fault.NOT_FOUND)
+                raise DriverError("read blob", f"no blob {digest}", kind=ErrorKind.NOT_FOUND)
             return self.machine.blobs[digest]
 
         return bytes(await self.perform("read blob", look))
@@ -183,8 +183,8 @@ class NoRegistry:
 
     async def manifest(self, reference: Any, credentials: Any) -> Any:
         await trio.sleep(0.2)
-        raise PortError("pull manifest", "dial tcp: no route to host", fault=Fault.UNAVAILABLE)
+        raise DriverError("pull manifest", "dial tcp: no route to host", kind=ErrorKind.UNAVAILABLE)
 
     async def blob(self, *arguments: Any) -> AsyncIterator[bytes]:
-        raise PortError("pull blob", "dial tcp: no route to host", fault=Fault.UNAVAILABLE)
+        raise DriverError("pull blob", "dial tcp: no route to host", kind=ErrorKind.UNAVAILABLE)
         yield b""  # makes this an asynchronous generator, like the port's

@@ -10,7 +10,7 @@ import trio
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.aggregates.values.swarm.data_path import DataPath, DataPeer, VirtualIPs
 from engine.drivers.interfaces.swarm import SwarmDrivers, VipUpdate
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.simulation.drivers.csi import SimulatedStorage
 
 
@@ -45,7 +45,7 @@ class SimulatedOverlays:
     async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def rebalance(self, updates: Sequence[VipUpdate]) -> Sequence[PortError | None]:
+    async def rebalance(self, updates: Sequence[VipUpdate]) -> Sequence[DriverError | None]:
         await trio.lowlevel.checkpoint()
         return [None] * len(updates)
 

@@ -12,7 +12,7 @@ import trio
 
 from engine.aggregates.values.swarm.cluster import Role
 from engine.drivers.interfaces.peers import Caller, Credentials, PeerGone
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.peers import certificates
 from engine.reactors.swarm.identity import utc
 from tests.simulation.drivers.peers import SimulatedPeers
@@ -103,11 +103,11 @@ async def test_no_reply_and_no_request_is_more_than_an_error(swarm: Swarm) -> No
 
     async with cfssl(swarm) as server:
         await go_external(swarm)
-        with pytest.raises(PortError, match="must not ask for names"):
+        with pytest.raises(DriverError, match="must not ask for names"):
             await authority.sign("n", 0, certificates.request_of(key, like=ROOT.trust.certificate))
         server.damage = damage
         for _ in range(200):
-            with contextlib.suppress(PortError):
+            with contextlib.suppress(DriverError):
                 signed = await authority.sign("n", 0, certificates.request_of(key))
                 assert certificates.signer_of(signed, [ROOT.trust.certificate]) == ROOT.trust
 

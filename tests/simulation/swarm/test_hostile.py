@@ -12,9 +12,18 @@ from engine.aggregates.swarm.membership import NodeAddresses
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.aggregates.values.swarm.cluster import Availability, CsiNode, NodeDescription
 from engine.drivers.interfaces.peers import Credentials
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.peers import certificates
-from engine.peers.frames import CALL_REPLY, ORDERS, AskToJoin, CallsHello, PeerGone, Report, SessionHello, TasksHello
+from engine.peers.frames import (
+    CALL_REPLY,
+    SESSION_MESSAGE,
+    AskToJoin,
+    CallsHello,
+    PeerGone,
+    Report,
+    SessionHello,
+    TasksHello,
+)
 from engine.peers.frames import Refused as RefusedFrame
 from engine.peers.secure import dial
 from engine.peers.server import CONNECTIONS_MAX, STRANGERS_MAX
@@ -78,7 +87,7 @@ async def test_a_worker_fills_neither_the_log_nor_the_port_and_takes_no_other_id
     for _ in range(CONNECTIONS_MAX):
         held.append((await identity_of(worker).dial(first.address)).frames)
         await held[-1].send(SessionHello())
-    assert isinstance(await held[-1].receive(ORDERS), RefusedFrame)
+    assert isinstance(await held[-1].receive(SESSION_MESSAGE), RefusedFrame)
     for frames in held:
         await frames.aclose()
 
@@ -113,7 +122,7 @@ async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: 
             frames = (await dial(stranger.peers, (first.address, 2377), Credentials())).frames
             async with contextlib.aclosing(frames):
                 await frames.send(AskToJoin("", b"", nowhere, Availability.ACTIVE))
-                await frames.receive(ORDERS)
+                await frames.receive(SESSION_MESSAGE)
 
     async def flood() -> None:
         while True:
@@ -129,7 +138,7 @@ async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: 
             async with contextlib.aclosing(frames):
                 await trio.sleep(0.02)  # the handshake of a manager that is further away
                 await frames.send(SessionHello())
-                await frames.receive(ORDERS)
+                await frames.receive(SESSION_MESSAGE)
         nursery.cancel_scope.cancel()
 
 
@@ -166,7 +175,7 @@ async def ask_for_guest(worker: Host, manager: Host, container_id: str) -> Guest
 async def test_only_a_node_that_may_get_tasks_adds_a_guest(swarm: Swarm) -> None:
     first, worker = swarm.hosts
     await must(first, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Attachable": True})
-    with patch.object(RemoteManagers, "connect", side_effect=PortError("connect", "the test has this connection")):
+    with patch.object(RemoteManagers, "connect", side_effect=DriverError("connect", "the test has this connection")):
         worker.die()
         await trio.sleep(2)
         assert (await ask_for_guest(worker, first, "a" * 64)).network_id

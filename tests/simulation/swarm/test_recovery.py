@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from engine.aggregates.swarm.node import DISK_FULL, NO_ASSIGNMENTS, STRANDED
-from engine.errors import PortError, Rejected
-from engine.planning.swarm.membership import AddressWishes
+from engine.errors import DriverError, Rejected
+from engine.planning.swarm.membership import AddressRequest
 from engine.reactors.swarm.manager.task_access import RemoteManagers
 from replay.cli.main import main as replay
 from tests.simulation.lives import IMAGE
@@ -129,7 +129,7 @@ async def test_a_manager_whose_port_is_closed_is_unreachable_everywhere_and_runs
 @given(1, 1)
 async def test_a_node_that_gets_no_assignments_is_down_and_its_tasks_go_elsewhere(swarm: Swarm) -> None:
     leader, worker = swarm.hosts
-    with patch.object(RemoteManagers, "connect", side_effect=PortError("connect", "refused")):
+    with patch.object(RemoteManagers, "connect", side_effect=DriverError("connect", "refused")):
         worker.die()
         await trio.sleep(1)
         await deploy(leader, "web", {"Replicated": {"Replicas": 2}})
@@ -243,10 +243,10 @@ async def test_a_restore_checks_the_backup_and_sets_the_present_log_aside(swarm:
     without_keys, backup = await back_up(first), await back_up(first, "--keys")
     await create(first, "later")
     with pytest.raises(Rejected, match="lacks the swarm's keys"):
-        await first.engine.restore_swarm(without_keys, AddressWishes(), b"")
+        await first.engine.restore_swarm(without_keys, AddressRequest(), b"")
     assert await configs(first) == {"saved", "later"}
     await second.stay_off()
-    lines = await first.engine.restore_swarm(backup, AddressWishes(advertise=first.address), b"")
+    lines = await first.engine.restore_swarm(backup, AddressRequest(advertise=first.address), b"")
     assert "nodes: 3, services: 0, networks: 1, secrets: 0, configs: 1" in lines[0]
     assert lines[2] == "These managers must leave the swarm and join it again: host2."
     assert len(list(first.disk.glob("before-restore-*/cluster/events.db"))) == 1

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.simulation.drivers.peers import SimulatedPeers
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, must
@@ -187,7 +187,7 @@ async def test_a_data_root_from_when_its_manager_was_alone_reports_the_split(swa
 @given(1)
 async def test_a_manager_whose_port_is_taken_does_not_record_a_fork(swarm: Swarm) -> None:
     [only] = swarm.hosts
-    with patch.object(SimulatedPeers, "listen", side_effect=PortError("listen", "address already in use")):
+    with patch.object(SimulatedPeers, "listen", side_effect=DriverError("listen", "address already in use")):
         only.die()
         await trio.sleep(1)
         with pytest.raises(Refused, match="address already in use"):

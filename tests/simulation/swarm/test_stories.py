@@ -15,7 +15,7 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.swarm.cluster import ClusterForked
 from engine.aggregates.swarm.node import NodeWentDown, ReportNodeDown
 from engine.api.serializers.swarm import local_info
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.cluster_keys import KeyFile
 from engine.peers.frames import OLD_HISTORY
 from engine.raft.node import NotLeading
@@ -450,7 +450,7 @@ async def test_an_outage_ends_when_the_manager_leaves(swarm: Swarm) -> None:
 async def test_a_join_does_not_succeed_if_the_node_fails_after_its_admission(swarm: Swarm) -> None:
     async def fail() -> None:
         await trio.sleep(1)
-        raise PortError("take part", "no space left on device")
+        raise DriverError("take part", "no space left on device")
 
     @contextlib.asynccontextmanager
     async def failing(worker: Worker) -> AsyncIterator[Worker]:

@@ -54,7 +54,7 @@ def context(**changes: Any) -> ApiContext:
         "entropy": SystemEntropy(),
         "host": LinuxHost(),
         "facts": RuleFacts(cpus=frozenset({0})),
-        "ports": SimpleNamespace(
+        "drivers": SimpleNamespace(
             networks=SimpleNamespace(drivers=DOCKERS), devices=LinuxHostDevices(), plugins=HostPlugins(())
         ),
         "engine_id": "b3c1f3a2-0000-4000-8000-000000000000",

@@ -12,7 +12,7 @@ from engine.aggregates.values.container.config import (
     PortBinding,
 )
 from engine.aggregates.values.network.endpoint_options import SYSCTLS
-from engine.api.creation_networks import NetworkWishes, networks_as_meant
+from engine.api.creation_networks import NetworkRequests, networks_as_meant
 from engine.errors import Rejected
 
 MAC = "02:42:ac:11:00:99"
@@ -21,7 +21,7 @@ OTHER = "02:42:ac:11:00:98"
 
 def meant(
     version: tuple[int, int], mode: str = "", *, mac: str = "", sysctls: dict[str, str] | None = None, **given: object
-) -> NetworkWishes:
+) -> NetworkRequests:
     """given: settings of endpoints, by network."""
     endpoints = {name: EndpointConfig(**each) for name, each in given.items()}  # type: ignore[arg-type]
     return networks_as_meant(
@@ -32,7 +32,7 @@ def meant(
     )
 
 
-def macs(requests: NetworkWishes) -> dict[str, str]:
+def macs(requests: NetworkRequests) -> dict[str, str]:
     assert requests.config.mac_address == ""
     return {name: each.mac_address for name, each in (requests.networking.endpoints_config or {}).items() if each}
 

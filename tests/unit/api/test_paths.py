@@ -17,7 +17,7 @@ PATHS = [line.split() for line in (Path(__file__).parent / "paths-v1.53.txt").re
 
 @pytest.fixture(scope="module")
 def app() -> EngineApp:
-    return create_app(context(ports=SimpleNamespace(files=None)))
+    return create_app(context(drivers=SimpleNamespace(files=None)))
 
 
 def found(app: EngineApp, method: str, path: str) -> tuple[str, dict[str, str]]:

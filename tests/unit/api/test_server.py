@@ -24,7 +24,7 @@ from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import Emit, json_stream, progress_stream
 from engine.api.params import Query, cause_of
 from engine.drivers.linux.host.facts import LinuxHost
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from tests.support.servers.registry import tool
 from tests.unit.api.harness import Client, Served, connected, in_thread, served
 
@@ -90,7 +90,7 @@ def errors_routes(app: EngineApp) -> None:
             case "not/modified":
                 raise Rejected(Reason.NOT_MODIFIED, "")
             case "disk":
-                raise PortError("write", "no space left on device", fault=Fault.DISK_FULL)
+                raise DriverError("write", "no space left on device", kind=ErrorKind.DISK_FULL)
             case "group":
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(refuse)
@@ -334,7 +334,7 @@ class Endless:
                 if how == "early":
                     raise Rejected(Reason.NOT_FOUND, "no such image")
                 await emit({"status": "half"})
-                raise PortError("pull", "connection lost", fault=Fault.UNAVAILABLE)
+                raise DriverError("pull", "connection lost", kind=ErrorKind.UNAVAILABLE)
 
             return await progress_stream(produce)
 

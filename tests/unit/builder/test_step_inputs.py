@@ -11,7 +11,7 @@ import trio
 
 from engine.builder.results import Result, together
 from engine.builder.solver.step_inputs import Readings, announce_readings
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.llb.graph import vertex
 from engine.llb.keys import Selection, recipe
 from engine.llb.operations import Copy, File, FileAction, Input
@@ -35,7 +35,7 @@ class Project:
         self.tasks.append(paths)
         await trio.lowlevel.checkpoint()
         if "loop" in paths:
-            raise PortError("digest", "too many levels of symbolic links")
+            raise DriverError("digest", "too many levels of symbolic links")
         return ["" if path == "missing" else f"digest of {path}" for path in paths]
 
     async def read(self, path: str) -> str:
@@ -54,5 +54,5 @@ async def test_all_digests_of_a_context_take_one_task() -> None:
 async def test_an_error_fails_only_the_step_that_reads_the_file(path: str, message: str) -> None:
     project = Project("a", path)
     assert await project.read("a") == "digest of a"
-    with pytest.raises(PortError, match=message):
+    with pytest.raises(DriverError, match=message):
         await project.read(path)

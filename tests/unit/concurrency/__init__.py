@@ -1,1 +1,1 @@
-"""Fault isolation and tasks."""
+"""ErrorKind isolation and tasks."""

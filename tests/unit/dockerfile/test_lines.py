@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from engine.dockerfile.syntax.directives import directive, syntax
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.lines import LINE_LENGTH_MAX, Line, parse
 
 
@@ -81,9 +81,9 @@ def test_directives_stand_before_everything_else() -> None:
     found = directive("check", b"#!/usr/bin/env x\n# syntax=a\n# Check = skip=all ; x \nFROM a")
     assert found is not None
     assert (found.value, found.ranges[0].start.line) == ("skip=all ; x", 3)
-    with pytest.raises(Fault, match="only one escape parser directive can be used"):
+    with pytest.raises(DockerfileSyntaxError, match="only one escape parser directive can be used"):
         parse(b"# escape=`\n# escape=`\nRUN a")
-    with pytest.raises(Fault, match="invalid escape token 'x'"):
+    with pytest.raises(DockerfileSyntaxError, match="invalid escape token 'x'"):
         parse(b"# escape=x\nRUN a")
 
 
@@ -102,7 +102,7 @@ def test_comments_above_belong_to_the_instruction() -> None:
 
 def test_lines_have_a_longest_length() -> None:
     text = b"RUN a\nRUN " + b"x" * LINE_LENGTH_MAX
-    with pytest.raises(Fault, match="dockerfile line greater than max allowed size of 65535"):
+    with pytest.raises(DockerfileSyntaxError, match="dockerfile line greater than max allowed size of 65535"):
         parse(text)
 
 
@@ -110,5 +110,5 @@ def test_bytes_that_are_no_text_stay_in_heredocs() -> None:
     (line,) = parse(b"COPY <<a /x\n\xff\na\n").lines
     assert line.heredocs[0].content.encode(errors="surrogateescape") == b"\xff\n"
     assert parse(b"MAINTAINER Andr\xe9").lines[0].arguments.values == ("Andr\ufffd",)
-    with pytest.raises(Fault, match="invalid UTF-8"):
+    with pytest.raises(DockerfileSyntaxError, match="invalid UTF-8"):
         parse(b"RUN \xff")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from engine.dockerfile.syntax.errors import Fault
+from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.shell_words import LENGTH_MAX, Rules, expand
 
 ENVIRONMENT = {"a": "one", "empty": "", "path": "/usr/lib/libc.so.6", "é": "accent", "stars": "a*b*c", "two": "x  y"}
@@ -69,7 +69,7 @@ def test_words_are_split_after_variables(text: str, expected: tuple[str, ...]) -
     ],
 )
 def test_faults_are_in_buildkits_words(text: str, words: str) -> None:
-    with pytest.raises(Fault) as raised:
+    with pytest.raises(DockerfileSyntaxError) as raised:
         expand(text, ENVIRONMENT)
     assert raised.value.message.partition('": ')[2] == words
 
@@ -89,10 +89,10 @@ def test_rules() -> None:
 
 def test_a_small_text_cannot_make_a_large_one() -> None:
     big = {"a": "x" * (LENGTH_MAX // 2)}
-    with pytest.raises(Fault, match="longer than"):
+    with pytest.raises(DockerfileSyntaxError, match="longer than"):
         expand("$a$a$a", big)
-    with pytest.raises(Fault, match="longer than"):
+    with pytest.raises(DockerfileSyntaxError, match="longer than"):
         expand("${a//x/" + "y" * 10_000 + "}", big)
-    with pytest.raises(Fault, match="more than 64 nested substitutions"):
+    with pytest.raises(DockerfileSyntaxError, match="more than 64 nested substitutions"):
         expand("${a+" * 20_000, big)
     assert len(expand("${a//*x*x*x*x*x*x*x*z/y}", big).text) == LENGTH_MAX // 2

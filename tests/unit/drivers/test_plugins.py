@@ -25,7 +25,7 @@ from engine.drivers.linux.network.sandbox.joining import configuration, identity
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.client import decode
 from engine.drivers.plugins.networks import RemoteNetworks
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.plugins.servers import Stub
 
 
@@ -48,7 +48,7 @@ async def test_plugins_are_found_by_their_files_and_activated_once(folder: Path)
         assert (plugins.active(VOLUME), len(stub.calls)) == (("a", "b", "c"), 3)
         assert stub.headers["Accept"] == "application/vnd.docker.plugins.v1.2+json"
         for name, words in (("a", "does not provide"), ("d", "invalid plugin file"), ("a/a", "not found")):
-            with pytest.raises(PortError, match=words):
+            with pytest.raises(DriverError, match=words):
                 await plugins.find(name, LOG)
 
 
@@ -57,15 +57,15 @@ async def test_a_broken_plugin_fails_only_its_call(folder: Path) -> None:
     with stub.serving(folder / "a.sock"):
         for answer in (b"", b"noise\r\n\r\n", head + b"[" * 100_000, head + b" " * (2 << 20) + b"{}", {"err": "no"}):
             stub.methods["Get"] = lambda _: answer
-            with pytest.raises(PortError, match="^VolumeDriver.Get: "):
+            with pytest.raises(DriverError, match="^VolumeDriver.Get: "):
                 await plugins.call("a", "VolumeDriver.Get", {}, Answer)
-    with pytest.raises(PortError, match="cannot connect"):
+    with pytest.raises(DriverError, match="cannot connect"):
         await plugins.call("a", "VolumeDriver.Get", {}, Answer)
 
 
 @given(st.sampled_from([200, 404, 500]), st.binary() | st.from_regex(rb'\{"[eE]rr":(null|\d+|".*"|\[\])\}'))
 def test_any_response_is_an_answer_or_an_error(status: int, body: bytes) -> None:
-    with contextlib.suppress(PortError):
+    with contextlib.suppress(DriverError):
         assert decode("Get", status, body, Answer) == Answer()
 
 
@@ -90,10 +90,10 @@ def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer:
 
     async def attach() -> None:
         plugins, options = RemoteNetworks(SimpleNamespace(find=None, call=call)), EndpointOptions()
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             await plugins.request_address("a", "", "", {})
             await plugins.request_pool(IpamDriver(name="a", address_space=""), Pool(subnet=""), {}, six=False)
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             made = await plugins.create_endpoint(
                 "a", Endpoint(endpoint_id="e", network_id="n", container_id=""), options
             )
@@ -109,7 +109,7 @@ def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer:
 
 @given(st.lists(st.binary() | st.integers(1, 20).map(lambda size: b"\x10" + b"\xff" * size + b"\x01")), st.binary())
 def test_any_log_of_a_plugin_is_entries_or_an_error(entries: list[bytes], rest: bytes) -> None:
-    with contextlib.suppress(PortError):
+    with contextlib.suppress(DriverError):
         LocalFormat().plugin_entries(b"".join(len(each).to_bytes(4) + each for each in entries) + rest)
 
 
@@ -119,6 +119,6 @@ async def test_a_managed_plugin_cannot_lead_a_call_to_a_socket_of_the_host(folde
     with Stub(Get=lambda _: {}).serving(own):
         await plugins.call("a", "VolumeDriver.Get", {}, Answer)
     own.symlink_to(folder / "host.sock")
-    with Stub().serving(folder / "host.sock") as host, pytest.raises(PortError, match="not a socket"):
+    with Stub().serving(folder / "host.sock") as host, pytest.raises(DriverError, match="not a socket"):
         await plugins.call("a", "VolumeDriver.Get", {}, Answer)
     assert not host.calls

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from engine.drivers.linux.host.process_table import LISTINGS_MAX, ProcessTable, table
-from engine.errors import PortError
+from engine.errors import DriverError
 
 
 def test_the_last_column_takes_what_is_left_over() -> None:
@@ -27,18 +27,18 @@ def test_threads_go_with_their_process() -> None:
     [("USER CMD\nroot sh\n", "Couldn't find PID field in ps output"), ("PID CMD\nx sh\n", "Unexpected pid 'x'")],
 )
 def test_output_that_can_not_be_read_is_said(output: str, words: str) -> None:
-    with pytest.raises(PortError) as caught:
+    with pytest.raises(DriverError) as caught:
         table(output, {1})
     assert caught.value.message == words
 
 
 async def test_a_column_may_not_pose_as_the_pid() -> None:
-    with pytest.raises(PortError, match='specifying "comm=PID" is not allowed'):
+    with pytest.raises(DriverError, match='specifying "comm=PID" is not allowed'):
         await ProcessTable().rows("-o comm=PID", (os.getpid(),))
 
 
 async def test_what_ps_refuses_is_told_in_its_words() -> None:
-    with pytest.raises(PortError, match="^ps: .*nonsense"):
+    with pytest.raises(DriverError, match="^ps: .*nonsense"):
         await ProcessTable().rows("-o nonsense", (os.getpid(),))
 
 

@@ -13,7 +13,7 @@ from engine.aggregates.values.image.reference import parse
 from engine.drivers.registry.auth import CHALLENGES_LENGTH_MAX, challenges
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.drivers.registry.session import Ask, Session
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.support.plugins.servers import Stub
 
 
@@ -28,7 +28,7 @@ async def test_a_password_for_one_repository_does_not_lock_the_others() -> None:
 
     with stub.serving(listener):
         async with contextlib.aclosing(Session(RegistryPolicy())) as session, contextlib.AsyncExitStack() as stack:
-            with pytest.raises(PortError, match="no basic auth credentials"):
+            with pytest.raises(DriverError, match="no basic auth credentials"):
                 await session.open(stack, ask("private"))
             assert (await session.open(stack, ask("public"))).status_code == 200
 
@@ -42,5 +42,5 @@ def test_a_long_challenge_is_parsed_in_linear_time(piece: str) -> None:
 
 
 def test_a_challenge_beyond_the_limit_is_refused() -> None:
-    with pytest.raises(PortError, match="WWW-Authenticate is longer than"):
+    with pytest.raises(DriverError, match="WWW-Authenticate is longer than"):
         challenges(httpx.Response(401, headers={"WWW-Authenticate": "Bearer " + "a" * 32_000}))

@@ -15,7 +15,7 @@ import trio
 import trio.testing
 
 from engine.aggregates.decider import Recorded
-from engine.errors import Fault, PortError, Rejected
+from engine.errors import DriverError, ErrorKind, Rejected
 from engine.eventlog.write.application import LogOptions
 from engine.eventlog.write.committer import Settle
 from replay.verify.hash_chain import verify
@@ -93,12 +93,12 @@ async def test_a_refusal_answers_once_what_it_was_decided_on_is_durable(tmp_path
 
         async def failing_commit(stored: object, settle: Settle, segments: object = ()) -> None:
             await disk.wait()
-            settle(PortError("append", "no room", fault=Fault.DISK_FULL))
+            settle(DriverError("append", "no room", kind=ErrorKind.DISK_FULL))
 
         application._committer.commit = failing_commit
 
         async def end() -> None:
-            with pytest.raises(PortError):
+            with pytest.raises(DriverError):
                 await application.execute(End(name="a"), cause=CAUSE)
             application._committer.commit = commit
 
@@ -260,18 +260,18 @@ async def test_on_a_full_disk_calls_fail_and_nothing_they_decided_remains(tmp_pa
         assert pages is not None
         pages.execute("PRAGMA page_count")
         pages.execute(f"PRAGMA max_page_count={pages.fetchone()[0]}")
-        failures: list[PortError] = []
+        failures: list[DriverError] = []
 
         async def write(name: str) -> None:
             try:
                 await application.execute(Add(name=name, amount=50), cause=CAUSE)
-            except PortError as error:
+            except DriverError as error:
                 failures.append(error)
 
         async with trio.open_nursery() as nursery:
             for name in ("a", "b", "c"):
                 nursery.start_soon(write, name)
-        assert [error.fault for error in failures] == [Fault.DISK_FULL] * 3
+        assert [error.kind for error in failures] == [ErrorKind.DISK_FULL] * 3
         assert application.position == 1
         assert application.state(COUNTER, "a").total == 1
         assert totals.totals == {"a": 1}
@@ -285,7 +285,7 @@ def test_a_disk_that_refuses_to_grow_the_file_loses_nothing_that_was_acknowledge
         """
         import resource, sys, trio
         from pathlib import Path
-        from engine.errors import PortError
+        from engine.errors import DriverError
         from tests.support.models.counter import CAUSE, COUNTER, Add, counters
 
         async def main():
@@ -296,7 +296,7 @@ def test_a_disk_that_refuses_to_grow_the_file_loses_nothing_that_was_acknowledge
                     while True:
                         await application.execute(Add(name="a", amount=10), cause=CAUSE)
                         acknowledged += 10
-                except PortError as error:
+                except DriverError as error:
                     print(acknowledged, application.state(COUNTER, "a").total, flush=True)
                 resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
                 await application.execute(Add(name="a", amount=10), cause=CAUSE)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from engine.entropy import SystemEntropy
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.cluster_keys import KeyFile, Locked, NodeKeys, Sealer, parse_unlock_key, readable
 
 KEYS = NodeKeys(values=b"v" * 32, node=b"a private key", certificate=b"a certificate", roots=("a root",))
@@ -31,7 +31,7 @@ def test_a_locked_file_wants_the_right_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize("data", [b"", b"\x92\xc2", b"rubbish"])
 def test_a_damaged_file_is_told_as_such(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "keys").write_bytes(data)
-    with pytest.raises(PortError, match="can not be read"):
+    with pytest.raises(DriverError, match="can not be read"):
         KeyFile(tmp_path / "keys", SystemEntropy()).read()
 
 
@@ -41,7 +41,7 @@ def test_values_are_sealed_for_their_cluster() -> None:
     sealed = sealer.seal(b"secret")
     assert b"secret" not in sealed.box
     assert sealer.open(sealed) == b"secret"
-    with pytest.raises(PortError, match="damaged"):
+    with pytest.raises(DriverError, match="damaged"):
         Sealer(UNLOCK, SystemEntropy()).open(sealed)
 
 

@@ -22,12 +22,12 @@ def names(fold: object) -> set[str]:
 
 
 def test_a_changed_aggregate_costs_nothing_of_another() -> None:
-    assert "image/image.py" in names(BY_NAME["image"])
-    assert "image/image.py" not in names(BY_NAME["container"]) | names(BY_NAME["network"]) | names(Networks)
+    assert "aggregates/image/image.py" in names(BY_NAME["image"])
+    assert "aggregates/image/image.py" not in names(BY_NAME["container"]) | names(BY_NAME["network"]) | names(Networks)
 
 
 def test_rules_that_only_decide_do_not_change_states() -> None:
-    assert {"aggregates/container/state.py", "values/container/config.py"} <= names(BY_NAME["container"])
+    assert {"aggregates/container/state.py", "aggregates/values/container/config.py"} <= names(BY_NAME["container"])
     assert "aggregates/container/decide.py" not in names(BY_NAME["container"])
 
 

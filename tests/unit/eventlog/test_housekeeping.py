@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.write import log_file as module
 from engine.eventlog.write import recorder
 from engine.eventlog.write.application import LogOptions
@@ -135,7 +135,7 @@ async def test_nothing_is_appended_to_a_log_whose_end_does_not_prove_itself(tmp_
     with sqlite3.connect(tmp_path / "events.db") as database:
         database.execute(statement)
     database.close()
-    with pytest.raises(PortError, match="damaged"):
+    with pytest.raises(DriverError, match="damaged"):
         async with counters(tmp_path).running():
             pass
 

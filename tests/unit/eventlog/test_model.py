@@ -13,7 +13,7 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.eventlog.write.application import Application, LogOptions
 from replay.verify.hash_chain import verify
 from tests.support.models.counter import CAUSE, COUNTER, Add, CounterState, End, Totals, counters
@@ -91,7 +91,7 @@ async def run(application: Application, group: Group, model: dict[str, CounterSt
             try:
                 await application.execute(*requests, cause=CAUSE)
                 outcome[index] = True
-            except (Rejected, PortError):
+            except (Rejected, DriverError):
                 outcome[index] = False
 
     before = application.position
@@ -104,7 +104,7 @@ async def run(application: Application, group: Group, model: dict[str, CounterSt
         with_nothing = Add(name=name, amount=0)
         try:
             await application.execute(with_nothing, cause=CAUSE)
-        except (Rejected, PortError):
+        except (Rejected, DriverError):
             pass
     limit_pages(application, full=False)
     while application._writer.busy:

@@ -11,7 +11,7 @@ import trio
 
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.entropy import SystemEntropy
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.eventlog.vault import Vault
 
 OWNER = "container:4f5e"
@@ -40,17 +40,17 @@ async def test_erasing_a_key_erases_its_values_and_no_others_and_leaves_no_key_i
         assert any(key in path.read_bytes() for path in tmp_path.iterdir())
         await keys.erase(OWNER)
         await keys.erase(OWNER)
-        with pytest.raises(PortError) as caught:
+        with pytest.raises(DriverError) as caught:
             keys.open(sealed)
-        assert caught.value.fault is Fault.NOT_FOUND
+        assert caught.value.kind is ErrorKind.NOT_FOUND
         assert keys.open(other) == b"two"
         assert not any(key in path.read_bytes() for path in tmp_path.iterdir())
         fresh = await keys.seal(OWNER, b"three")
         assert keys.open(fresh) == b"three"
-        with pytest.raises(PortError):
+        with pytest.raises(DriverError):
             keys.open(sealed)
     async with vault(tmp_path).running() as keys:
-        with pytest.raises(PortError):
+        with pytest.raises(DriverError):
             keys.open(sealed)
 
 
@@ -59,9 +59,9 @@ async def test_a_value_does_not_open_for_another_owner_or_when_a_byte_changed(tm
         sealed = await keys.seal(OWNER, b"one")
         other = await keys.seal("container:77", b"two")
         for box in (other.box, sealed.box[:-1] + bytes([sealed.box[-1] ^ 1]), b"", b"short"):
-            with pytest.raises(PortError):
+            with pytest.raises(DriverError):
                 keys.open(EncryptedValue(owner=OWNER, box=box))
-        with pytest.raises(PortError):
+        with pytest.raises(DriverError):
             keys.open(msgspec.structs.replace(sealed, owner="container:77"))
 
 
@@ -93,20 +93,20 @@ async def test_on_a_full_disk_nothing_is_sealed_with_a_key_that_is_not_stored(tm
         await keys.seal("container:0", b"x")
         pages = keys._opened.execute("PRAGMA page_count").fetchone()[0]
         keys._opened.execute(f"PRAGMA max_page_count={pages}")
-        faults: list[Fault] = []
+        faults: list[ErrorKind] = []
         sealed_for = {"container:0"}
 
         async def seal(owner: str) -> None:
             try:
                 await keys.seal(owner, b"x")
                 sealed_for.add(owner)  # the last page had some free space
-            except PortError as error:
-                faults.append(error.fault)
+            except DriverError as error:
+                faults.append(error.kind)
 
         async with trio.open_nursery() as nursery:
             for number in range(100):
                 nursery.start_soon(seal, f"container:{number}" + "f" * 60)
-        assert faults == [Fault.DISK_FULL] * (101 - len(sealed_for))
+        assert faults == [ErrorKind.DISK_FULL] * (101 - len(sealed_for))
         assert len(faults) > 10
         keys._opened.execute("PRAGMA max_page_count=1073741823")
         sealed = await keys.seal("container:7" + "f" * 60, b"later")

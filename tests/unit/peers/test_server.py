@@ -20,9 +20,9 @@ from engine.peers.frames import (
     CALL,
     CALL_REPLY,
     FIRST_FRAME,
-    ORDERS,
     REPORT,
     ROOT_REPLY,
+    SESSION_MESSAGE,
     STRANGER_BYTES_MAX,
     Answer,
     AskRoot,
@@ -152,7 +152,7 @@ async def test_silent_connections_lock_no_node_out() -> None:
             await stream.aclose()
 
 
-@pytest.mark.parametrize("decoder", [FIRST_FRAME, ROOT_REPLY, CALL_REPLY, REPORT, ORDERS])
+@pytest.mark.parametrize("decoder", [FIRST_FRAME, ROOT_REPLY, CALL_REPLY, REPORT, SESSION_MESSAGE])
 async def test_no_bytes_are_more_than_an_error(decoder: msgspec.msgpack.Decoder) -> None:
     draw = random.Random(7)
     whole = bytearray(msgspec.msgpack.encode(Call(7, b"request")))

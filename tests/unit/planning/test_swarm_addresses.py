@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.errors import Rejected
 from engine.planning.swarm.membership import (
-    AddressWishes,
+    AddressRequest,
     InitSwarm,
     address_pools,
     is_address,
@@ -48,7 +48,7 @@ def test_addresses_are_found_as_by_dockerd(
     wishes: dict[str, str], interfaces: tuple[HostInterface, ...], expected: tuple[str, str, str] | str
 ) -> None:
     """SWM-01."""
-    asked = AddressWishes(**wishes)
+    asked = AddressRequest(**wishes)
     if isinstance(expected, str):
         with pytest.raises(Rejected) as refused:
             node_addresses(asked, interfaces)
@@ -62,7 +62,7 @@ def test_addresses_are_found_as_by_dockerd(
 def test_any_text_is_an_address_or_refused(text: str) -> None:
     """SWM-01."""
     try:
-        node_addresses(AddressWishes(listen=text, advertise=text), (LO, ETH0))
+        node_addresses(AddressRequest(listen=text, advertise=text), (LO, ETH0))
     except Rejected:
         return
     assert 0 <= split_address(text, 2377)[1] <= 65535

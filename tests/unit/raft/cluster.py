@@ -24,7 +24,7 @@ from typing import Any
 import trio
 import trio.testing
 
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.write.application import LogOptions
 from engine.raft.cluster_log import ENTRY_BYTES, ClusterLog, Member
 from engine.raft.core.messages import AnyMessage, PeerID
@@ -67,7 +67,7 @@ class Wire:
             with trio.move_on_after(0.05):
                 await done.wait()
             if not other.wire.alive or not network.reaches(self.me, manager):
-                raise PortError("call the leader", "the connection was lost")
+                raise DriverError("call the leader", "the connection was lost")
         await network.delay()
         return answered[0]
 
@@ -235,7 +235,7 @@ class Clients:
                 self.asked += 1
                 await log.execute(Add(name="all"), cause=CAUSE)
                 self.acknowledged += 1
-        except PortError:
+        except DriverError:
             self.unknown += not reads
             return
         if not manager.wire.alive:

@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from engine.errors import Fault, LogDamaged, PortError, Rejected
+from engine.errors import DriverError, ErrorKind, LogDamaged, Rejected
 from engine.eventlog.codec import EventCodec
 from engine.raft.core.messages import Change, ChangeKind, PeerID
 from engine.raft.force_new_cluster import force_new_cluster
@@ -76,12 +76,12 @@ async def test_without_a_majority_writes_say_so_and_what_is_known_can_be_read(
         await net.settle()
         for member in (2, 3) if leader.log.id == 1 else (1, 5 - leader.log.id):
             net.kill(member)
-        with pytest.raises(PortError, match="whether it was carried out is not known"):
+        with pytest.raises(DriverError, match="whether it was carried out is not known"):
             await leader.log.execute(Add(name="a"), cause=CAUSE)
-        with pytest.raises(PortError, match="does not have a leader") as caught:
+        with pytest.raises(DriverError, match="does not have a leader") as caught:
             await leader.log.execute(Add(name="a"), cause=CAUSE)
-        assert caught.value.fault is Fault.UNAVAILABLE
-        with pytest.raises(PortError, match="does not have a leader"):
+        assert caught.value.kind is ErrorKind.UNAVAILABLE
+        with pytest.raises(DriverError, match="does not have a leader"):
             await leader.log.read_index()
         assert leader.log.application.state(COUNTER, "a").total == 1
 
@@ -196,7 +196,7 @@ async def test_a_leader_says_which_command_it_does_not_know(tmp_path: Path, auto
         leader = await net.leader()
         follower = next(one for one in net.up.values() if one is not leader)
         del leader.log._types["counter.End"]
-        with pytest.raises(PortError, match=r"no counter\.End: upgrade all managers"):
+        with pytest.raises(DriverError, match=r"no counter\.End: upgrade all managers"):
             await follower.log.execute(End(name="a"), cause=CAUSE)
 
 
@@ -214,7 +214,7 @@ async def test_a_manager_that_was_removed_is_not_needed_any_more(tmp_path: Path,
         alone = await net.start(new.log.id)
         await alone.log.execute(Add(name="a"), cause=CAUSE)
         assert alone.log.node.configuration.voters == (alone.log.id,)
-        with pytest.raises(PortError, match="removed all voters"):
+        with pytest.raises(DriverError, match="removed all voters"):
             await alone.log.node.change(Change(ChangeKind.REMOVE, alone.log.id))
 
 

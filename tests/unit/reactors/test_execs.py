@@ -9,7 +9,7 @@ import trio
 
 from engine.aggregates.container.exec import ExecState, ExecStatus, RemoveExec
 from engine.aggregates.values.ids import ContainerID, ExecID
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.reactors.container.exec import SWEEP_INTERVAL_S, ExecReactor, overdue
 
 SECOND = 1_000_000_000
@@ -37,7 +37,7 @@ def test_an_exec_is_kept_for_five_minutes_after_its_end() -> None:
 
 async def test_a_sweep_that_the_log_has_no_room_for_comes_again(autojump_clock: object) -> None:
     removed: list[str] = []
-    refusals = [PortError("append to the log", "no space left on device", fault=Fault.DISK_FULL, retriable=True)]
+    refusals = [DriverError("append to the log", "no space left on device", kind=ErrorKind.DISK_FULL, retriable=True)]
 
     async def report(reactor: str, correlation: str, command: RemoveExec) -> None:
         if refusals:
@@ -52,7 +52,7 @@ async def test_a_sweep_that_the_log_has_no_room_for_comes_again(autojump_clock: 
         views=SimpleNamespace(containers=[], execs=[exec_of("old", ExecStatus.EXITED, ended_s=300)]),
         clock=SimpleNamespace(now_ns=lambda: NOW),
         pump=SimpleNamespace(subscribe=nothing),
-        ports=SimpleNamespace(runtime=None),
+        drivers=SimpleNamespace(runtime=None),
         report=report,
     )
     reactor = ExecReactor(cast("Any", reactor_context), cast("Any", None))

@@ -51,7 +51,7 @@ async def test_a_network_that_is_removed_while_it_is_made_again_leaves_no_bridge
         application=SimpleNamespace(state=lambda kind, key: states[key]),
         views=SimpleNamespace(networks=[READY]),
         pump=SimpleNamespace(subscribe=removal),
-        ports=SimpleNamespace(networks=bridges),
+        drivers=SimpleNamespace(networks=bridges),
         report=report,
     )
     reactor = NetworkReactor(cast("Any", reactor_context), pytest.fail, unrestored=[READY.network_id])

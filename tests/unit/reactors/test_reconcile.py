@@ -14,7 +14,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.runtime import Exit, Inventory, Running
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.reactors.recovery.reconcile import ATTEMPTS, Finding, Reconcile, compare
 from tests.unit.aggregates.container import lives
 
@@ -137,7 +137,7 @@ def test_an_exec_of_a_container_is_not_its_process() -> None:
 class Refusing:
     """A runtime without containers, and its drift. Listing them fails this many times."""
 
-    def __init__(self, *refusals: PortError) -> None:
+    def __init__(self, *refusals: DriverError) -> None:
         self.refusals = list(refusals)
 
     async def list(self) -> Inventory:
@@ -158,16 +158,16 @@ class Refusing:
     def recovery(self) -> Reconcile:
         views = SimpleNamespace(containers=[], networks=[], execs=[])
         ports = SimpleNamespace(runtime=self, networks=self, resolver=self)
-        reactor_context = SimpleNamespace(views=views, clock=SimpleNamespace(now_ns=lambda: 0), ports=ports)
+        reactor_context = SimpleNamespace(views=views, clock=SimpleNamespace(now_ns=lambda: 0), drivers=ports)
         return Reconcile(*cast("Any", (reactor_context, None, self)))
 
 
 async def test_recovery_begins_anew_when_the_supervisor_is_lost_and_not_for_ever() -> None:
-    lost = PortError("list", "the supervisor is not reachable", fault=Fault.UNAVAILABLE, retriable=True)
+    lost = DriverError("list", "the supervisor is not reachable", kind=ErrorKind.UNAVAILABLE, retriable=True)
     assert await Refusing(*[lost] * (ATTEMPTS - 1)).recovery().run() == ()
-    with pytest.raises(PortError, match="not reachable"):
+    with pytest.raises(DriverError, match="not reachable"):
         await Refusing(*[lost] * ATTEMPTS).recovery().run()
-    broken = Refusing(lost, PortError("list", "out of order"))
-    with pytest.raises(PortError, match="out of order"):
+    broken = Refusing(lost, DriverError("list", "out of order"))
+    with pytest.raises(DriverError, match="out of order"):
         await broken.recovery().run()
     assert broken.refusals == [lost], "another trouble is told at once"

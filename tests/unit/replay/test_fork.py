@@ -165,7 +165,7 @@ def test_the_model_of_the_host_makes_of_an_engines_requests_what_the_engine_made
         await engine.create("late", NetworkMode="front")
         await engine.ask("POST", "/containers/late/start", status=204)
         await engine.ask("DELETE", "/containers/late?force=1", status=204)
-        await engine.at_rest()
+        await engine.wait_until_settled()
 
     play(tmp_path, story)
     (log,) = tmp_path.glob("*/events.db")

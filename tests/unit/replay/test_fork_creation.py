@@ -52,7 +52,7 @@ def data_root(tmp_path_factory: pytest.TempPathFactory) -> Path:
         await engine.create("db")
         for name in ("web", "db"):
             await engine.ask("POST", f"/containers/{name}/start", status=204)
-        await engine.at_rest()
+        await engine.wait_until_settled()
 
     play(directory, story)
     (log,) = directory.glob("*/events.db")

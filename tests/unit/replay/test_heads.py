@@ -15,7 +15,7 @@ import trio
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.cli import erase_keys
 from engine.entropy import SystemEntropy
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog import chain
 from engine.eventlog.vault import Vault
 from replay.cli.main import main
@@ -146,7 +146,7 @@ def test_an_erased_key_takes_the_values_with_it_and_the_log_still_proves_itself(
         return await vault.seal(owner, b"PASSWORD=x"), await vault.seal(other, b"PASSWORD=y")
 
     async def read(vault: Vault) -> bytes:
-        with pytest.raises(PortError, match="erased"):
+        with pytest.raises(DriverError, match="erased"):
             vault.open(gone)
         return vault.open(left)
 

@@ -38,17 +38,17 @@ class SecurityLabels(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def labels_of(
-    host: HostConfig, usual: SecurityLabels, level: str, donors: Sequence[SecurityLabels | None]
+    host: HostConfig, usual: SecurityLabels, level: str, namespace_owners: Sequence[SecurityLabels | None]
 ) -> SecurityLabels | None:
     """Return the labels of a new container. usual: the policy's. level: an unused one. donors: the labels of containers
     whose pid or IPC namespace it shares. Raises Rejected(INVALID)."""
     options = [option[6:] for option in host.security_opt or () if option.startswith(("label=", "label:"))]
     if not options and (host.privileged or "host" in (host.pid_mode, host.ipc_mode)):
         options = ["disable"]
-    if not options and donors:
-        if len(set(donors)) > 1:
+    if not options and namespace_owners:
+        if len(set(namespace_owners)) > 1:
             raise Rejected(Reason.INVALID, "--ipc and --pid containers SELinux labels aren't the same")
-        return donors[0]
+        return namespace_owners[0]
     process = {"level": level} | dict(_pair(option) for option in options if option != "disable")
     sources = {"user": "user", "type": "filetype", "level": "level"}
     mount = {part: process[source] for part, source in sources.items() if source in process}

@@ -93,7 +93,7 @@ class Attachment:
         client see the end of its stream, so that later requests (`inspect`, `network rm`) agree with it."""
         context, wanted, container_id = self._context, self._wanted, self._state.container_id
         joined = self._state.run if self._state.alive else 0
-        end = await context.ports.streams.attach(
+        end = await context.drivers.streams.attach(
             container_id,
             fd,
             stdin=wanted.stdin,

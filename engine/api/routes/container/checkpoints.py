@@ -91,9 +91,9 @@ async def checkpoint_to_restore(context: ApiContext, name: str, query: Query) ->
 
 
 def _port(context: ApiContext) -> Checkpoints:
-    if not context.config.experimental or context.ports.checkpoints is None:
+    if not context.config.experimental or context.drivers.checkpoints is None:
         raise Rejected(Reason.NOT_IMPLEMENTED, EXPERIMENTAL)
-    return context.ports.checkpoints
+    return context.drivers.checkpoints
 
 
 def _check_runtime(context: ApiContext, state: ContainerState) -> None:

@@ -107,14 +107,14 @@ def blueprint(context: ApiContext) -> Blueprint:
             state = await context.pump.until(EXEC, state.exec_id, lambda now: now.settled)
         if state.status is not ExecStatus.RUNNING:
             raise Rejected(Reason.CONFLICT, f"exec {exec_id} is not running")
-        await context.ports.streams.resize(state.container_id, height, width, exec_id=state.exec_id)
+        await context.drivers.streams.resize(state.container_id, height, width, exec_id=state.exec_id)
         return empty(200)
 
     return routes
 
 
 async def create_exec(context: ApiContext, name: str, body: ExecBody, request: EngineRequest) -> ExecID:
-    """Check the request and create the exec. Raises Rejected, PortError: INVALID without a command or for an unknown
+    """Check the request and create the exec. Raises Rejected, DriverError: INVALID without a command or for an unknown
     user, CONFLICT if the container does not run."""
     state = context.views.containers.find(name)
     if not body.cmd:
@@ -126,7 +126,7 @@ async def create_exec(context: ApiContext, name: str, body: ExecBody, request: E
     detach_keys(body.detach_keys, "escape")
     if body.user:
         nowhere = RootFilesystem(lowers=(), upper="", work="")
-        await context.ports.identities.resolve(body.user, (), nowhere, pid=state.pid)
+        await context.drivers.identities.resolve(body.user, (), nowhere, pid=state.pid)
     exec_id = ExecID(context.entropy.hex_id())
     secret = msgspec.json.encode({"cmd": body.cmd, "env": body.env or ()})
     height, width = console_size(body, request, tty=body.tty)
@@ -190,7 +190,7 @@ async def start_exec(
                     await client.send_all(text if body.tty else frame(STDOUT, text))
 
         async def attach(task_status: trio.TaskStatus[None]) -> None:
-            end = await context.ports.streams.attach(
+            end = await context.drivers.streams.attach(
                 state.container_id,
                 client.fd,
                 exec_id=state.exec_id,

@@ -29,7 +29,7 @@ TAR = "application/x-tar"
 
 def blueprint(context: ApiContext) -> Blueprint:
     routes = Blueprint("container_files", __name__)
-    files = context.ports.files
+    files = context.drivers.files
 
     @routes.route("/containers/<name>/archive", methods=["HEAD"])  # registered before GET, which would answer HEAD too
     async def stat(name: str) -> Response:
@@ -70,7 +70,7 @@ def blueprint(context: ApiContext) -> Blueprint:
     async def changes(name: str) -> Response:
         state = context.views.containers.find(name)
         await files_root(context, state, with_mounts=False)  # creates the layer of a container that was never started
-        found = await context.ports.rootfs.changes(state.container_id)
+        found = await context.drivers.rootfs.changes(state.container_id)
         return json_response([{"Path": readable(change.path), "Kind": change.kind} for change in found] or None)
 
     @routes.get("/containers/<name>/export")
@@ -104,7 +104,7 @@ async def place(context: ApiContext, name: str) -> AsyncIterator[tuple[FilesRoot
 def _generated_files(context: ApiContext, state: ContainerState, path: str) -> tuple[FilesMount, ...]:
     """Return the generated files of the last run that lie at or below a path. Other reads stay without mounts, and so
     need no writable layer."""
-    folder = context.ports.folders.path(context.views.containers.network_owner(state))
+    folder = context.drivers.folders.path(context.views.containers.network_owner(state))
     wanted = os.path.normpath("/" + path.lstrip("/"))
     return tuple(
         FilesMount(source=f"{folder}/{name}", destination=f"/etc/{name}", rw=False, optional=True)
@@ -122,7 +122,7 @@ async def _holding(stack: AsyncExitStack, chunks: AsyncIterator[bytes]) -> Async
 
 async def files_root(context: ApiContext, state: ContainerState, *, with_mounts: bool) -> FilesRoot:
     """Return a container's files as it sees them: its read-write layer with volumes and binds."""
-    rootfs = await context.ports.rootfs.prepare(
+    rootfs = await context.drivers.rootfs.prepare(
         state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
     )
     if with_mounts and not state.pid:
@@ -133,7 +133,7 @@ async def files_root(context: ApiContext, state: ContainerState, *, with_mounts:
             destination=point.destination,
             rw=point.rw,
             subpath=point.subpath,
-            lowers=context.ports.rootfs.lowers(point.layers),
+            lowers=context.drivers.rootfs.lowers(point.layers),
         )
         for point in state.listed_mounts
         if point.type != "tmpfs" and with_mounts
@@ -157,7 +157,7 @@ async def _volumes_ready(context: ApiContext, state: ContainerState) -> None:
     for point in state.mounts:
         volume = context.views.volumes.get(point.name) if point.type == "volume" else None
         if volume is not None:
-            await context.ports.volumes.create(volume.name, volume.local_options)
+            await context.drivers.volumes.create(volume.name, volume.local_options)
 
 
 def readable(name: str) -> str:

@@ -18,7 +18,7 @@ from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.lifecycle import STARTABLE, Status
 from engine.aggregates.container.reports import UNEXECUTABLE
-from engine.aggregates.container.shared_namespaces import check_donor, donors
+from engine.aggregates.container.shared_namespaces import check_namespace_owner, namespace_owners
 from engine.aggregates.container.state import ContainerState, stop_deadline
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.container.signals import SIGKILL, SIGTERM, parse_signal
@@ -31,7 +31,7 @@ from engine.api.http.streaming import outlasting
 from engine.api.operations.create_container import CreateBody, Creation
 from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, prune_until, record_prune
 from engine.api.operations.refusals import Refusals
-from engine.api.operations.wait_settled import at_rest
+from engine.api.operations.wait_settled import wait_until_settled
 from engine.api.params import Query, cause_of
 from engine.api.routes.container.checkpoints import checkpoint_to_restore
 from engine.errors import Reason, Rejected
@@ -129,7 +129,7 @@ class Verbs:
         """Return when the start has its outcome. Raises its error: 400 for an invalid command, else 500."""
         context = self._context
         if state.filling:
-            await at_rest(context, state.container_id)
+            await wait_until_settled(context, state.container_id)
         intent = c.StartContainer(container_id=state.container_id, at=context.clock.now_ns(), checkpoint=checkpoint)
         state = self._newest(state.container_id)
         if state.status is Status.RESTARTING:
@@ -171,14 +171,14 @@ class Verbs:
     def _check_donors(self, state: ContainerState) -> None:
         """Check that containers whose namespaces are shared are running (CTR-38). The start checks again, but cannot
         return a status code."""
-        for kind, reference in donors(state.host).items():
+        for kind, reference in namespace_owners(state.host).items():
             try:
                 donor = self._context.views.containers.find(reference)
             except Rejected as gone:
                 # Not 404, which would mean the requested container itself (moby daemon/container_operations.go).
                 words = f"joining {kind.value} namespace of container: {gone.message}"
                 raise Rejected(Reason.SYSTEM, words) from gone
-            check_donor(state, donor, kind)
+            check_namespace_owner(state, donor, kind)
 
     async def _record_refusal(self, container_id: ContainerID, refused: Rejected, cause: Cause) -> None:
         """Record a start that was refused (an address or port is not available) as a failed start: its error is kept,
@@ -226,7 +226,7 @@ class Verbs:
         """Execute a command when no start is in progress, and again if the restart policy has just started the
         container, which is frequent in a crash loop. Returns the state on which the command was decided."""
         while True:
-            state = await at_rest(self._context, state.container_id, freezing=freezing)
+            state = await wait_until_settled(self._context, state.container_id, freezing=freezing)
             try:
                 await self._execute((wish(state),), cause)
             except Rejected:
@@ -254,7 +254,7 @@ class Verbs:
             raise Rejected(Reason.SYSTEM, f"Cannot restart container {state.name}: {refused.message}") from refused
 
     async def _restart(self, state: ContainerState, query: Query, cause: Cause) -> None:
-        state = await at_rest(self._context, state.container_id)
+        state = await wait_until_settled(self._context, state.container_id)
         now_ns = self._context.clock.now_ns()
         signal, deadline = self._ending(state, query, now_ns)
         command = c.RestartContainer(container_id=state.container_id, at=now_ns, signal=signal, deadline=deadline)
@@ -321,7 +321,7 @@ class Verbs:
     ) -> None:
         if self._context.config.cgroup_driver == "none":
             raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine without cgroups cannot pause containers")
-        state = await at_rest(self._context, state.container_id, freezing=True)
+        state = await wait_until_settled(self._context, state.container_id, freezing=True)
         failures = state.freeze_failures
         await self._execute((verb(container_id=state.container_id, at=self._context.clock.now_ns()),), cause)
 

@@ -34,7 +34,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         wanted = log_query(query, context.clock.now_ns())
         if state.status is Status.REMOVING and not context.removal_delay.is_delayed(state):
             raise Rejected(Reason.CONFLICT, "can not get logs from container which is dead or marked for removal")
-        log = readable_log(state, context.ports.folders.path(state.container_id))
+        log = readable_log(state, context.drivers.folders.path(state.container_id))
         render = LogRenderer(
             multiplexed=not state.config.tty, timestamps=query.flag("timestamps"), details=query.flag("details")
         )
@@ -79,7 +79,7 @@ async def reading(
 
         await context.pump.until(CONTAINER, state.container_id, over)
 
-    batches = context.ports.logs.read(log, query, render=render, ended=ended)
+    batches = context.drivers.logs.read(log, query, render=render, ended=ended)
     async with aclosing(batches):
         await anext(batches, None)
         yield b""
@@ -106,7 +106,7 @@ async def backlog(
     context: ApiContext, state: ContainerState, *, stdout: bool, stderr: bool, multiplexed: bool
 ) -> AsyncIterator[bytes]:
     """Yield everything that was written so far, for `attach?logs=1`."""
-    log = readable_log(state, context.ports.folders.path(state.container_id))
+    log = readable_log(state, context.drivers.folders.path(state.container_id))
     if log is None:
         return
     render = LogRenderer(multiplexed=multiplexed)

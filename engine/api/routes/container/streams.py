@@ -40,7 +40,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         state = context.views.containers.find(name)
         if not state.alive:
             raise Rejected(Reason.CONFLICT, f"container {state.container_id} is not running")
-        await context.ports.streams.resize(state.container_id, height, width)
+        await context.drivers.streams.resize(state.container_id, height, width)
         size = {"height": str(height), "width": str(width)}
         await note(context, state.container_id, cause_of(current_request()), "resize", **size)
         return empty(200)
@@ -55,8 +55,8 @@ def blueprint(context: ApiContext) -> Blueprint:
         if not state.alive:
             raise Rejected(Reason.CONFLICT, f"container {state.container_id} is not running")
         arguments = Query.of(current_request()).text("ps_args") or "-ef"
-        pids = await context.ports.meter.processes(state.container_id)
-        found = await context.ports.process_table.rows(arguments, pids)
+        pids = await context.drivers.meter.processes(state.container_id)
+        found = await context.drivers.process_table.rows(arguments, pids)
         await note(context, state.container_id, cause_of(current_request()), "top")
         return json_response(found)
 

@@ -28,7 +28,7 @@ from engine.api.http.responses import json_response
 from engine.api.params import Query, forgiven_credentials
 from engine.api.serializers import distribution as shapes
 from engine.drivers.interfaces.registry import Credentials, Registry
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.gocompat import regexp
 
 SEARCH_FILTERS = frozenset({"is-automated", "is-official", "stars"})
@@ -61,13 +61,13 @@ def blueprint(context: ApiContext) -> Blueprint:
             identity_token=body.identitytoken,
             registry_token=body.registrytoken,
         )
-        token = await context.ports.registry.login(body.serveraddress, credentials)
+        token = await context.drivers.registry.login(body.serveraddress, credentials)
         return json_response({"Status": "Login Succeeded", "IdentityToken": token})
 
     @routes.get("/distribution/<path:name>/json")
     async def distribution(name: str) -> Response:
         reference, credentials = parse(name).with_default_tag(), forgiven_credentials(request)
-        registry: Registry = context.ports.registry
+        registry: Registry = context.drivers.registry
         found = await registry.manifest(reference, credentials, to_pull=False)
         parsed = parse_manifest(found.body, found.descriptor.media_type)
         if isinstance(parsed, ImageIndex):
@@ -85,7 +85,7 @@ def blueprint(context: ApiContext) -> Blueprint:
             return json_response([])  # according to moby, automated builds no longer exist
         domain, term = search_place(query.text("term"))
         limit = _limit(query.text("limit"))
-        registry: Registry = context.ports.registry
+        registry: Registry = context.drivers.registry
         found = await registry.search(domain, term, limit, credentials)
         return json_response(
             [
@@ -110,7 +110,7 @@ async def _config(
                 body += part
                 if len(body) > CONFIG_BYTES_MAX:
                     return b""
-    except PortError:
+    except DriverError:
         return b""
     return body if descriptor.digest == "sha256:" + hashlib.sha256(body).hexdigest() else b""
 

@@ -18,7 +18,7 @@ from engine.api.params import Query, cause_of
 from engine.api.routes.container.logs import log_query
 from engine.api.routes.swarm.swarm import current, swarm_of, version_of
 from engine.api.serializers.log_lines import LogRenderer
-from engine.errors import PortError
+from engine.errors import DriverError
 
 if TYPE_CHECKING:
     from engine.api.operations.services import ServiceOperations
@@ -104,7 +104,7 @@ async def _logs(context: ApiContext, reference: str, *, of_task: bool) -> Respon
                     # The CLI reads the task's ids in every frame, also in those that continue a long line.
                     if chunk := b"".join(renderer()([entry]) for entry in entries):
                         yield chunk
-        except PortError as error:
+        except DriverError as error:
             words = f"Error grabbing logs: {error.message}\n".encode()
             yield frame(ERROR_STREAM, words) if multiplexed else words
 

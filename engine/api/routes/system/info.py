@@ -49,7 +49,7 @@ def blueprint(context: ApiContext) -> Blueprint:
     @routes.get("/info")
     async def info() -> Response:
         swarm = await swarm_info(context)
-        specifications, invalid = await context.ports.devices.specifications(context.config.cdi_spec_dirs)
+        specifications, invalid = await context.drivers.devices.specifications(context.config.cdi_spec_dirs)
         facts = shapes.InfoFacts(
             runtime_features=await _runtime_features(context),
             host=context.host.facts(),
@@ -61,9 +61,11 @@ def blueprint(context: ApiContext) -> Blueprint:
             file_system=context.host.file_system(context.config.data_root),
             tasks=trio.lowlevel.current_statistics().tasks_living,
             listeners=context.views.events.listeners,
-            log_drivers=tuple(sorted({*context.facts.log_drivers, *context.ports.plugins.active(LOG)})),
-            volume_drivers=tuple(sorted({*context.facts.volume_drivers, *context.ports.plugins.active(VOLUME)})),
-            network_drivers=tuple(sorted({*context.ports.networks.drivers, *context.ports.plugins.active(NETWORK)})),
+            log_drivers=tuple(sorted({*context.facts.log_drivers, *context.drivers.plugins.active(LOG)})),
+            volume_drivers=tuple(sorted({*context.facts.volume_drivers, *context.drivers.plugins.active(VOLUME)})),
+            network_drivers=tuple(
+                sorted({*context.drivers.networks.drivers, *context.drivers.plugins.active(NETWORK)})
+            ),
             init_path=context.init_path,
             selinux=context.facts.selinux is not None,
             problems=(*(condition.sentence for condition in context.conditions()), *invalid),

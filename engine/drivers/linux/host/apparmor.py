@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from engine.aggregates.values.container.security import APPARMOR_DEFAULT
-from engine.errors import PortError
+from engine.errors import DriverError
 
 PARSERS = ("sbin/apparmor_parser", "usr/sbin/apparmor_parser")
 ABI = "/etc/apparmor.d/abi/3.0"
@@ -54,7 +54,7 @@ class AppArmor:
                 self._is_ours = True
 
     async def load_default(self) -> None:
-        """Load the profile, replacing an older one with this name. Raises PortError."""
+        """Load the profile, replacing an older one with this name. Raises DriverError."""
         try:
             done = await trio.run_process(
                 [self._parser, "--replace", "--skip-cache"],
@@ -67,7 +67,7 @@ class AppArmor:
         except OSError as error:
             words = str(error)
         if words:
-            raise PortError(
+            raise DriverError(
                 "apparmor",
                 f"AppArmor enabled on system but the {APPARMOR_DEFAULT} profile could not be loaded: {words}",
             )

@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from engine.drivers.linux.host import user_paths
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.oci.cdi import Specification
 from engine.oci.resources import DeviceNode
 
@@ -34,11 +34,11 @@ class LinuxHostDevices:
         try:
             found = os.stat(path_on_host)
         except OSError as error:
-            raise PortError(
+            raise DriverError(
                 "device",
                 f'error gathering device information while adding custom device "{path_on_host}": '
                 "no such file or directory",
-                fault=Fault.INVALID,
+                kind=ErrorKind.INVALID,
                 errno=error.errno or 0,
             ) from error
         if stat.S_ISDIR(found.st_mode):
@@ -51,12 +51,13 @@ class LinuxHostDevices:
         return (_node(found, path_on_host, inside, access),)
 
     async def numbers(self, path: str) -> tuple[int, int]:
-        """Return (major, minor) of the device of a block I/O limit. Raises PortError with the words of moby's stat."""
+        """Return (major, minor) of the device of a block I/O limit. Raises DriverError with the words of moby's
+        stat."""
         try:
             found = await user_paths.access(path, partial(os.stat, path))
         except OSError as error:
             words = f"stat {path}: {(error.strerror or '').lower()}"
-            raise PortError("device", words, errno=error.errno or 0) from error
+            raise DriverError("device", words, errno=error.errno or 0) from error
         return os.major(found.st_rdev), os.minor(found.st_rdev)
 
     async def specifications(self, folders: Sequence[str]) -> tuple[list[Specification], list[str]]:
@@ -100,11 +101,11 @@ def _node(node: os.stat_result, source: str, path: str, access: str) -> DeviceNo
     )
 
 
-def _not_a_device(path: str) -> PortError:
-    return PortError(
+def _not_a_device(path: str) -> DriverError:
+    return DriverError(
         "device",
         f'error gathering device information while adding custom device "{path}": not a device node',
-        fault=Fault.INVALID,
+        kind=ErrorKind.INVALID,
     )
 
 

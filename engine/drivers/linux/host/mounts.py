@@ -21,7 +21,7 @@ from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.volume.options import is_mounted_at_use
-from engine.errors import PortError
+from engine.errors import DriverError
 
 MOUNT = "mount"
 OURS = ("containers", "content", "grounds", "layers", "rootfs", "tmp", "trash", "volumes")
@@ -69,4 +69,4 @@ class LinuxMountInspector:
             await user_paths.run_apart(difference.subject, undo, user_paths.TIMEOUT_S)
         except OSError as error:
             words = f"umount {difference.subject}: {(error.strerror or '').lower()}"
-            raise PortError("mend", words, errno=error.errno or 0) from error
+            raise DriverError("mend", words, errno=error.errno or 0) from error

@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
 TIMEOUT_S = 10.0
@@ -39,12 +39,12 @@ class ProcessTable:
         return ""
 
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
-        """Return {"Titles": [...], "Processes": [[...], ...]}. Raises PortError if `ps` refuses the arguments, or if
+        """Return {"Titles": [...], "Processes": [[...], ...]}. Raises DriverError if `ps` refuses the arguments, or if
         they omit the PID column."""
         for renamed in _RENAMED.finditer(arguments):
             column, header = renamed.groups()
             if column != "pid":
-                raise PortError("top", f'specifying "{column}={header}" is not allowed')
+                raise DriverError("top", f'specifying "{column}={header}" is not allowed')
         words = arguments.split(" ")
         async with self._listings:
             done = await _ps([*words, "-q" + ",".join(map(str, pids))]) if pids else None
@@ -52,7 +52,7 @@ class ProcessTable:
                 done = await _ps(words)  # some options (such as f) do not work with -q; `table` filters the pids anyway
         if done.returncode:
             complaint = done.stderr.decode(errors="replace").split("\n")[0]
-            raise PortError("top", f"ps: {complaint or f'exit status {done.returncode}'}")
+            raise DriverError("top", f"ps: {complaint or f'exit status {done.returncode}'}")
         return table(done.stdout.decode(errors="replace"), pids)
 
 
@@ -61,9 +61,9 @@ async def _ps(words: list[str]) -> subprocess.CompletedProcess[bytes]:
         with trio.fail_after(TIMEOUT_S):
             return await trio.run_process(["ps", *words], capture_stdout=True, capture_stderr=True, check=False)
     except FileNotFoundError as error:
-        raise PortError("top", 'ps: exec: "ps": executable file not found in $PATH', fault=Fault.SYSTEM) from error
+        raise DriverError("top", 'ps: exec: "ps": executable file not found in $PATH', kind=ErrorKind.SYSTEM) from error
     except trio.TooSlowError as error:
-        raise PortError("top", "ps: it did not answer in time") from error
+        raise DriverError("top", "ps: it did not answer in time") from error
 
 
 def table(output: str, pids: Collection[int]) -> dict[str, Any]:
@@ -72,7 +72,7 @@ def table(output: str, pids: Collection[int]) -> dict[str, Any]:
     lines = output.split("\n")
     titles = lines[0].split()
     if "PID" not in titles:
-        raise PortError("top", "Couldn't find PID field in ps output")
+        raise DriverError("top", "Couldn't find PID field in ps output")
     index, last = titles.index("PID"), len(titles) - 1
     rows: list[list[str]] = []
     ours = False
@@ -82,7 +82,7 @@ def table(output: str, pids: Collection[int]) -> dict[str, Any]:
             continue
         if fields[index] != "-":
             if not fields[index].isdecimal():
-                raise PortError("top", f"Unexpected pid '{fields[index]}'")
+                raise DriverError("top", f"Unexpected pid '{fields[index]}'")
             ours = int(fields[index]) in pids
         if ours:
             rows.append([*fields[:last], " ".join(fields[last:])])

@@ -12,7 +12,7 @@ from pathlib import Path
 from engine.config.daemon import ConfigError
 from engine.drivers.linux.host import apparmor
 from engine.drivers.linux.network.firewall.libnftables import Nftables
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
 KERNEL_MIN = (5, 15)
@@ -61,14 +61,14 @@ def missing_kernel(release: str) -> str:
 def _missing_firewall() -> str:
     try:
         nft = Nftables()
-    except PortError as error:
-        if error.fault is not Fault.UNAVAILABLE:
+    except DriverError as error:
+        if error.kind is not ErrorKind.UNAVAILABLE:
             raise
         packages = "libnftables1 (Debian, Ubuntu), nftables-libs (Fedora, RHEL) or nftables (Alpine, Arch)"
         return f"{error.message}: install the package {packages}, {_WITHOUT}"
     try:
         nft.listing("list tables")
-    except PortError as error:
+    except DriverError as error:
         said = error.message.splitlines()[0]
         return f"this kernel has no nftables ({said}): load it with `modprobe nf_tables`, {_WITHOUT}"
     finally:

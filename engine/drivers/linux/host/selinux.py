@@ -9,7 +9,7 @@ from pathlib import Path
 
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.config.daemon import ConfigError
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
 XATTR = "security.selinux"
@@ -44,7 +44,7 @@ def relabel(path: str, label: str) -> None:
     """See `HostPaths.relabel`. The top is labelled last, so a tree whose top has the label is complete."""
     real, value = os.path.realpath(path), label.encode() + b"\0"
     if real in map(os.path.realpath, SYSTEM_PATHS) or os.path.dirname(real) == os.path.realpath("/home"):
-        raise PortError("relabel", f"SELinux relabeling of {path} is not allowed", fault=Fault.INVALID)
+        raise DriverError("relabel", f"SELinux relabeling of {path} is not allowed", kind=ErrorKind.INVALID)
     with contextlib.suppress(OSError):
         if os.getxattr(real, XATTR) == value:
             return
@@ -56,7 +56,7 @@ def relabel(path: str, label: str) -> None:
         _label(real, value)
     except (OSError, RecursionError) as error:
         words = os.strerror(getattr(error, "errno", errno.ENAMETOOLONG)).lower()
-        raise PortError("relabel", f"error setting label on mount source '{path}': {words}") from error
+        raise DriverError("relabel", f"error setting label on mount source '{path}': {words}") from error
 
 
 def _label(path: str, value: bytes) -> None:

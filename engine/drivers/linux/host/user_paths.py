@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ async def access(path: str, work: Callable[[], T]) -> T:
     """Run a short blocking function that uses a path, in the thread of the mount that the path leads to.
 
     Raises:
-        PortError: A file system on the way has not answered in time. The function may still run later.
+        DriverError: A file system on the way has not answered in time. The function may still run later.
     """
     with trio.move_on_after(TIMEOUT_S):
         walk = _Walk(path)
@@ -51,7 +51,7 @@ async def run_apart(subject: str, work: Callable[[], T], timeout_s: float) -> T:
     Args:
         subject: What the function works on, such as the target of a mount. It appears in the error.
     Raises:
-        PortError: It has not returned in time, and may still be running.
+        DriverError: It has not returned in time, and may still be running.
     """
     with trio.move_on_after(timeout_s):
         return await _in_thread(_Subject(subject), work)
@@ -159,5 +159,7 @@ def _unescaped(field: bytes) -> str:
     return os.fsdecode(field.decode("unicode_escape").encode("latin-1") if b"\\" in field else field)
 
 
-def _no_answer(path: str) -> PortError:
-    return PortError("access", f"{path}: its file system does not answer", fault=Fault.SYSTEM, errno=errno.ETIMEDOUT)
+def _no_answer(path: str) -> DriverError:
+    return DriverError(
+        "access", f"{path}: its file system does not answer", kind=ErrorKind.SYSTEM, errno=errno.ETIMEDOUT
+    )

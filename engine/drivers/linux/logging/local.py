@@ -18,7 +18,7 @@ from engine.drivers.interfaces.logs import LogEntry
 from engine.drivers.interfaces.runtime import LogSpec
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.supervisor.logs import local as writer
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.gocompat import strconv as go
 from engine.gocompat.rfc3339 import fixed_time_of
 
@@ -103,12 +103,12 @@ class LocalFormat:
 
     def plugin_entries(self, data: bytes) -> list[LogEntry]:
         """Decode what a log plugin returns: entries without their trailing length, whose lines may have their
-        newline. Raises PortError."""
+        newline. Raises DriverError."""
         data, position, found = self._rest + data, 0, []
         while (start := position + _LENGTH.size) <= len(data):
             (size,) = _LENGTH.unpack_from(data, position)
             if size > ENTRY_BYTES_MAX:
-                raise PortError("read logs", f"error decoding log message: an entry of {size} bytes")
+                raise DriverError("read logs", f"error decoding log message: an entry of {size} bytes")
             if start + size > len(data):
                 break
             position = start + size

@@ -23,7 +23,7 @@ from engine.drivers.linux.host.inotify import Watch, Watches
 from engine.drivers.linux.logging.files import Format, LogSource, next_source, open_sources
 from engine.drivers.linux.logging.json_file import JsonFileFormat
 from engine.drivers.linux.logging.local import LocalFormat
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.gocompat.rfc3339 import fixed_time, fixed_time_of
 
 T = TypeVar("T")
@@ -151,7 +151,7 @@ class FileLogs:
                 async for batch in self._follow(history, query, render, watch, ended):
                     yield batch
         except OSError as error:
-            raise PortError("read log", f"error reading logs: {error.strerror}", errno=error.errno or 0) from error
+            raise DriverError("read log", f"error reading logs: {error.strerror}", errno=error.errno or 0) from error
         finally:
             history.close()
 

@@ -39,7 +39,7 @@ from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, BridgeRu
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.netlink.links import Link
 from engine.drivers.linux.network.state import Kernel
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
 _ICC = "com.docker.network.bridge.enable_icc"
@@ -65,14 +65,14 @@ def bridge_name(spec: NetworkSpec) -> str:
 
 
 def mtu_of(spec: NetworkSpec) -> int:
-    """Return the requested MTU, or 0 for the kernel's default. Raises PortError(INVALID)."""
+    """Return the requested MTU, or 0 for the kernel's default. Raises DriverError(INVALID)."""
     text = spec.options.get(MTU_OPTION, "")
     if not text or spec.of_plugin:
         return 0
     if not text.isdecimal():
-        raise PortError("create", f"failed to parse mtu value {text}: invalid syntax", fault=Fault.INVALID)
+        raise DriverError("create", f"failed to parse mtu value {text}: invalid syntax", kind=ErrorKind.INVALID)
     if len(text.lstrip("0")) > 9:
-        raise PortError("create", f"failed to parse mtu value {text}: value out of range", fault=Fault.INVALID)
+        raise DriverError("create", f"failed to parse mtu value {text}: value out of range", kind=ErrorKind.INVALID)
     return int(text)
 
 
@@ -81,7 +81,7 @@ def icc_of(spec: NetworkSpec) -> bool:
 
 
 def rules_of(spec: NetworkSpec) -> BridgeRules:
-    """Return the firewall's data about a network. Raises PortError for invalid or unsupported options."""
+    """Return the firewall's data about a network. Raises DriverError for invalid or unsupported options."""
     _check_host_binding(spec)
     modes = {version: gateway_mode(spec, version) for version in (4, 6)}
     return BridgeRules(
@@ -107,18 +107,18 @@ def _sources(spec: NetworkSpec) -> dict[int, str]:
                 address = None
             if address is None or address.version != version:
                 words = f"failed to parse {option} value: {text} (type string): no IPv{version} address"
-                raise PortError("create", words, fault=Fault.INVALID)
+                raise DriverError("create", words, kind=ErrorKind.INVALID)
             found[version] = str(address)
     return found
 
 
 def trusted_interfaces(spec: NetworkSpec) -> tuple[str, ...]:
-    """The names are separated by colons. Raises PortError(INVALID)."""
+    """The names are separated by colons. Raises DriverError(INVALID)."""
     names = tuple(filter(None, spec.options.get(_TRUSTED, "").split(":")))
     for name in names:
         if not _INTERFACE.fullmatch(name):
             words = f"failed to parse {_TRUSTED} value: {name!r} is not the name of an interface"
-            raise PortError("create", words, fault=Fault.INVALID)
+            raise DriverError("create", words, kind=ErrorKind.INVALID)
     return names
 
 
@@ -128,18 +128,18 @@ def _check_host_binding(spec: NetworkSpec) -> None:
         ipaddress.ip_address(text or "::")
     except ValueError as error:
         message = f"failed to parse {HOST_BINDING} value: {text} (type string): invalid IP address"
-        raise PortError("create", message, fault=Fault.INVALID) from error
+        raise DriverError("create", message, kind=ErrorKind.INVALID) from error
 
 
 def gateway_mode(spec: NetworkSpec, version: int) -> str:
-    """Return `nat`, `nat-unprotected`, `routed`, or `isolated`: the host has no address on the bridge. Raises PortError
-    for others."""
+    """Return `nat`, `nat-unprotected`, `routed`, or `isolated`: the host has no address on the bridge. Raises
+    DriverError for others."""
     mode = spec.options.get(GATEWAY_MODES[version], "") or "nat"
     if mode not in ("nat", "nat-unprotected", ROUTED, "isolated"):
-        raise PortError("create", f"unknown gateway mode {mode}", fault=Fault.INVALID)
+        raise DriverError("create", f"unknown gateway mode {mode}", kind=ErrorKind.INVALID)
     if mode == "isolated" and not spec.internal:
         message = "gateway mode 'isolated' can only be used for an internal network"
-        raise PortError("create", message, fault=Fault.INVALID)
+        raise DriverError("create", message, kind=ErrorKind.INVALID)
     return mode
 
 
@@ -158,8 +158,8 @@ def _flag(spec: NetworkSpec, option: str, *, default: bool) -> bool:
     if not text:
         return default
     if text not in TRUE + _FALSE:
-        raise PortError(
-            "create", f'failed to parse {option} value: "{text}" (type string): invalid syntax', fault=Fault.INVALID
+        raise DriverError(
+            "create", f'failed to parse {option} value: "{text}" (type string): invalid syntax', kind=ErrorKind.INVALID
         )
     return text in TRUE
 
@@ -194,7 +194,9 @@ class LinuxNetworks:
             await self._kernel.links.call(lambda: driver.create(self._kernel.route, spec, engine_id))
             return
         if spec.driver not in BRIDGED:
-            raise PortError("create", f'network driver "{spec.driver}" is not implemented', fault=Fault.NOT_IMPLEMENTED)
+            raise DriverError(
+                "create", f'network driver "{spec.driver}" is not implemented', kind=ErrorKind.NOT_IMPLEMENTED
+            )
         rules = rules_of(spec)
         mtu = mtu_of(spec)
         await self._kernel.links.call(lambda: self._create(spec, rules, mtu))
@@ -260,10 +262,10 @@ class LinuxNetworks:
             self._configure(spec, found, mtu)
             self._kernel.firewall.add_network(rules)
             self._kernel.monitor.bridges[rules.bridge] = found.index
-        except (OSError, PortError) as error:
+        except (OSError, DriverError) as error:
             if made:
                 self.delete_link(rules.bridge)
-            if isinstance(error, PortError):
+            if isinstance(error, DriverError):
                 raise
             raise _failed("create", f"cannot create network {spec.network_id} ({rules.bridge})", error) from error
 
@@ -290,13 +292,13 @@ class LinuxNetworks:
 
     def _take_over(self, bridge: Link, mark: marks.Mark) -> None:
         """Remove the old addresses and rules of a bridge whose network is not in the log (a `docker0` from before the
-        data was lost). Raises PortError if another engine uses it."""
+        data was lost). Raises DriverError if another engine uses it."""
         if self._is_anothers(bridge, mark):
             message = (
                 f"the bridge {bridge.name} belongs to another engine ({mark.engine_id}): "
                 "make a bridge for this one and name it with --bridge, or start it with --bridge=none"
             )
-            raise PortError("create", message, fault=Fault.CONFLICT)
+            raise DriverError("create", message, kind=ErrorKind.CONFLICT)
         self._kernel.firewall.remove_bridge(bridge.name)
         old = links.addresses_of(self._kernel.route, bridge.index)
         stale = [links.delete_address(bridge.index, address, length) for address, length in old]
@@ -307,10 +309,10 @@ class LinuxNetworks:
         route = self._kernel.route
         has_ipv6 = any(":" in subnet for subnet in spec.subnets)
         if has_ipv6 and not self._kernel.ipv6:
-            raise PortError("create", "IPv6 is not available on this host", fault=Fault.INVALID)
+            raise DriverError("create", "IPv6 is not available on this host", kind=ErrorKind.INVALID)
         if has_ipv6 and 0 < mtu < _IPV6_MTU_MIN:
             words = f"an MTU of {mtu} is too small for IPv6, which needs {_IPV6_MTU_MIN}"
-            raise PortError("create", words, fault=Fault.INVALID)
+            raise DriverError("create", words, kind=ErrorKind.INVALID)
         present = {address for address, _ in links.addresses_of(route, bridge.index, link_local=True)}
         namespaces.ensure_sysctls(self._settings(spec, bridge, has_ipv6=has_ipv6))
         requests = []
@@ -342,7 +344,7 @@ class LinuxNetworks:
     def _remove(self, spec: NetworkSpec) -> None:
         try:
             rules = rules_of(spec)
-        except PortError:
+        except DriverError:
             rules = BridgeRules(bridge=bridge_name(spec), subnets=spec.subnets)
         self._kernel.monitor.bridges.pop(rules.bridge, None)
         self._kernel.firewall.remove_network(rules)
@@ -415,11 +417,11 @@ class LinuxNetworks:
 def _assert_bridge(link: Link) -> None:
     if link.kind != "bridge":
         message = f"existing interface {link.name} is not a bridge"
-        raise PortError("create", message, fault=Fault.FORBIDDEN)
+        raise DriverError("create", message, kind=ErrorKind.FORBIDDEN)
 
 
-def _failed(operation: str, what: str, error: OSError) -> PortError:
+def _failed(operation: str, what: str, error: OSError) -> DriverError:
     reason = os.strerror(error.errno).lower() if error.errno else str(error)
     if error.errno == errno.EOPNOTSUPP:
         reason = "this kernel has no bridges: load them with `modprobe bridge`"
-    return PortError(operation, f"{what}: {reason}", errno=error.errno or 0, retriable=error.errno == errno.EBUSY)
+    return DriverError(operation, f"{what}: {reason}", errno=error.errno or 0, retriable=error.errno == errno.EBUSY)

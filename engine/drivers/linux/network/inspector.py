@@ -32,7 +32,7 @@ from engine.drivers.linux.network.netlink.links import Link
 from engine.drivers.linux.network.sandbox.joining import attachment, is_bridged, publications_of, veth_name
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.drivers.linux.network.state import Kernel
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 BRIDGE, ADDRESS, VETH_PAIR, PORT = "bridge", "bridge address", "veth", "published port"
 OPENING, PARENT_LINK, ROUTE = "link opening", "parent interface", "bridge route"
@@ -218,7 +218,7 @@ class LinuxNetworkInspector:
         veth = links.find(route, veth_name(join.endpoint.endpoint_id))
         bridge = links.find(route, networks.bridge_name(join.network))
         if veth is None or bridge is None:
-            raise PortError("mend", f"{veth_name(join.endpoint.endpoint_id)} is gone", fault=Fault.NOT_FOUND)
+            raise DriverError("mend", f"{veth_name(join.endpoint.endpoint_id)} is gone", kind=ErrorKind.NOT_FOUND)
         transport.transact(route, attachment(join, veth.index, bridge.index))
 
     def _mend(self, difference: Difference, ledger: Ledger) -> None:

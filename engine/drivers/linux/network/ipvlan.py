@@ -9,7 +9,7 @@ from engine.aggregates.values.network.drivers import IPVLAN
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network.netlink.links import Attributes
 from engine.drivers.linux.network.parent_interfaces import ParentInterfaceDriver
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 MODE, FLAG = "ipvlan_mode", "ipvlan_flag"
 _MODES = {"l2": 0, "l3": 1, "l3s": 2}
@@ -28,5 +28,5 @@ class Ipvlan(ParentInterfaceDriver):
         return [("IFLA_IPVLAN_MODE", _MODES[mode]), ("IFLA_IPVLAN_FLAGS", _FLAGS[flag])]
 
 
-def _invalid(words: str) -> PortError:
-    return PortError("create", words, fault=Fault.INVALID)
+def _invalid(words: str) -> DriverError:
+    return DriverError("create", words, kind=ErrorKind.INVALID)

@@ -17,7 +17,7 @@ class LinkDriver(Protocol):
     def record(self) -> NetworkDriver: ...
 
     def create(self, route: socket.socket, spec: NetworkSpec, engine_id: str) -> None:
-        """Create the common objects of the network's containers, all or nothing. Raises PortError."""
+        """Create the common objects of the network's containers, all or nothing. Raises DriverError."""
         ...
 
     def remove(self, route: socket.socket, spec: NetworkSpec) -> None:
@@ -26,5 +26,5 @@ class LinkDriver(Protocol):
 
     def connect(self, route: socket.socket, join: Join, netns_fd: int, inside: socket.socket) -> int:
         """Create the endpoint's link in the namespace, still down. Return its index there. inside: a routing socket
-        there. Raises PortError, OSError."""
+        there. Raises DriverError, OSError."""
         ...

@@ -9,7 +9,7 @@ from engine.aggregates.values.network.drivers import MACVLAN
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network.netlink.links import Attributes
 from engine.drivers.linux.network.parent_interfaces import ParentInterfaceDriver
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 MODE = "macvlan_mode"
 _MODES = ("private", "vepa", "bridge", "passthru")
@@ -22,5 +22,5 @@ class Macvlan(ParentInterfaceDriver):
         mode = spec.options.get(MODE, "") or "bridge"
         if mode not in _MODES:
             words = f"requested macvlan mode '{mode}' is not valid, 'bridge' mode is the macvlan driver default"
-            raise PortError("create", words, fault=Fault.INVALID)
+            raise DriverError("create", words, kind=ErrorKind.INVALID)
         return [("IFLA_MACVLAN_MODE", mode)]

@@ -14,7 +14,7 @@ import msgspec
 
 from engine.aggregates.values.ids import NetworkID
 from engine.drivers.linux.network.netlink.links import Link
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _ALIAS = "ishmael:"
 ENDING_S = 6.0
@@ -49,7 +49,7 @@ def belongs_to(link: Link, network_id: NetworkID) -> bool:
 
 def announce(engine_id: str) -> socket.socket:
     """Announce this engine to the others in the calling thread's network namespace, until the socket is closed. Raises
-    PortError(CONFLICT) if one with the same id runs."""
+    DriverError(CONFLICT) if one with the same id runs."""
     deadline = time.monotonic() + ENDING_S
     while True:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -66,12 +66,12 @@ def announce(engine_id: str) -> socket.socket:
             return sock
 
 
-def _twice(engine_id: str) -> PortError:
+def _twice(engine_id: str) -> DriverError:
     message = (
         f"another engine with the id {engine_id} is running: if this data root is a copy of its data root, delete the "
         "file engine-id in it"
     )
-    return PortError("network", message, fault=Fault.CONFLICT)
+    return DriverError("network", message, kind=ErrorKind.CONFLICT)
 
 
 def is_alive(engine_id: str) -> bool:

@@ -23,7 +23,7 @@ from engine.drivers.interfaces.network import Join, NetworkSpec
 from engine.drivers.linux.network import marks
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.netlink.links import Attributes, Link
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 PARENT = "parent"
 _VLAN_MAX = 4094
@@ -47,10 +47,10 @@ class ParentInterfaceDriver(ABC):
 
     @abstractmethod
     def data(self, spec: NetworkSpec) -> Attributes:
-        """Return the attributes of a link's mode. Raises PortError(INVALID)."""
+        """Return the attributes of a link's mode. Raises DriverError(INVALID)."""
 
     def parent_of(self, spec: NetworkSpec) -> Parent:
-        """Return the parent in the options: `eth0`, `eth0.10`, or none. Raises PortError(INVALID)."""
+        """Return the parent in the options: `eth0`, `eth0.10`, or none. Raises DriverError(INVALID)."""
         name = spec.options.get(PARENT, "")
         if not name:
             return Parent(name=f"{self.record.parent}{short(spec.network_id)}", dummy=True)
@@ -64,7 +64,7 @@ class ParentInterfaceDriver(ABC):
         return Parent(name=name, under=under, vlan=int(number))
 
     def create(self, route: socket.socket, spec: NetworkSpec, engine_id: str) -> None:
-        """Create the parent if necessary, all or nothing. Raises PortError."""
+        """Create the parent if necessary, all or nothing. Raises DriverError."""
         self._assert_known(route, self.data(spec))
         parent = self.parent_of(spec)
         found = links.find(route, parent.name)
@@ -113,12 +113,12 @@ class ParentInterfaceDriver(ABC):
             transport.transact(route, [links.delete_link_at(found.index)])
 
     def connect(self, route: socket.socket, join: Join, netns_fd: int, inside: socket.socket) -> int:
-        """Create the endpoint's link in the namespace, still down. Return its index there. Raises PortError,
+        """Create the endpoint's link in the namespace, still down. Return its index there. Raises DriverError,
         OSError."""
         parent = links.find(route, self.parent_of(join.network).name)
         if parent is None:
             words = f"network {join.network.network_id} has no parent interface"
-            raise PortError("join", words, fault=Fault.NOT_FOUND)
+            raise DriverError("join", words, kind=ErrorKind.NOT_FOUND)
         made = links.new_sublink(join.interface, parent.index, self.record.name, self.data(join.network), netns_fd)
         try:
             transport.transact(route, [made])
@@ -130,14 +130,14 @@ class ParentInterfaceDriver(ABC):
         return found.index
 
 
-def refused(words: str, what: str, error: OSError) -> PortError:
+def refused(words: str, what: str, error: OSError) -> DriverError:
     """what: the kind of interfaces, for the error of a kernel that does not support it."""
     if error.errno == errno.EOPNOTSUPP:
         message = f"{words}: this kernel has no {what}"
-        return PortError("create", message, fault=Fault.NOT_IMPLEMENTED, errno=errno.EOPNOTSUPP)
+        return DriverError("create", message, kind=ErrorKind.NOT_IMPLEMENTED, errno=errno.EOPNOTSUPP)
     reason = os.strerror(error.errno).lower() if error.errno else str(error)
-    return PortError("create", f"{words}: {reason}", errno=error.errno or 0)
+    return DriverError("create", f"{words}: {reason}", errno=error.errno or 0)
 
 
-def _invalid(words: str) -> PortError:
-    return PortError("create", words, fault=Fault.INVALID)
+def _invalid(words: str) -> DriverError:
+    return DriverError("create", words, kind=ErrorKind.INVALID)

@@ -33,7 +33,7 @@ from engine.drivers.linux.network.namespaces import NamespaceThread, SandboxPool
 from engine.drivers.linux.network.netlink import transport
 from engine.drivers.linux.network.netlink.deletion import LinkDeletions
 from engine.drivers.linux.network.publishing.stale_flows import StaleFlows
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 if TYPE_CHECKING:
     from engine.drivers.linux.network.uplink import Uplink
@@ -61,7 +61,7 @@ class NetworkingOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     pool_size: int = 4
     forwarding: bool = True
-    drops_strangers: bool = True
+    forward_policy_drop: bool = True
     firewall: bool = True
     policy: Policy = Policy()
     relays: bool = True
@@ -223,8 +223,8 @@ class Kernel:
             if file.read().strip() == "1":
                 return
         # The policy comes first, so that the host never routes packets of other hosts between the two writes.
-        if self.options.drops_strangers:
-            self.firewall.drop_strangers(family)
+        if self.options.forward_policy_drop:
+            self.firewall.set_forward_policy_drop(family)
         namespaces.write_sysctls({sysctl: "1"})
 
     def _close(self) -> None:
@@ -252,5 +252,5 @@ def _keep_router_advertisements() -> None:
 
 def _running(part: T | None) -> T:
     if part is None:
-        raise PortError("network", "the network driver is not running", fault=Fault.UNAVAILABLE)
+        raise DriverError("network", "the network driver is not running", kind=ErrorKind.UNAVAILABLE)
     return part

@@ -26,7 +26,7 @@ from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.runtime.checkpoint_copies import CheckpointCopy
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.storage.errors import as_port_error
-from engine.errors import PortError
+from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael.runtime")
 T = TypeVar("T")
@@ -54,12 +54,12 @@ class LinuxCheckpoints:
                 await self._in_thread(
                     partial(copy.write, source, trio.from_thread.check_cancelled), checkpoint.directory
                 )
-        except PortError as error:
+        except DriverError as error:
             if not await self.exists(container_id, staged):
                 raise
             # The processes may have ended, and this is all that is left of them.
             kept = await self._in_thread(partial(_keep, source, checkpoint.name))
-            raise PortError("checkpoint", f"{error.message}; the checkpoint is in {kept} instead") from error
+            raise DriverError("checkpoint", f"{error.message}; the checkpoint is in {kept} instead") from error
         await self._discard(container_id, staged)
 
     async def remove(self, container_id: ContainerID, checkpoint: Checkpoint) -> None:
@@ -79,7 +79,7 @@ class LinuxCheckpoints:
                 await self._runtime.checkpoint(
                     container_id, run, draft.path(folder), checkpoint.path(folder), exits=exits
                 )
-            except PortError as error:
+            except DriverError as error:
                 failure = error
             else:
                 return
@@ -87,8 +87,8 @@ class LinuxCheckpoints:
                 nursery.cancel_scope.cancel()
         if killed.is_set():
             words = f"the dump was ended after {self._timeout_s} s (--checkpoint-timeout)"
-            failure = PortError("checkpoint", f"{words}; the container may need a restart")
-            with contextlib.suppress(PortError):
+            failure = DriverError("checkpoint", f"{words}; the container may need a restart")
+            with contextlib.suppress(DriverError):
                 await self._runtime.thaw(container_id)  # CRIU freezes the cgroup
         await self._discard(container_id, draft)
         raise failure
@@ -97,7 +97,7 @@ class LinuxCheckpoints:
         """A failure does not change the outcome. The folder then goes with its container."""
         try:
             await self.remove(container_id, leftover)
-        except PortError as error:
+        except DriverError as error:
             logger.warning("the remains of a checkpoint stay: %s", error.message)
 
     async def _kill_when_late(self, container_id: str, draft: str, killed: trio.Event) -> None:
@@ -113,7 +113,7 @@ class LinuxCheckpoints:
             if directory:
                 return await user_paths.run_apart(directory, work, math.inf)
             return await trio.to_thread.run_sync(work, abandon_on_cancel=True)
-        raise PortError("checkpoint", "the folder of the checkpoint is too slow (--checkpoint-timeout)")
+        raise DriverError("checkpoint", "the folder of the checkpoint is too slow (--checkpoint-timeout)")
 
 
 def _keep(staged: Path, name: str) -> Path:

@@ -1,8 +1,8 @@
 """The engine's side of the supervisor's socket: sends requests, and any number of them can wait for replies.
 
 Owns: finding, starting and dismissing the supervisor, matching replies to requests, passing on pushed messages. Does
-not know the meaning of other requests. If the connection is lost, waiting requests fail with a retriable PortError, and
-`open` makes a new one.
+not know the meaning of other requests. If the connection is lost, waiting requests fail with a retriable DriverError,
+and `open` makes a new one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import trio
 
 from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.protocol import wire
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _logger = logging.getLogger(__name__)
 
@@ -58,8 +58,8 @@ class _Waiting:
         self.answer: tuple[bool, Any] | None = None
 
 
-def lost(operation: str) -> PortError:
-    return PortError(operation, "the supervisor is not reachable", fault=Fault.UNAVAILABLE, retriable=True)
+def lost(operation: str) -> DriverError:
+    return DriverError(operation, "the supervisor is not reachable", kind=ErrorKind.UNAVAILABLE, retriable=True)
 
 
 def _data_root_of(sock: socket.socket | trio.socket.SocketType) -> str:
@@ -94,7 +94,7 @@ class Connection:
         return not self._wanted.is_set()
 
     async def dismiss_when_spare(self) -> None:
-        """Return after the supervisor was told to end. Raises PortError if it is lost."""
+        """Return after the supervisor was told to end. Raises DriverError if it is lost."""
         await trio.sleep(FIRST_LOOK_S)
         while True:
             if trio.current_time() - self._used_at >= SPARE_S and not self._waiting:
@@ -119,14 +119,14 @@ class Connection:
 
     async def open(self) -> None:
         """Connect to the running supervisor, or start one. If it is killed while starting, another one is started.
-        Raises PortError if it cannot start, or after a minute without success. After a dismissal, waits for a request
+        Raises DriverError if it cannot start, or after a minute without success. After a dismissal, waits for a request
         first."""
         await self._wanted.wait()
         try:
             await self._connect()
         except (OSError, RuntimeError, ExceptionGroup) as error:  # no descriptor, process or thread is left
             words = str(error.exceptions[0] if isinstance(error, ExceptionGroup) else error)
-            raise PortError("start supervisor", words, fault=Fault.UNAVAILABLE, retriable=True) from error
+            raise DriverError("start supervisor", words, kind=ErrorKind.UNAVAILABLE, retriable=True) from error
 
     async def _connect(self) -> None:
         with trio.move_on_after(CONNECT_DEADLINE_S):
@@ -162,15 +162,15 @@ class Connection:
         return os.path.realpath(_data_root_of(sock) or self._data_root) == os.path.realpath(self._data_root)
 
     async def _end_idle(self, sock: trio.socket.SocketType) -> None:
-        """End another engine's supervisor if it has no containers. Raises PortError if it has some."""
+        """End another engine's supervisor if it has no containers. Raises DriverError if it has some."""
         with sock:
             holding = os.listdir(self._exec_root + "/groups")
             if holding:
-                raise PortError(
+                raise DriverError(
                     "start supervisor",
                     f"{self._exec_root} is the exec root of the engine with the data root {_data_root_of(sock)}, which "
                     f"has left {len(holding)} containers running: choose another one with --exec-root",
-                    fault=Fault.CONFLICT,
+                    kind=ErrorKind.CONFLICT,
                 )
             data, _, _ = wire.pack((1, "shutdown", {}))
             with contextlib.suppress(OSError):
@@ -202,7 +202,7 @@ class Connection:
             _logger.warning("the supervisor was killed while it started")
             await trio.sleep(AGAIN_S)
         elif done.returncode:
-            raise PortError("start supervisor", done.stderr.decode(errors="replace").strip())
+            raise DriverError("start supervisor", done.stderr.decode(errors="replace").strip())
 
     async def receive(self, on_push: Callable[[str, Any], None]) -> None:
         """Read until the supervisor closes the connection. Replies wake their requests; pushed messages go to
@@ -260,7 +260,7 @@ class Connection:
         self, verb: str, fds: tuple[int, ...] = (), *, sent: Callable[[], object] = lambda: None, **arguments: Any
     ) -> Any:
         """Send a request and return the reply. sent: called when the supervisor has the request; it handles later
-        requests after it. Raises Refusal if the supervisor refuses, PortError (retriable) if it is lost meanwhile."""
+        requests after it. Raises Refusal if the supervisor refuses, DriverError (retriable) if it is lost meanwhile."""
         if verb not in QUESTIONS:
             self._used_at = trio.current_time()
         if self._sock is None:
@@ -275,7 +275,7 @@ class Connection:
         try:
             data, fds, memory = wire.pack((sequence, verb, arguments), fds)
         except OSError as error:  # a large request needs a descriptor
-            raise PortError(verb, str(error), errno=error.errno or 0, fault=Fault.UNAVAILABLE) from error
+            raise DriverError(verb, str(error), errno=error.errno or 0, kind=ErrorKind.UNAVAILABLE) from error
         self._waiting[sequence] = waiting
         try:
             if self._sending.locked() or not self._sent_at_once(data, fds):

@@ -15,7 +15,7 @@ import trio
 
 from engine.drivers.linux.runtime import cgroup_plan, limits, scope_plan, systemd
 from engine.drivers.linux.runtime.host import HostFacts
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 FREEZE_DEADLINE_S = 10.0
 FREEZE_POLL_S = 0.005
@@ -48,7 +48,7 @@ class ContainerGroups:
 
     async def set_frozen(self, container_id: str, *, frozen: bool) -> None:
         """Freeze or thaw a container. Returns when all its processes have stopped or continue. With v1 the request may
-        have to be repeated if a process was forking. Raises PortError, CONFLICT if the container does not run."""
+        have to be repeated if a process was forking. Raises DriverError, CONFLICT if the container does not run."""
         path, facts = self.path(container_id), self.facts
         if facts.version == 1:
             file = facts.mountpoint("freezer") + path + "/freezer.state"
@@ -67,7 +67,7 @@ class ContainerGroups:
         except (OSError, trio.TooSlowError) as error:
             if _is_gone(error):
                 raise _not_running("freeze", container_id) from error
-            raise PortError("freeze", f"cannot change the freezer of {container_id}: {error}") from error
+            raise DriverError("freeze", f"cannot change the freezer of {container_id}: {error}") from error
 
     def is_frozen(self, container_id: str) -> bool:
         path, facts = self.path(container_id), self.facts
@@ -95,7 +95,7 @@ class ContainerGroups:
             if _is_gone(error):
                 raise _not_running("update", container_id) from error
             words = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
-            raise PortError("update", words, errno=error.errno or 0) from error
+            raise DriverError("update", words, errno=error.errno or 0) from error
 
     async def _tell_systemd(
         self, scope: scope_plan.Scope, resources: Mapping[str, Any], undo: list[cgroup_plan.Write]
@@ -103,7 +103,7 @@ class ContainerGroups:
         """Report the new limits to systemd. If that fails, the cgroup's old limits are restored, so that both agree."""
         try:
             await systemd.set_properties(scope, scope_plan.properties(resources, self.facts.block_weight))
-        except PortError:
+        except DriverError:
             await trio.to_thread.run_sync(limits.apply, undo, limiter=_FILES)
             raise
 
@@ -113,7 +113,7 @@ class ContainerGroups:
         path = self.path(container_id)
         scope = scope_plan.Scope.at(path)
         if scope is not None and (systemd.is_known(scope) or _exists(self.facts.unified + path)):
-            with contextlib.suppress(PortError):
+            with contextlib.suppress(DriverError):
                 await systemd.stop_scope(scope)
 
 
@@ -132,8 +132,8 @@ def _is_gone(error: Exception) -> bool:
     return isinstance(error, OSError) and error.errno in (errno.ENOENT, errno.ENODEV)
 
 
-def _not_running(verb: str, container_id: str) -> PortError:
-    return PortError(verb, f"container {container_id} is not running", fault=Fault.CONFLICT)
+def _not_running(verb: str, container_id: str) -> DriverError:
+    return DriverError(verb, f"container {container_id} is not running", kind=ErrorKind.CONFLICT)
 
 
 def _exists(path: str) -> bool:

@@ -1,7 +1,7 @@
 """LinuxRuntime: the ports Runtime and Streams, implemented by the supervisor.
 
 Owns: a copy of the supervisor's state (running processes, exits that are not forgotten), and the conversion of errors
-to PortError with Docker's messages. supervisor/ does the actual work.
+to DriverError with Docker's messages. supervisor/ does the actual work.
 
 `run` is the only long-running task: it connects, reads pushed messages, and reconnects. If the supervisor itself died,
 its processes are reported as exits with code 255, because their status is lost.
@@ -51,7 +51,7 @@ from engine.drivers.linux.runtime.start_errors import (
     last_complaint,
     start_error,
 )
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _logger = logging.getLogger(__name__)
 
@@ -122,7 +122,7 @@ class LinuxRuntime:
         while True:
             try:
                 await self._connection.open()
-            except PortError as error:
+            except DriverError as error:
                 if first:
                     raise
                 # After the start, the engine is useful without a supervisor: it handles requests that need none, and
@@ -151,7 +151,7 @@ class LinuxRuntime:
             if not (self._read_only or self.facts.rootless):  # a rootless one keeps the namespaces
                 await self._connection.dismiss_when_spare()
                 self._was_dismissed = True
-        except PortError:
+        except DriverError:
             scope.cancel()
 
     async def _synchronise(self, first: bool) -> None:
@@ -186,7 +186,7 @@ class LinuxRuntime:
         for container_id, path in (await self._groups.claimed()).items():
             if container_id not in needed:
                 group = cgroup_plan.group_plan(self.facts, path, {})
-                with contextlib.suppress(PortError):  # the supervisor was lost again; the next one gets the request
+                with contextlib.suppress(DriverError):  # the supervisor was lost again; the next one gets the request
                     await self._ask("forget", container_id=container_id, run=0, exec_id="", group=group)
 
     def _on_push(self, kind: str, value: Any) -> None:
@@ -278,7 +278,7 @@ class LinuxRuntime:
 
     async def _scope(self, launch: Launch) -> int:
         """If systemd manages cgroups, create the container's scope. Returns the pid of the process that keeps it until
-        the start; 0 if the supervisor creates the cgroup. Raises PortError."""
+        the start; 0 if the supervisor creates the cgroup. Raises DriverError."""
         linux = launch.spec.get("linux") or {}
         scope = scope_plan.scope_of(linux.get("cgroupsPath") or "")
         if scope is None:
@@ -296,9 +296,9 @@ class LinuxRuntime:
         except BaseException as error:
             with trio.CancelScope(shield=True):
                 await self._ask("release", pid=pid)
-            if isinstance(error, PortError):
+            if isinstance(error, DriverError):
                 words = START_PREFIX + f"unable to apply cgroup configuration: {error.message}"
-                raise PortError("start", words, errno=error.errno, exit_code=128) from error
+                raise DriverError("start", words, errno=error.errno, exit_code=128) from error
             raise
         return pid
 
@@ -327,7 +327,7 @@ class LinuxRuntime:
             try:
                 self._filters[key] = filter_of(spec_filter, self.facts.machine)
             except ValueError as error:
-                raise PortError("start", str(error), fault=Fault.INVALID, exit_code=128) from error
+                raise DriverError("start", str(error), kind=ErrorKind.INVALID, exit_code=128) from error
         return self._filters[key]
 
     async def signal(self, container_id: str, signal_number: int, *, exec_id: str = "") -> None:
@@ -337,8 +337,8 @@ class LinuxRuntime:
         try:
             return await self._connection.request(verb, fds, **arguments)
         except Refusal as refusal:
-            fault = Fault.NOT_FOUND if refusal.number == errno.ESRCH else Fault.SYSTEM
-            raise PortError(verb, refusal.message, errno=refusal.number, fault=fault) from refusal
+            fault = ErrorKind.NOT_FOUND if refusal.number == errno.ESRCH else ErrorKind.SYSTEM
+            raise DriverError(verb, refusal.message, errno=refusal.number, kind=fault) from refusal
 
     def cgroup_of(self, container_id: str) -> str:
         """Return the path of a container's cgroup below every root."""
@@ -349,7 +349,7 @@ class LinuxRuntime:
         the container's.
 
         Raises:
-            PortError: The container's process has ended.
+            DriverError: The container's process has ended.
         """
         await self._ask("confirm", container_id=container_id, pid=pid)
 
@@ -358,7 +358,7 @@ class LinuxRuntime:
             return True
         with trio.move_on_after(timeout_s):
             while True:
-                with contextlib.suppress(PortError):
+                with contextlib.suppress(DriverError):
                     await self._connection.request("hello")
                     return True
                 await trio.sleep(timeout_s / 4)  # It has ended, and the next one may still be in time.
@@ -377,7 +377,7 @@ class LinuxRuntime:
         """See `Checkpoints.save`. draft: the folder until it is complete."""
         plan_ = {"container_id": container_id, "run": run, "draft": draft, "path": path, "exits": exits}
         if (log := await self._ask("checkpoint", plan=plan_)) is not None:
-            raise PortError("checkpoint", last_complaint(log))
+            raise DriverError("checkpoint", last_complaint(log))
 
     async def freeze(self, container_id: str) -> None:
         await self._groups.set_frozen(container_id, frozen=True)
@@ -498,7 +498,7 @@ class LinuxRuntime:
                 raise
             with trio.move_on_after(1) as scope:
                 scope.shield = True
-                with contextlib.suppress(PortError):
+                with contextlib.suppress(DriverError):
                     await self._ask("cancel", ident=ident)
             raise
         finally:
@@ -514,11 +514,11 @@ class LinuxRuntime:
 
 
 def _runtime_for_hooks() -> str:
-    """NVIDIA's devices have hooks, and `--gpus` should need no other option. Raises PortError."""
+    """NVIDIA's devices have hooks, and `--gpus` should need no other option. Raises DriverError."""
     if found := shutil.which("runc") or shutil.which("crun"):
         return shlex.quote(found)
     words = "the native runtime does not run hooks, which a CDI device needs: install runc or crun"
-    raise PortError("start", words, fault=Fault.NOT_IMPLEMENTED)
+    raise DriverError("start", words, kind=ErrorKind.NOT_IMPLEMENTED)
 
 
 def _read(path: str) -> str:

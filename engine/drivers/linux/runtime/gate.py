@@ -14,7 +14,7 @@ import trio
 
 from engine.drivers.interfaces.runtime import Launch, Prerequisite
 from engine.drivers.linux.runtime.scope_plan import scope_of
-from engine.errors import PortError
+from engine.errors import DriverError
 
 PASSES = b"!!"
 """One for each way into a container, because the second may follow the first."""
@@ -52,7 +52,7 @@ async def start_behind(prerequisite: Prerequisite, start: Callable[[int], Awaita
             nursery.start_soon(keep, name="gate")
             try:
                 pid = await start(gate)
-            except PortError as error:
+            except DriverError as error:
                 withdrawn = error.errno == errno.ECANCELED
                 if not withdrawn:
                     errors.append(error)

@@ -1,7 +1,7 @@
 """Converts an OCI runtime spec to the supervisor's plan, which has only numbers, bytes and paths. Pure.
 
 Owns the meaning of the spec for the native runtime. engine/oci makes the spec, and supervisor/ executes the plan. If
-the native runtime does not support something, PortError(NOT_IMPLEMENTED) is raised here, before anything happens.
+the native runtime does not support something, DriverError(NOT_IMPLEMENTED) is raised here, before anything happens.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from engine.drivers.linux.runtime.host import HostFacts
 from engine.drivers.linux.runtime.mount_options import ATTRIBUTES, PROPAGATION, mount_entry
 from engine.drivers.linux.runtime.scope_plan import rounded, scope_of
 from engine.drivers.linux.runtime.seccomp import Filter
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 if TYPE_CHECKING:
     from engine.drivers.linux.supervisor.protocol.plans import (
@@ -61,13 +61,13 @@ DEFAULT_DEVICES = tuple(
 )  # fmt: skip
 
 
-def unsupported(what: str) -> PortError:
-    return PortError("start", f"{what} is not implemented", fault=Fault.NOT_IMPLEMENTED)
+def unsupported(what: str) -> DriverError:
+    return DriverError("start", f"{what} is not implemented", kind=ErrorKind.NOT_IMPLEMENTED)
 
 
-def no_log(why: str) -> PortError:
+def no_log(why: str) -> DriverError:
     """Return an error with the words that moby's shim and daemon put around a driver's message."""
-    return PortError("start", f"failed to create task for container: failed to initialize logging driver: {why}")
+    return DriverError("start", f"failed to create task for container: failed to initialize logging driver: {why}")
 
 
 def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogDrivers) -> ContainerPlan:
@@ -214,7 +214,7 @@ def user_namespace(linux: Mapping[str, Any], namespaces: Mapping[str, str], netn
 def _on_host(ranges: Iterable[tuple[int, int, int]], inside: int) -> int:
     found = outside((IdRange(*each) for each in ranges), inside)
     if found is None:
-        raise PortError("start", f"no mapping for the id {inside}", fault=Fault.INVALID)
+        raise DriverError("start", f"no mapping for the id {inside}", kind=ErrorKind.INVALID)
     return found
 
 
@@ -244,7 +244,7 @@ def cgroup_path(text: str) -> str:
         return scope.path
     parts = [part for part in text.split("/") if part not in ("", ".")]
     if ".." in parts or not parts:
-        raise PortError("start", f"invalid cgroup path {text!r}", fault=Fault.INVALID)
+        raise DriverError("start", f"invalid cgroup path {text!r}", kind=ErrorKind.INVALID)
     return "/" + "/".join(parts)
 
 
@@ -252,7 +252,7 @@ def process_plan(process: Mapping[str, Any], filter_: Filter) -> ProcessPlan:
     user, sets = process.get("user") or {}, process.get("capabilities") or {}
     args = list(process.get("args") or ())
     if not args:
-        raise PortError("start", "no command specified", fault=Fault.INVALID)
+        raise DriverError("start", "no command specified", kind=ErrorKind.INVALID)
     return {
         "args": args,
         "env": list(process.get("env") or ()),
@@ -285,7 +285,7 @@ def _capability_mask(names: Iterable[str]) -> int:
 
 
 def stdio_plan(stdio: Stdio, log: LogSpec, logs: LogDrivers) -> StdioPlan:
-    """Raises PortError for log options that do not work with this container."""
+    """Raises DriverError for log options that do not work with this container."""
     try:
         planned_log = log_plan(log, logs)
     except ValueError as error:
@@ -311,7 +311,7 @@ def _bound_devices(taken: set[str]) -> list[MountPlan]:
 
 
 def check_user(process: Mapping[str, Any], facts: HostFacts) -> None:
-    """Raises PortError for ids that the namespace of a rootless engine lacks."""
+    """Raises DriverError for ids that the namespace of a rootless engine lacks."""
     user, (uids, gids) = process.get("user") or {}, facts.mapped_ids
     if facts.rootless and (
         user.get("uid", 0) >= uids or max((user.get("gid", 0), *user.get("additionalGids", ()))) >= gids
@@ -319,7 +319,7 @@ def check_user(process: Mapping[str, Any], facts: HostFacts) -> None:
         words = (
             f"unable to setup user: /etc/subuid and /etc/subgid give this engine the ids up to {uids - 1}:{gids - 1}"
         )
-        raise PortError("start", words, fault=Fault.INVALID, exit_code=128)
+        raise DriverError("start", words, kind=ErrorKind.INVALID, exit_code=128)
 
 
 def _brings_devices(mounts: Iterable[MountPlan]) -> bool:

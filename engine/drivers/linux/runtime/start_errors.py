@@ -7,7 +7,7 @@ import contextlib
 import msgspec
 
 from engine.drivers.linux.runtime.connection import Refusal
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 FOREIGN_PREFIX = "failed to create task for container: OCI runtime create failed: "
 """Docker's message also names containerd's shim and runc, which are not involved here."""
@@ -15,8 +15,8 @@ START_PREFIX = FOREIGN_PREFIX + "unable to start container process: "
 EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
 
 
-def start_error(operation: str, prefix: str, refusal: Refusal) -> PortError:
-    """Convert a failed start to PortError. The exit code and the fault are derived from the runtime's message, as in
+def start_error(operation: str, prefix: str, refusal: Refusal) -> DriverError:
+    """Convert a failed start to DriverError. The exit code and the fault are derived from the runtime's message, as in
     moby (daemon/errors.go)."""
     text, code = refusal.message, refusal.exit_code
     if text.startswith("runtime log: "):
@@ -33,8 +33,8 @@ def start_error(operation: str, prefix: str, refusal: Refusal) -> PortError:
             "Check if the specified host path exists and is the expected type"
         )
     code = code or 128
-    fault = Fault.INVALID if code in (126, 127) else Fault.SYSTEM
-    return PortError(operation, prefix + text, fault=fault, errno=refusal.number, exit_code=code)
+    fault = ErrorKind.INVALID if code in (126, 127) else ErrorKind.SYSTEM
+    return DriverError(operation, prefix + text, kind=fault, errno=refusal.number, exit_code=code)
 
 
 def last_complaint(log: str) -> str:

@@ -22,7 +22,7 @@ from jeepney.io.trio import DBusConnection, open_dbus_connection
 
 from engine.config import rootless
 from engine.drivers.linux.runtime.scope_plan import Property, Scope
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 SYSTEM_BUS = "/run/dbus/system_bus_socket"
 PRIVATE = "/run/systemd/private"
@@ -34,17 +34,17 @@ RETRY_S = 0.02
 MANAGER = DBusAddress("/org/freedesktop/systemd1", "org.freedesktop.systemd1", "org.freedesktop.systemd1.Manager")
 
 
-class SystemdError(PortError):
+class SystemdError(DriverError):
     """systemd returned an error. name: `org.freedesktop.systemd1.UnitExists` ..."""
 
     def __init__(self, operation: str, name: str, words: str) -> None:
-        super().__init__(operation, words, fault=Fault.SYSTEM)
+        super().__init__(operation, words, kind=ErrorKind.SYSTEM)
         self.name = name
 
 
 async def start_scope(scope: Scope, pid: int, properties: Iterable[Property], *, description: str) -> None:
     """Create a scope around a process. Returns when its cgroup exists. If a unit with this name is being removed, waits
-    for that. Raises PortError."""
+    for that. Raises DriverError."""
     everything: list[Property] = [
         ("Description", ("s", description)),
         ("Slice", ("s", scope.slice)),
@@ -69,7 +69,7 @@ async def start_scope(scope: Scope, pid: int, properties: Iterable[Property], *,
                 else:
                     return
     except trio.TooSlowError as error:
-        raise PortError("systemd", f"Timeout waiting for systemd to create {scope.name}") from error
+        raise DriverError("systemd", f"Timeout waiting for systemd to create {scope.name}") from error
 
 
 def is_known(scope: Scope) -> bool:
@@ -107,7 +107,7 @@ async def _job(method: str, signature: str, body: tuple[Any, ...]) -> None:
             if path == job:
                 break
     if result != "done":
-        raise PortError("systemd", f"error creating systemd unit `{unit}`: got `{result}`")
+        raise DriverError("systemd", f"error creating systemd unit `{unit}`: got `{result}`")
 
 
 class Dialogue:
@@ -163,7 +163,7 @@ async def _dialogue() -> AsyncIterator[Dialogue]:
         async with await _open() as connection:
             yield Dialogue(connection)
     except (OSError, trio.BrokenResourceError, trio.EndOfChannel) as error:
-        raise PortError("systemd", f"cannot talk to systemd: {error}") from error
+        raise DriverError("systemd", f"cannot talk to systemd: {error}") from error
 
 
 async def _open() -> DBusConnection:

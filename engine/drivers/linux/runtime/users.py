@@ -26,7 +26,7 @@ from engine.drivers.linux.sandbox.trees import OpenFile, Overlay
 from engine.drivers.linux.storage.tree.overlay_view import is_opaque, is_whiteout
 from engine.drivers.linux.storage.workers import ENTER_CONTAINER, READ_TREES
 from engine.drivers.linux.supervisor import kernel
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.oci.spec import Identity
 
 LOOK_UP = Task("engine.drivers.linux.storage.tasks.users:look_up_user", READ_TREES)
@@ -90,8 +90,10 @@ class LinuxIdentities:
             with trio.move_on_after(TIMEOUT_S):
                 return await (self._in_running(query, pid) if pid else self._in_layers(query, rootfs))
         except OSError as error:
-            raise PortError("resolve user", str(error), errno=error.errno or 0) from error
-        raise PortError("resolve user", f"/etc/passwd and /etc/group could not be read within {TIMEOUT_S:.0f} seconds")
+            raise DriverError("resolve user", str(error), errno=error.errno or 0) from error
+        raise DriverError(
+            "resolve user", f"/etc/passwd and /etc/group could not be read within {TIMEOUT_S:.0f} seconds"
+        )
 
     async def _in_running(self, query: _Query, pid: int) -> Identity:
         # In the container's own thread, because its root may be a share that does not answer.

@@ -27,7 +27,7 @@ from engine.drivers.linux.sandbox.cgroups import Hierarchies
 from engine.drivers.linux.sandbox.policy import Policy
 from engine.drivers.linux.sandbox.protocol import PACKET_BYTES_MAX, SCRATCH, Exit, Launch, Limit, Request
 from engine.drivers.linux.sandbox.trees import Bind, FieldEncoder
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _logger = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ OnProgress = Callable[[int], None]
 OnFound = Callable[[dict[str, Any]], None]
 
 
-class SandboxError(PortError):
+class SandboxError(DriverError):
     """A worker could not be started, or ended without a result."""
 
 
@@ -77,7 +77,7 @@ class Task(msgspec.Struct, frozen=True):
 
 
 class _Error(msgspec.Struct, frozen=True):
-    fault: Fault = Fault.SYSTEM
+    kind: ErrorKind = ErrorKind.SYSTEM
     message: str = ""
     errno: int = 0
     limit: Limit = ""
@@ -107,7 +107,7 @@ class Worker:
         """Wait until the worker has exited, and return the task's result.
 
         Raises:
-            PortError: The task failed, or hit a limit.
+            DriverError: The task failed, or hit a limit.
         """
         while "result" not in (report := await self._next_report()):
             if "progress" in report and on_progress is not None:
@@ -119,7 +119,7 @@ class Worker:
         return report["result"]
 
     async def ready(self) -> None:
-        """Wait until the task reports that it is ready. Raises PortError if it fails before."""
+        """Wait until the task reports that it is ready. Raises DriverError if it fails before."""
         while "ready" not in await self._next_report():
             pass
 
@@ -150,7 +150,7 @@ class Worker:
         return self._exit
 
     async def _next_report(self) -> dict[str, Any]:
-        """Raises PortError if the task has failed."""
+        """Raises DriverError if the task has failed."""
         while (line := await self._next_line()) is not None:
             try:
                 report = json.loads(line)
@@ -183,7 +183,7 @@ class Worker:
             raise SandboxError(name, f"{name}: the result exceeds the limit of {_REPORT_VALUES_MAX} values")
         return line
 
-    async def _failure(self, error: _Error | None) -> PortError:
+    async def _failure(self, error: _Error | None) -> DriverError:
         name, policy = self._task.name, self._task.policy
         self._request_kill()  # It may have only closed its stderr. One that has exited keeps its status.
         exit_message = await self._wait()
@@ -193,9 +193,9 @@ class Worker:
                 "memory": f"memory limit of {policy.memory_bytes >> 20} MiB, which includes files in a tmpfs",
                 "processes": f"limit of {policy.processes} processes",
             }[limit]
-            return PortError(name, f"{name}: the worker exceeded its {description}")
+            return DriverError(name, f"{name}: the worker exceeded its {description}")
         if error is not None:
-            return PortError(name, error.message, fault=error.fault, errno=error.errno)
+            return DriverError(name, error.message, kind=error.kind, errno=error.errno)
         reason = exit_message["error"] or self._crash_output.decode(errors="replace").strip()
         reason = reason or f"the worker ended with status {exit_message['status']}"
         return SandboxError(name, f"{name}: {reason}")
@@ -214,7 +214,7 @@ class Launcher:
     async def run(
         self, task: Task, fields: Mapping[str, object], *, trees: Sequence[Bind] = (), stdin: int | None = None
     ) -> Any:
-        """Run a task to its end and return its result. The arguments are those of `start`. Raises PortError."""
+        """Run a task to its end and return its result. The arguments are those of `start`. Raises DriverError."""
         async with self.start(task, fields, trees=trees, stdin=stdin) as worker:
             return await worker.outcome()
 

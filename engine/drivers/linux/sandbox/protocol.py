@@ -92,13 +92,13 @@ class TaskError(Exception):
     """A task refuses its input.
 
     Args:
-        fault: The value of an `engine.errors.Fault`.
+        kind: The value of an `engine.errors.ErrorKind`.
         message: For the client.
     """
 
-    def __init__(self, fault: str, message: str) -> None:
+    def __init__(self, kind: str, message: str) -> None:
         super().__init__(message)
-        self.fault = fault
+        self.kind = kind
         self.message = message
 
 

@@ -25,10 +25,10 @@ def run_task() -> int:
         _enter_sandbox(request)
         report(result=_function(request["function"])(request["fields"]))
     except TaskError as error:
-        report(error={"fault": error.fault, "message": error.message})
+        report(error={"kind": error.kind, "message": error.message})
     except OSError as error:
-        fault = "disk full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "system"
-        report(error={"fault": fault, "message": describe(error), "errno": error.errno or 0})
+        kind = "disk full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "system"
+        report(error={"kind": kind, "message": describe(error), "errno": error.errno or 0})
     except MemoryError as error:
         error.__traceback__ = None  # frees what the task has allocated
         report(error={"limit": "heap"})

@@ -17,7 +17,7 @@ from engine.drivers.linux.sandbox.trees import Bind, Overlay
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
-from engine.errors import PortError
+from engine.errors import DriverError
 
 OVERLAY, VFS = "overlay2", "vfs"
 _logger = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ async def storage_driver(data_root: str, wanted: str) -> str:
         if chosen == OVERLAY and wanted and (trouble := await _trouble_with_overlay(data_root)):
             raise ConfigError(f"storage-driver {OVERLAY}: not supported on the file system of {data_root}: {trouble}")
         _begin_with(data_root, chosen)
-    except PortError as error:
+    except DriverError as error:
         raise ConfigError(error.message) from error
     return chosen
 
@@ -90,7 +90,7 @@ async def _trouble_with_overlay(data_root: str) -> str:
         )
     except SandboxError:
         raise
-    except PortError as error:
+    except DriverError as error:
         return os.strerror(error.errno).lower()
     finally:
         await workers.launcher.retire(idle_s=0)

@@ -1,4 +1,4 @@
-"""Converts OSError to PortError."""
+"""Converts OSError to DriverError."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import errno
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
-_FAULTS = {
-    errno.ENOSPC: Fault.DISK_FULL,
-    errno.EDQUOT: Fault.DISK_FULL,
-    errno.ENOENT: Fault.NOT_FOUND,
-    errno.EACCES: Fault.FORBIDDEN,
-    errno.EROFS: Fault.FORBIDDEN,
+_ERROR_KINDS = {
+    errno.ENOSPC: ErrorKind.DISK_FULL,
+    errno.EDQUOT: ErrorKind.DISK_FULL,
+    errno.ENOENT: ErrorKind.NOT_FOUND,
+    errno.EACCES: ErrorKind.FORBIDDEN,
+    errno.EROFS: ErrorKind.FORBIDDEN,
 }
 
 
 @contextmanager
 def as_port_error(operation: str) -> Iterator[None]:
-    """Raise PortError for an OSError in the block."""
+    """Raise DriverError for an OSError in the block."""
     try:
         yield
     except OSError as error:
@@ -27,6 +27,6 @@ def as_port_error(operation: str) -> Iterator[None]:
         place = f" {error.filename}" if error.filename else ""
         words = f"{operation}{place}: {(error.strerror or str(error)).lower()}"
         retriable = number in (errno.ENOSPC, errno.EDQUOT, errno.EINTR, errno.EAGAIN, errno.EBUSY)
-        raise PortError(
-            operation, words, fault=_FAULTS.get(number, Fault.SYSTEM), errno=number, retriable=retriable
+        raise DriverError(
+            operation, words, kind=_ERROR_KINDS.get(number, ErrorKind.SYSTEM), errno=number, retriable=retriable
         ) from error

@@ -20,7 +20,7 @@ from engine.drivers.interfaces.repositories import Checkout, Commit, Repository
 from engine.drivers.linux.sandbox.launcher import Launcher, Task, checked
 from engine.drivers.linux.sandbox.policy import FILE_CALLS, PROGRAM_CALLS, TREE_CALLS, Policy
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 POLICY = Policy(
     syscalls=FILE_CALLS | TREE_CALLS | PROGRAM_CALLS,
@@ -70,10 +70,10 @@ class LinuxRepositories:
 
 
 def _host_trees() -> list[Bind]:
-    """Return what git and ssh need of the host. Raises PortError if there is no git."""
+    """Return what git and ssh need of the host. Raises DriverError if there is no git."""
     git, ssh = shutil.which("git"), shutil.which("ssh")
     if git is None:
-        raise PortError("git", "git is not installed on this host", fault=Fault.NOT_IMPLEMENTED)
+        raise DriverError("git", "git is not installed on this host", kind=ErrorKind.NOT_IMPLEMENTED)
     programs = set(_PROGRAM_DIRECTORIES)
     for program in filter(None, (git, ssh)):
         for path in (Path(program), Path(program).resolve()):

@@ -15,7 +15,7 @@ _BATCH_MAX = 500
 
 async def tree_sizes(workers: Workers, trees: Mapping[Name, str]) -> dict[Name, int]:
     """Return the bytes of files by name. Unreadable trees are omitted; a missing tree has size 0. Only one measurement
-    runs at a time. Raises PortError."""
+    runs at a time. Raises DriverError."""
     binds = {name: Bind(path, optional=True, follow_links=False) for name, path in trees.items()}
     return await _measured(workers, binds)
 

@@ -14,7 +14,7 @@ import msgspec
 
 from engine.aggregates.values.ids import SHA256_DIGEST, ChainID, ContainerID, Digest
 from engine.drivers.linux.storage import kernel
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 DIRECTORY_MODE = 0o710
 """The mode of everything under the data root, as in moby: only root and its group may pass."""
@@ -73,13 +73,13 @@ class Places(msgspec.Struct, frozen=True):
 
     def container(self, container_id: ContainerID) -> str:
         if len(container_id) < 2 or not container_id.isalnum():
-            raise PortError("storage", f"invalid container id {container_id!r}", fault=Fault.INVALID)
+            raise DriverError("storage", f"invalid container id {container_id!r}", kind=ErrorKind.INVALID)
         return f"{self.rootfs}/{container_id}"
 
     def built(self, part: str) -> str:
         """Return the directory of what a build step wrote."""
         if len(part) < 2 or not part.isalnum():
-            raise PortError("storage", f"invalid id {part!r}", fault=Fault.INVALID)
+            raise DriverError("storage", f"invalid id {part!r}", kind=ErrorKind.INVALID)
         return f"{self.builds}/{part}"
 
     def new_temporary(self, what: str) -> str:
@@ -111,7 +111,7 @@ class Places(msgspec.Struct, frozen=True):
 def hex_of(digest: str) -> str:
     """Return the hexadecimal part of a digest. It is checked, because it becomes a file name."""
     if not SHA256_DIGEST.fullmatch(digest):
-        raise PortError("storage", f"invalid digest {digest!r}", fault=Fault.INVALID)
+        raise DriverError("storage", f"invalid digest {digest!r}", kind=ErrorKind.INVALID)
     return digest[len("sha256:") :]
 
 

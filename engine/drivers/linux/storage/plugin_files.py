@@ -31,7 +31,7 @@ from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places, hex_of
 from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.drivers.plugins.sockets import pinned
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 logger = logging.getLogger("ishmael.plugins")
 MS_SHARED = 1 << 20
@@ -56,7 +56,7 @@ class LinuxPluginFiles:
             await self._unpack(upload, unpacked, "")
             for name, kind, what in (("config.json", stat.S_ISREG, "config"), ("rootfs", stat.S_ISDIR, "rootfs")):
                 if not os.path.lexists(unpacked / name) or not kind((unpacked / name).lstat().st_mode):
-                    raise PortError("create plugin", f"{what} not found", fault=Fault.INVALID)
+                    raise DriverError("create plugin", f"{what} not found", kind=ErrorKind.INVALID)
             with open(unpacked / "config.json", "rb") as file:
                 config = file.read(CONFIG_BYTES_MAX + 1)
             rootfs = (unpacked / "rootfs").rename(folder / "rootfs")
@@ -76,7 +76,7 @@ class LinuxPluginFiles:
                 blob = folder / hex_of(layer.digest)
                 if await _store(chunks, blob, layer.size) != layer.digest:
                     words = f"filesystem layer verification failed for digest {layer.digest}"
-                    raise PortError("pull plugin", words, fault=Fault.INVALID)
+                    raise DriverError("pull plugin", words, kind=ErrorKind.INVALID)
                 await self._unpack(blob, folder / "next", str(rootfs) if rootfs.exists() else "")
                 self._places.discard(str(rootfs))
                 (folder / "next").rename(rootfs)
@@ -139,7 +139,7 @@ class LinuxPluginFiles:
         try:
             await self._workers.run("empty_directory", {"directory": Bind(directory, writable=True)})
             os.rmdir(directory)
-        except (PortError, OSError) as error:
+        except (DriverError, OSError) as error:
             logger.warning("cannot delete %s: %s", directory, error)
 
     def metrics_listener(self) -> socket.socket:
@@ -204,7 +204,7 @@ async def _store(chunks: AsyncIterator[bytes], path: Path, bytes_max: float) -> 
             digest.update(chunk)
             size += await file.write(chunk)
             if size > bytes_max:
-                raise PortError("pull plugin", "a layer is longer than its manifest says", fault=Fault.INVALID)
+                raise DriverError("pull plugin", "a layer is longer than its manifest says", kind=ErrorKind.INVALID)
     return f"sha256:{digest.hexdigest()}"
 
 

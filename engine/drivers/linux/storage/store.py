@@ -25,7 +25,7 @@ from engine.drivers.linux.storage.image.layers import LinuxLayerStore
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
-from engine.errors import PortError
+from engine.errors import DriverError
 
 _logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class LinuxStorage:
                 if not self.workers.at_work or trio.current_time() - swept_at >= SWEEP_PATIENCE_S:
                     try:
                         await self.sweep_once()
-                    except PortError as error:
+                    except DriverError as error:
                         # A full disk, for example. The next round tries again, and the engine must not end.
                         _logger.warning("cannot empty the trash or sync layers: %s", error.message)
                     swept_at = trio.current_time()

@@ -120,7 +120,7 @@ class Workers:
         stdin: int | None = None,
         on_progress: OnProgress | None = None,
     ) -> Any:
-        """Run one task and return its result. Raises PortError."""
+        """Run one task and return its result. Raises DriverError."""
         async with self.start(name, fields, stdin=stdin) as worker:
             return await worker.outcome(on_progress)
 

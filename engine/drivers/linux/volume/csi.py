@@ -25,7 +25,7 @@ from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.volume.plugged import opened_on_host
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.rpc.messages import M, sorted_dict
 from engine.rpc.proto import csi_pb2 as pb
 
@@ -74,7 +74,7 @@ class CsiStorage:
             request.topology.preferred.extend(pb.Topology(segments=place.segments) for place in places.preferred)
         made = (await _call(plugin, "Controller/CreateVolume", request, pb.Created)).volume
         if not made.volume_id:
-            raise PortError("CreateVolume", "CreateVolume: the response names no volume")
+            raise DriverError("CreateVolume", "CreateVolume: the response names no volume")
         return VolumeInfo(
             capacity_bytes=made.capacity_bytes,
             volume_id=made.volume_id,
@@ -123,7 +123,7 @@ class CsiStorage:
         topology = sorted_dict(said.topology.segments)
         node = CsiNode(plugin=plugin, node_id=said.node_id, volumes_max=said.volumes_max, topology=topology)
         if not node.node_id or len(msgspec.msgpack.encode(node)) > DESCRIPTION_BYTES_MAX:
-            raise PortError("NodeGetInfo", "NodeGetInfo: the response names no node, or is too long")
+            raise DriverError("NodeGetInfo", "NodeGetInfo: the response names no node, or is too long")
         return node
 
     async def mount(self, volume: CsiVolume, context: Mapping[str, str]) -> MountedVolume:
@@ -164,7 +164,7 @@ class CsiStorage:
         await _undo(plugin, "Node/NodeUnpublishVolume", pb.VolumeAtPath(volume_id=key, path=f"{PUBLISHED}/{volume.id}"))
         if staging := await _staging_path(plugin, volume):
             await _undo(plugin, "Node/NodeUnstageVolume", pb.VolumeAtPath(volume_id=key, path=staging))
-            with contextlib.suppress(PortError):  # The plugin may have removed it.
+            with contextlib.suppress(DriverError):  # The plugin may have removed it.
                 await _in_thread(_remove_directory, plugin, staging)
 
 
@@ -177,8 +177,8 @@ async def _call(plugin: Plugin, method: str, request: Message, answer: type[M]) 
 async def _undo(plugin: Plugin, method: str, request: Message) -> None:
     try:
         await _call(plugin, method, request, pb.Empty)
-    except PortError as error:
-        if error.fault is not Fault.NOT_FOUND:
+    except DriverError as error:
+        if error.kind is not ErrorKind.NOT_FOUND:
             raise
 
 
@@ -234,7 +234,7 @@ def _mounted(plugin: Plugin, target: str) -> MountedVolume:
     with opened_on_host(plugin, parent) as directory:
         if not _has_mount(directory, name):
             words = f"the host sees no mount at {target}: the plugin's propagatedMount must be {PUBLISHED}"
-            raise PortError("NodePublishVolume", f"NodePublishVolume: {words}")
+            raise DriverError("NodePublishVolume", f"NodePublishVolume: {words}")
         is_device = stat.S_ISBLK(os.lstat(name, dir_fd=directory).st_mode)
         return MountedVolume(f"{os.readlink(f'/proc/self/fd/{directory}')}/{name}", is_device=is_device)
 

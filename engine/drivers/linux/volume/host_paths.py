@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from engine.drivers.linux.host import user_paths
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 
 class LinuxHostPaths:
@@ -30,10 +30,10 @@ class LinuxHostPaths:
         if os.path.exists(path):
             return
         if not create:
-            raise PortError(
+            raise DriverError(
                 "bind",
                 f'invalid mount config for type "bind": bind source path does not exist: {path}',
-                fault=Fault.INVALID,
+                kind=ErrorKind.INVALID,
             )
         try:
             self._make(path)
@@ -52,7 +52,7 @@ class LinuxHostPaths:
         is_slave = any(tag.startswith("master:") for tag in tags)
         if not is_shared and not (is_slave and propagation.endswith("slave")):
             needed = "shared or slave" if propagation.endswith("slave") else "shared"
-            raise PortError("bind", f"path {path} is mounted on {mount_point} but it is not a {needed} mount")
+            raise DriverError("bind", f"path {path} is mounted on {mount_point} but it is not a {needed} mount")
 
     def _make(self, path: str) -> None:
         parent, name = os.path.split(path)
@@ -86,14 +86,14 @@ def _mount_of(path: str) -> tuple[str, list[str]]:
         finally:
             os.close(fd)
     except OSError as error:
-        raise PortError("bind", f"lstat {path}: {os.strerror(error.errno or 0).lower()}") from error
+        raise DriverError("bind", f"lstat {path}: {os.strerror(error.errno or 0).lower()}") from error
     for line in table.split("\n"):
         fields = line.partition(" - ")[0].split(" ")
         if fields[0] == mount_id:
             return fields[4].replace("\\040", " "), fields[6:]
-    raise PortError("bind", f"Can't find mount point of {path}")
+    raise DriverError("bind", f"Can't find mount point of {path}")
 
 
-def _not_made(path: str, number: int) -> PortError:
+def _not_made(path: str, number: int) -> DriverError:
     words = os.strerror(number).lower()
-    return PortError("bind", f"error while creating mount source path '{path}': mkdir {path}: {words}", errno=number)
+    return DriverError("bind", f"error while creating mount source path '{path}': mkdir {path}: {words}", errno=number)

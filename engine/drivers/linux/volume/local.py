@@ -37,7 +37,7 @@ from engine.drivers.linux.volume.options import (
     size_of,
     validate,
 )
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.printable import without_password
 
 MOUNT_TIMEOUT_S = 200.0
@@ -73,7 +73,7 @@ class LocalVolumes:
     async def remove(self, name: VolumeName) -> None:
         with as_port_error("remove volume"):
             if is_mount_point(self._data(name)):
-                raise PortError("remove volume", "volume has active mounts", fault=Fault.CONFLICT)
+                raise DriverError("remove volume", "volume has active mounts", kind=ErrorKind.CONFLICT)
             self._places.discard(self._folder(name))
         self._locks.pop(name, None)
 
@@ -169,7 +169,7 @@ class LocalVolumes:
             await self._workers.run("fill", fields)
             for mark, _ in marked:
                 os.unlink(mark)
-        except PortError:
+        except DriverError:
             for mark, each in marked:
                 with as_port_error("fill volume"):
                     await self._undo(each.name, mark)
@@ -190,7 +190,7 @@ class LocalVolumes:
                 f'create {name}: "{name}" includes invalid characters for a local volume name, only '
                 '"[a-zA-Z0-9][a-zA-Z0-9_.-]" are allowed. If you intended to pass a host directory, use absolute path'
             )
-            raise PortError("create volume", words, fault=Fault.INVALID)
+            raise DriverError("create volume", words, kind=ErrorKind.INVALID)
         return f"{self._root}/{name}"
 
     def _data(self, name: VolumeName) -> str:
@@ -259,7 +259,7 @@ def _make_directories(data_root: str, folder: str, owner: tuple[int, int], size_
     os.makedirs(os.path.dirname(folder), _ROOT_MODE, exist_ok=True)
     if size_bytes and not _has_data(folder):
         if not quota.supported(data_root):
-            raise PortError("create volume", NO_QUOTAS, fault=Fault.INVALID)
+            raise DriverError("create volume", NO_QUOTAS, kind=ErrorKind.INVALID)
         with contextlib.suppress(FileExistsError):
             os.mkdir(folder, _ROOT_MODE)
         quota.limit(folder, data_root, size_bytes)
@@ -271,7 +271,7 @@ def _make_directories(data_root: str, folder: str, owner: tuple[int, int], size_
 
 
 def mount_once(request: MountRequest, target: str) -> None:
-    """Mount, unless something is mounted on the target already. Blocking. Raises PortError."""
+    """Mount, unless something is mounted on the target already. Blocking. Raises DriverError."""
     if is_mount_point(target):
         return
     try:
@@ -288,7 +288,7 @@ def mount_once(request: MountRequest, target: str) -> None:
         words = (error.strerror or str(error)).lower()
         device = without_password(request.device)  # the message enters the log
         message = f"failed to mount local volume: mount {device}:{target}, flags: {request.flags:#x}: {words}"
-        raise PortError("mount volume", message, errno=error.errno or 0) from error
+        raise DriverError("mount volume", message, errno=error.errno or 0) from error
 
 
 def with_addresses(request: MountRequest) -> MountRequest:
@@ -306,7 +306,7 @@ def with_addresses(request: MountRequest) -> MountRequest:
         found = str(socket.getaddrinfo(address.encode(), None, type=socket.SOCK_STREAM)[0][4][0])
     except socket.gaierror as error:
         message = f"error resolving passed in network volume address: lookup {address}: no such host"
-        raise PortError("mount volume", message, fault=Fault.INVALID, retriable=True) from error
+        raise DriverError("mount volume", message, kind=ErrorKind.INVALID, retriable=True) from error
     words = [f"addr={found}" if word == f"addr={address}" else word for word in words]
     return msgspec.structs.replace(request, data=",".join(words))
 

@@ -16,7 +16,7 @@ from engine.aggregates.values.container.id_map import IdMap, outside
 from engine.drivers.linux.runtime.mount_options import MS_NODEV, MS_NOSUID
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.supervisor import kernel
-from engine.errors import PortError
+from engine.errors import DriverError
 
 _FOLDER_MODE = 0o710
 _TMPFS_MAGIC = 0x01021994
@@ -33,7 +33,7 @@ class LinuxMemoryFiles:
         ids = self._id_map
         user, group = (outside(ids.uids, uid), outside(ids.gids, gid)) if ids else (uid, gid)
         if user is None or group is None:
-            raise PortError("write a task's file", f"{uid}:{gid} is not mapped in the user namespace")
+            raise DriverError("write a task's file", f"{uid}:{gid} is not mapped in the user namespace")
         with as_port_error("write a task's file"):
             self._make_root()
             (self._root / owner).mkdir(_FOLDER_MODE, exist_ok=True)

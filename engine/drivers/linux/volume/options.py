@@ -12,7 +12,7 @@ import msgspec
 
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.drivers.linux.storage import kernel
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import strconv
 
 _VALID = ("type", "o", "device", "size")
@@ -64,7 +64,7 @@ class MountRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def validate(options: Mapping[str, str]) -> None:
-    """Raises PortError(INVALID) for unknown options, missing companions and invalid sizes."""
+    """Raises DriverError(INVALID) for unknown options, missing companions and invalid sizes."""
     for name, value in options.items():
         if name not in _VALID:
             raise _invalid(f'invalid option: "{name}"')
@@ -75,7 +75,7 @@ def validate(options: Mapping[str, str]) -> None:
 
 
 def size_of(options: Mapping[str, str]) -> int:
-    """Return the size limit of a volume in bytes; 0 for none. Raises PortError(INVALID)."""
+    """Return the size limit of a volume in bytes; 0 for none. Raises DriverError(INVALID)."""
     text = options.get("size", "")
     try:
         return strconv.binary_bytes(text) if text else 0
@@ -110,5 +110,5 @@ def split_options(text: str) -> tuple[int, str]:
     return flags, ",".join(rest)
 
 
-def _invalid(words: str) -> PortError:
-    return PortError("create volume", words, fault=Fault.INVALID)
+def _invalid(words: str) -> DriverError:
+    return DriverError("create volume", words, kind=ErrorKind.INVALID)

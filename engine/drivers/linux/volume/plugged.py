@@ -27,7 +27,7 @@ from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_once
 from engine.drivers.linux.volume.options import mount_request
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 
 class _Mounted(Answer, frozen=True):
@@ -85,8 +85,8 @@ class PluggedVolumes(LocalVolumes):
             await super().unmount(name, _bind(self._data(name)))
             try:
                 await self._plugins.call(options[PLUGIN], "VolumeDriver.Unmount", self._request(name), Answer)
-            except PortError as error:
-                if not error.retriable and error.fault is not Fault.NOT_FOUND:
+            except DriverError as error:
+                if not error.retriable and error.kind is not ErrorKind.NOT_FOUND:
                     self._marker(name).unlink()  # the plugin has refused, and would do so again
                 raise
             return self._marker(name).unlink()
@@ -119,13 +119,13 @@ def opened_on_host(plugin: Plugin, path: str) -> Iterator[int]:
     Yields:
         An O_PATH descriptor.
     Raises:
-        PortError: The path does not exist, or leads out of the plugin's folders.
+        DriverError: The path does not exist, or leads out of the plugin's folders.
     """
     try:
         fd = _open_in_folders(plugin, path)
     except OSError as error:
         message = f"plugin {plugin.name}: invalid mountpoint {path[:200]!r}: {os.strerror(error.errno or 0).lower()}"
-        raise PortError("mount volume", message, errno=error.errno or 0) from error
+        raise DriverError("mount volume", message, errno=error.errno or 0) from error
     try:
         yield fd
     finally:

@@ -20,14 +20,14 @@ from engine.aggregates.values.network.endpoints import Endpoint
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.network import NameRecord, OwnNames
 from engine.operations.container.networking.joins import name_records
-from engine.operations.context import ReactorContext, follow_log
+from engine.operations.context import EngineContext, follow_log
 
 
 class Names:
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self._sandboxes = context.ports.sandboxes
-        self._resolver = context.ports.resolver
+        self._sandboxes = context.drivers.sandboxes
+        self._resolver = context.drivers.resolver
         self._shared: Mapping[NetworkID, tuple[NameRecord, ...]] = {}
         self._dns = context.config.dns
         """The engine's `--dns`, which has priority."""

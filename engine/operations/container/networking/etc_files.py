@@ -12,7 +12,7 @@ from engine.aggregates.values.container.sysctls import has_ipv6
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.operations.container.networking.dns_names import Names
 from engine.operations.container.networking.legacy_links import LegacyLinks
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 
 class EtcPaths(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,8 +24,8 @@ class EtcPaths(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EtcFiles:
-    def __init__(self, context: ReactorContext, names: Names, legacy_links: LegacyLinks) -> None:
-        self._folders = context.ports.folders
+    def __init__(self, context: EngineContext, names: Names, legacy_links: LegacyLinks) -> None:
+        self._folders = context.drivers.folders
         self._containers = context.views.containers
         self._networks = context.views.networks
         self._host_profile = context.host_profile
@@ -57,7 +57,7 @@ class EtcFiles:
 
     async def update(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> None:
         """Change the files of a running container from its endpoints to these. Its own edits stay. Idempotent; raises
-        PortError and Rejected."""
+        DriverError and Rejected."""
         key, conf = state.container_id, self._resolv_conf(state, endpoints)
         await self._folders.edit(key, "resolv.conf", lambda text: conf if render.is_generated(text) else text)
         old, new = self._hosts(state, state.endpoints), self._hosts(state, endpoints)

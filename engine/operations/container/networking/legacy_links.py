@@ -22,18 +22,18 @@ from engine.aggregates.values.container.etc_files import relinked
 from engine.aggregates.values.container.links import Link, variables
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.drivers.interfaces.network import Join, Opening
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.operations.container.networking.joins import joins
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 logger = logging.getLogger("ishmael.lifecycle")
 
 
 class LegacyLinks:
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self._folders = context.ports.folders
-        self._sandboxes = context.ports.sandboxes
+        self._folders = context.drivers.folders
+        self._sandboxes = context.drivers.sandboxes
         self._with_variables = context.host_profile.link_variables
         """Whether a container gets the environment of its linked containers, as until Docker 28."""
 
@@ -88,7 +88,7 @@ class LegacyLinks:
         return Opening(endpoint_id=lease.endpoint_id, ports=tuple(linked.config.exposed_ports or ()))
 
     async def update_open_ports(self, state: ContainerState) -> None:
-        """Update what a running container can reach according to its links. Raises PortError."""
+        """Update what a running container can reach according to its links. Raises DriverError."""
         bridge = self._context.views.networks.named("bridge")
         lease = bridge.endpoints.get(state.container_id) if bridge is not None else None
         if lease is not None:
@@ -105,7 +105,7 @@ class LegacyLinks:
                 change = partial(relinked, alias=link.alias, records=records)
                 await self._folders.edit(owner.container_id, "hosts", change)
                 await self.update_open_ports(owner)
-            except PortError as error:
+            except DriverError as error:
                 # A container may have changed its own file, which must not prevent the start of another one.
                 logger.warning("cannot update %s, which links to %s: %s", owner.name, state.name, error.message)
 

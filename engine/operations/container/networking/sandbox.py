@@ -19,13 +19,13 @@ from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.drivers.interfaces.network import Join
 from engine.drivers.interfaces.swarm import VipUpdate
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.operations.container.networking.dns_names import Names
 from engine.operations.container.networking.etc_files import EtcFiles
 from engine.operations.container.networking.joins import joins, joins_of
 from engine.operations.container.networking.legacy_links import LegacyLinks
-from engine.operations.context import ReactorContext
-from engine.operations.network.plugin_networks import PluggedNetworks
+from engine.operations.context import EngineContext
+from engine.operations.network.plugin_networks import PluginNetworks
 
 REBALANCE_BATCH = 32
 """Containers whose rules are changed in one call. Each needs two descriptors, and starts wait for the call."""
@@ -34,12 +34,12 @@ REBALANCE_BATCH = 32
 class ContainerNetwork:
     """One instance per engine, which all containers share."""
 
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._networks = context.views.networks
-        self._resolver = context.ports.resolver
-        self.sandboxes = context.ports.sandboxes
-        self._swarm = context.ports.swarm
+        self._resolver = context.drivers.resolver
+        self.sandboxes = context.drivers.sandboxes
+        self._swarm = context.drivers.swarm
         self._balanced: dict[ContainerID, Mapping[str, tuple[str, ...]]] = {}
         self.vips: Mapping[str, Mapping[str, tuple[str, ...]]] = {}
         """By the id of an overlay network: its virtual addresses with their backends. The cluster's router sets it."""
@@ -49,8 +49,8 @@ class ContainerNetwork:
         self.etc = EtcFiles(context, self.names, self.legacy_links)
 
     @cached_property
-    def plugged(self) -> PluggedNetworks:
-        return PluggedNetworks(self._context)
+    def plugged(self) -> PluginNetworks:
+        return PluginNetworks(self._context)
 
     def turn(self, container_id: ContainerID) -> trio.Lock:
         """Changes of one container's networks take turns, because each may move its default route and its ports."""
@@ -61,7 +61,7 @@ class ContainerNetwork:
         return network is not None and network.settings.has_plugins
 
     async def join(self, state: ContainerState, netns_fd: int, planned: Sequence[Join]) -> None:
-        """Give a namespace these endpoints, with their ports. Raises PortError."""
+        """Give a namespace these endpoints, with their ports. Raises DriverError."""
         await self.sandboxes.join(state.container_id, netns_fd, planned)
         for join in planned:
             if join.network.of_plugin and join.default_route:
@@ -78,7 +78,7 @@ class ContainerNetwork:
     async def connect(
         self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint], planned: Sequence[Join]
     ) -> None:
-        """Join a new namespace to its networks, and serve names in it. Raises PortError."""
+        """Join a new namespace to its networks, and serve names in it. Raises DriverError."""
         if planned:
             await self.join(state, netns_fd, planned)
         await self.names.serve(state, netns_fd, endpoints)
@@ -86,7 +86,7 @@ class ContainerNetwork:
             self._balanced[state.container_id] = vips
 
     async def balance(self, netns_fd: int, endpoints: Sequence[Endpoint]) -> Mapping[str, tuple[str, ...]]:
-        """Give a new namespace the virtual addresses of its networks, and return them. Raises PortError."""
+        """Give a new namespace the virtual addresses of its networks, and return them. Raises DriverError."""
         if vips := self._vips_of(endpoints):
             await self._swarm().overlays.balance(netns_fd, vips)
         return vips
@@ -110,7 +110,7 @@ class ContainerNetwork:
         updates: list[tuple[ContainerState, VipUpdate]] = []
         with contextlib.ExitStack() as descriptors:
             for state in containers:
-                with contextlib.suppress(PortError):  # The container has ended.
+                with contextlib.suppress(DriverError):  # The container has ended.
                     netns_fd = await self.sandboxes.enter(state.container_id, state.pid)
                     descriptors.callback(os.close, netns_fd)
                     old = self._balanced.setdefault(state.container_id, {})
@@ -131,13 +131,13 @@ class ContainerNetwork:
 
     async def disconnect(self, container_id: ContainerID, planned: Sequence[Join], *, sandbox_gone: bool) -> None:
         """Release everything that the joins allocated. sandbox_gone: whether no process keeps the namespace.
-        Idempotent; raises PortError."""
+        Idempotent; raises DriverError."""
         self._balanced.pop(container_id, None)
         await self._resolver.stop_serving(container_id)
         await self.sandboxes.leave(container_id, planned, sandbox_gone=sandbox_gone)
 
     async def adopt(self, state: ContainerState, pid: int) -> None:
-        """Take over the namespace of a container that an earlier engine started. Raises PortError or OSError."""
+        """Take over the namespace of a container that an earlier engine started. Raises DriverError or OSError."""
         planned = self.legacy_links.with_open_ports(state, joins_of(state, self._networks))
         await self.sandboxes.adopt(state.container_id, pid, planned)
         await self.names.serve_running(state)

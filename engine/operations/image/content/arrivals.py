@@ -11,17 +11,17 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.content.discards import Discards
 from engine.operations.image.content.holds import Hold, Holds
 from engine.operations.image.removal import used
 
 
 class Arrivals:
-    def __init__(self, context: ReactorContext, holds: Holds, discards: Discards) -> None:
+    def __init__(self, context: EngineContext, holds: Holds, discards: Discards) -> None:
         self._context = context
-        self._blobs = context.ports.blobs
-        self._layers = context.ports.layers
+        self._blobs = context.drivers.blobs
+        self._layers = context.drivers.layers
         self._holds = holds
         self._discards = discards
 

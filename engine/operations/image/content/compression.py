@@ -16,17 +16,17 @@ from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import DOCKER_LAYER, GZIP, OCI_LAYER, Codec, Descriptor, codec_of
 from engine.concurrency.keyed_tasks import Turns
 from engine.errors import Rejected
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Hold
 
 UNCOMPRESSED = frozenset({DOCKER_LAYER, OCI_LAYER})
 
 
 class Compression:
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self._blobs = context.ports.blobs
-        self._archives = context.ports.archives
+        self._blobs = context.drivers.blobs
+        self._archives = context.drivers.archives
         self._turns = Turns()
         self._places = trio.CapacityLimiter(4)
 

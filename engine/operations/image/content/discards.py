@@ -11,18 +11,18 @@ from collections.abc import Awaitable, Sequence
 
 from engine.aggregates.image.content import DiscardContent
 from engine.aggregates.values.ids import ChainID, Digest
-from engine.errors import PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError
+from engine.operations.context import EngineContext
 from engine.operations.image.transfers import NAME
 
 logger = logging.getLogger("ishmael.images")
 
 
 class Discards:
-    def __init__(self, context: ReactorContext) -> None:
+    def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self._blobs = context.ports.blobs
-        self._layers = context.ports.layers
+        self._blobs = context.drivers.blobs
+        self._layers = context.drivers.layers
 
     async def discard(self, why: str, blobs: Sequence[Digest], layers: Sequence[ChainID] = ()) -> int:
         """Return the number of discarded items. Items that cannot be discarded are left for the next time."""
@@ -47,7 +47,7 @@ class Discards:
     async def _record(self, decision: DiscardContent) -> bool:
         try:
             await self._context.report(NAME, "collection", decision)
-        except PortError:
+        except DriverError:
             return False
         return True
 
@@ -55,6 +55,6 @@ class Discards:
 async def _tried(discarding: Awaitable[None]) -> bool:
     try:
         await discarding
-    except PortError:
+    except DriverError:
         return False
     return True

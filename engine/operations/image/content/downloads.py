@@ -26,7 +26,7 @@ from engine.aggregates.values.image.reference import Reference
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.operations.image.content.ranges import RANGED_BYTES_MIN, read_ranges
 from engine.operations.image.transfers import first_failure
 
@@ -56,7 +56,7 @@ class Download:
         self.received = 0
         self.retry_in_s = 0.0
         self.retry_reason = ""
-        self.error: PortError | None = None
+        self.error: DriverError | None = None
         self.watchers = 0
         self.attempt = 1
         self.has_used_ranges = False
@@ -72,7 +72,7 @@ class Download:
         self._changed.set()
         self._changed = trio.Event()
 
-    def fail(self, error: PortError) -> None:
+    def fail(self, error: DriverError) -> None:
         self.error = error
         self.enter(Phase.FAILED)
 
@@ -82,7 +82,7 @@ class Download:
             await self._changed.wait()
 
     async def finished(self) -> None:
-        """Wait for the end. Raises PortError if the download failed."""
+        """Wait for the end. Raises DriverError if the download failed."""
         while not self.ended:
             await self._changed.wait()
         if self.error is not None:
@@ -157,12 +157,12 @@ class Downloads:
                 async with self._places:
                     await self._fetch(download)
                 download.enter(Phase.DONE)
-            except PortError as error:
+            except DriverError as error:
                 download.fail(error)
             except Exception as error:
                 logger.exception("a download failed unexpectedly")
                 cause = first_failure(error)
-                download.fail(PortError("pull", str(cause) or type(cause).__name__))
+                download.fail(DriverError("pull", str(cause) or type(cause).__name__))
             finally:
                 self._forget(download)
 
@@ -175,16 +175,16 @@ class Downloads:
             download.enter(Phase.DOWNLOADING)
             try:
                 await self._ingest(download, begun, in_ranges=not anew)
-            except PortError as error:
+            except DriverError as error:
                 came_in_parts = begun or download.attempt > attempt or download.has_used_ranges
-                if error.fault is not Fault.INVALID:
+                if error.kind is not ErrorKind.INVALID:
                     await self._again(download, error)
                 elif anew or not came_in_parts:
                     raise  # the registry's blob itself is wrong
-                anew = error.fault is Fault.INVALID
+                anew = error.kind is ErrorKind.INVALID
 
     async def _ingest(self, download: Download, begun: int, *, in_ranges: bool) -> None:
-        """Store the blob's bytes from `begun` on. Raises PortError."""
+        """Store the blob's bytes from `begun` on. Raises DriverError."""
         descriptor = download.descriptor
 
         def progress(done: int, _total: int) -> None:
@@ -192,14 +192,14 @@ class Downloads:
             if done >= descriptor.size:
                 download.enter(Phase.VERIFYING)
 
-        failure: PortError | None = None
+        failure: DriverError | None = None
         async with trio.open_nursery() as nursery:
             stream = self._stream(download, begun, nursery if in_ranges else None)
             try:
                 await self._blobs.ingest(
                     stream, descriptor.digest, size=descriptor.size, progress=progress, resume=True
                 )
-            except PortError as error:
+            except DriverError as error:
                 failure = error  # raised outside the nursery, which would wrap it in a group
             nursery.cancel_scope.cancel()
         if failure is not None:
@@ -222,7 +222,7 @@ class Downloads:
                     offset += len(chunk)
                     yield chunk
         while offset < size:
-            broken = PortError("pull", "unexpected EOF", retriable=True)
+            broken = DriverError("pull", "unexpected EOF", retriable=True)
             try:
                 source = self._registry.blob(
                     download.reference, download.descriptor.digest, download.credentials, offset
@@ -231,16 +231,16 @@ class Downloads:
                     async for chunk in chunks:
                         offset += len(chunk)
                         yield chunk
-            except PortError as error:
+            except DriverError as error:
                 broken = error
             if offset < size:
                 await self._again(download, broken)
                 download.enter(Phase.DOWNLOADING)
 
-    async def _again(self, download: Download, error: PortError) -> None:
+    async def _again(self, download: Download, error: DriverError) -> None:
         """Wait before the next attempt. Raises the error after the last attempt, if it is not retriable, and for
         a full disk, which only the user can change."""
-        if not error.retriable or error.fault is Fault.DISK_FULL or download.attempt >= self._attempts:
+        if not error.retriable or error.kind is ErrorKind.DISK_FULL or download.attempt >= self._attempts:
             raise error
         logger.info("download of %s failed, attempt %d: %s", download.descriptor.digest, download.attempt, error)
         download.retry_in_s = self._retry_step_s * download.attempt

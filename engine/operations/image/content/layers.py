@@ -69,8 +69,8 @@ class LayerFetch:
         self._emit = emit
 
     async def run(self, wanted: Sequence[WantedLayer]) -> tuple[ImageLayer, ...]:
-        """Return all layers when they are in the store. Raises PortError (possibly in an exception group) if one cannot
-        be fetched."""
+        """Return all layers when they are in the store. Raises DriverError (possibly in an exception group) if one
+        cannot be fetched."""
         present = [await self._present(layer) for layer in wanted]
         for layer, there in zip(wanted, present, strict=True):
             await self._emit(

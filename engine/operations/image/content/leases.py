@@ -12,20 +12,20 @@ from collections.abc import Iterator
 from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.transfer import ReleaseLease, TransferState, TransferStatus
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 
 
-def transfers(context: ReactorContext) -> Iterator[TransferState]:
+def transfers(context: EngineContext) -> Iterator[TransferState]:
     """Yield the transfers that are open or keep content."""
     for transfer_id in context.application.live(TRANSFER):
         yield context.application.state(TRANSFER, transfer_id)
 
 
-def interrupted(context: ReactorContext) -> tuple[TransferState, ...]:
+def interrupted(context: EngineContext) -> tuple[TransferState, ...]:
     return tuple(state for state in transfers(context) if state.status is TransferStatus.INTERRUPTED)
 
 
-def superseded(context: ReactorContext, kind: str, reference: str) -> tuple[ReleaseLease, ...]:
+def superseded(context: EngineContext, kind: str, reference: str) -> tuple[ReleaseLease, ...]:
     """Return the commands that release replaced leases, for the transaction at the end of a later transfer of the same
     reference."""
     reason = f"a later {kind} of {reference} has ended"
@@ -36,7 +36,7 @@ def superseded(context: ReactorContext, kind: str, reference: str) -> tuple[Rele
     )
 
 
-def needless(context: ReactorContext, kind: str) -> tuple[ReleaseLease, ...]:
+def needless(context: EngineContext, kind: str) -> tuple[ReleaseLease, ...]:
     """Return the commands that release leases whose layers now belong to images."""
     here = {chain_id for state in context.views.images for chain_id in state.chain}
     return tuple(
@@ -46,7 +46,7 @@ def needless(context: ReactorContext, kind: str) -> tuple[ReleaseLease, ...]:
     )
 
 
-async def release(context: ReactorContext, reason: str, cause: Cause, *, until_ns: int | None = None) -> int:
+async def release(context: EngineContext, reason: str, cause: Cause, *, until_ns: int | None = None) -> int:
     """Release all leases, or those that expire by `until_ns`. Return their number. Their content is not discarded
     yet."""
     late = [state for state in interrupted(context) if until_ns is None or state.kept_until <= until_ns]

@@ -10,7 +10,7 @@ from itertools import islice
 
 import trio
 
-from engine.errors import PortError
+from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael.images")
 
@@ -71,7 +71,7 @@ class _Request:
                         self._buffer += chunk
                         if len(self._buffer) >= _CHUNK_BYTES:
                             self._changed.set()
-        except PortError as error:
+        except DriverError as error:
             logger.debug("continuing a download without ranges: %s", error.message)
         finally:
             self._has_ended = True

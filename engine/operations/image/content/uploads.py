@@ -23,7 +23,7 @@ from engine.aggregates.values.image.reference import Reference, parse
 from engine.concurrency.keyed_tasks import Turns
 from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore, Progress
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.operations.image import progress as messages
 from engine.operations.image.content.downloads import UNLIMITED
 from engine.operations.image.content.layers import Emit, progress_of
@@ -59,7 +59,7 @@ class LayerPush:
         self._there: set[tuple[DiffID, Digest]] = set()
 
     async def run(self, layers: Sequence[ImageLayer], choose: Choose) -> tuple[Descriptor, ...]:
-        """Push the layers. Return their descriptors in the registry, in the same order. Raises PortError (possibly in
+        """Push the layers. Return their descriptors in the registry, in the same order. Raises DriverError (possibly in
         an exception group)."""
         # The topmost first, as in Docker, because it is usually the new one. An image may contain a layer twice.
         wanted = {layer.diff_id: layer for layer in reversed(layers)}
@@ -112,7 +112,7 @@ class LayerPush:
         """Whether the mount succeeded. After any error the layer is uploaded instead."""
         try:
             return await self._registry.mount_blob(self._repository, blob, path, self._credentials)
-        except PortError:
+        except DriverError:
             return False
 
     def _elsewhere(self, layer: ImageLayer) -> list[str]:

@@ -20,7 +20,7 @@ from engine.aggregates.values.network.subnet import parse_mac_address
 from engine.aggregates.values.swarm.cluster import NodeID
 from engine.concurrency.waiting import Notifier
 from engine.errors import Reason, Rejected
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.peers.task_frames import ADDRESS_LENGTH_MAX, NAME_LENGTH_MAX, NAMES_MAX, GuestAnswer, GuestReport
 from engine.planning.swarm.assignment.containers import task_of, with_addresses
 from engine.planning.swarm.assignment.items import Assigned, NetworkItem
@@ -38,7 +38,7 @@ _UNASSIGNED = Assigned({})
 class Guests:
     """changed: notified when assignments or containers have changed, and by this class when it has reports."""
 
-    def __init__(self, context: ReactorContext, router: Router, node_id: NodeID, changed: Notifier) -> None:
+    def __init__(self, context: EngineContext, router: Router, node_id: NodeID, changed: Notifier) -> None:
         self._context = context
         self._router = router
         self._node_id = node_id
@@ -51,7 +51,7 @@ class Guests:
         self, container_id: str, network: str, config: EndpointConfig
     ) -> AsyncIterator[dict[str, EndpointConfig]]:
         """Yield the endpoints that the container needs, by the names of their networks. Its addresses are released
-        after the block unless it has those endpoints then. Raises Rejected and PortError."""
+        after the block unless it has those endpoints then. Raises Rejected and DriverError."""
         ipam = config.ipam_config or EndpointIPAMConfig()
         wanted = tuple(each[:ADDRESS_LENGTH_MAX] for each in (ipam.ipv4_address, ipam.ipv6_address) if each)
         config = replace(config, mac_address=config.mac_address and parse_mac_address(config.mac_address))

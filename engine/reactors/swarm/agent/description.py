@@ -12,9 +12,9 @@ from engine.aggregates.swarm.membership import NodeAddresses
 from engine.aggregates.values.swarm.cluster import CsiNode, NodeDescription
 from engine.aggregates.values.swarm.data_path import ADDRESSES_MAX
 from engine.drivers.interfaces.plugins import VOLUME
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.pump import log_grows
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.planning.swarm.membership import own_data_address
 from engine.reactors.swarm.identity import NodeIdentity
 
@@ -28,10 +28,10 @@ class SelfDescription:
     """of_engine: returns the part that does not depend on the cluster."""
 
     def __init__(
-        self, context: ReactorContext, of_engine: Callable[[], NodeDescription], addresses: NodeAddresses
+        self, context: EngineContext, of_engine: Callable[[], NodeDescription], addresses: NodeAddresses
     ) -> None:
         self._context = context
-        self._storage = context.ports.swarm().storage
+        self._storage = context.drivers.swarm().storage
         self._warnings: dict[str, str] = {}
         self._csi: tuple[CsiNode, ...] = ()
         self._of_engine = of_engine
@@ -50,7 +50,7 @@ class SelfDescription:
 
     async def use_key(self, private_key: bytes) -> None:
         """Set the key for encrypted networks, and describe its public half."""
-        self._tunnel_key = await self._context.ports.swarm().overlays.use_key(private_key)
+        self._tunnel_key = await self._context.drivers.swarm().overlays.use_key(private_key)
 
     async def follow_key(self, identity: NodeIdentity, report: Callable[[], None]) -> None:
         """Replace the key for encrypted networks whenever the node's certificate is renewed, until cancelled."""
@@ -67,7 +67,7 @@ class SelfDescription:
         reported = self._csi, self._others, self._of_engine().plugins
         while True:
             after = pump.position
-            await self._context.ports.plugins.available(VOLUME)  # A plugin of the host counts after its handshake.
+            await self._context.drivers.plugins.available(VOLUME)  # A plugin of the host counts after its handshake.
             known = {name: known.get(name) or await self._describe(name) for name in self._storage.plugins()}
             self._csi = tuple(filter(None, known.values()))
             self._others = await self._other_addresses()
@@ -81,7 +81,7 @@ class SelfDescription:
                 known.clear()
 
     async def _other_addresses(self) -> tuple[str, ...]:
-        found = sorted(await self._context.ports.swarm().overlays.host_addresses() - {self._address})
+        found = sorted(await self._context.drivers.swarm().overlays.host_addresses() - {self._address})
         four, six = ([each for each in found if (":" in each) == is_six][:ADDRESSES_MAX] for is_six in (False, True))
         return (*four, *six)
 
@@ -90,7 +90,7 @@ class SelfDescription:
         try:
             with trio.move_on_after(ANSWER_S):
                 return await self._storage.describe(name)
-        except PortError as error:
+        except DriverError as error:
             words = error.message
         if self._warnings.get(name) != words:
             logger.warning("plugin %s gets no cluster volumes yet: %s", name, words)

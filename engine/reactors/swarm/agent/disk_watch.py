@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from engine.aggregates.swarm.membership import ReportDiskRecovered
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.reactors.swarm.agent.condition import NodeCondition
 
 CHECK_S = 5.0
@@ -18,7 +18,7 @@ FREE_BYTES_MIN = 4 << 20
 
 
 async def watch_disk(
-    context: ReactorContext, data_root: Path, condition: NodeCondition, report: Callable[[], None]
+    context: EngineContext, data_root: Path, condition: NodeCondition, report: Callable[[], None]
 ) -> None:
     """Keep `condition.is_disk_full` up to date, until cancelled.
 

@@ -31,8 +31,8 @@ from engine.aggregates.values.swarm.service import PluginSpec, TaskID
 from engine.concurrency.keyed_tasks import RETRY_S_MIN, KeyedTasks
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.registry import Credentials
-from engine.errors import PortError, Rejected
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError, Rejected
+from engine.operations.context import EngineContext
 from engine.planning import transactions
 from engine.planning.image.requests import PullRequest
 from engine.planning.swarm.assignment.containers import (
@@ -67,7 +67,7 @@ class Executor:
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         support: TaskSupport,
         router: Router,
         volumes: NodeVolumes,
@@ -80,7 +80,7 @@ class Executor:
         self._volumes = volumes
         self._works = works
         self._report = report
-        self._files = context.ports.swarm().files
+        self._files = context.drivers.swarm().files
         self._assigned: Assigned | None = None
         self._reassigned = Notifier()
         self._preparing: dict[TaskID, trio.CancelScope] = {}
@@ -157,7 +157,7 @@ class Executor:
             try:
                 with self._preparing.setdefault(task_id, trio.CancelScope()):
                     await self._advance(task, assigned, exists=seen.has_container)
-            except (Rejected, PortError) as error:
+            except (Rejected, DriverError) as error:
                 self._rejections[task_id] = error.message
                 self.look_at(task_id)
             finally:
@@ -204,7 +204,7 @@ class Executor:
 
     async def _collision(self, task: TaskState) -> str:
         """Return a warning if one of the task's networks hides hosts from it that its node has a route to."""
-        routes = await self._context.ports.networks.host_subnets() if task.addresses else ()
+        routes = await self._context.drivers.networks.host_subnets() if task.addresses else ()
         for network in filter(None, map(self._context.views.networks.get, task.addresses)):
             for pool, route in itertools.product(network.settings.pools, routes):
                 if overlap(pool.subnet, route):
@@ -213,7 +213,7 @@ class Executor:
         return ""
 
     async def _advance(self, task: TaskState, assigned: Assigned, *, exists: bool) -> None:
-        """Create the container, and start it if that is desired. Raises Rejected and PortError."""
+        """Create the container, and start it if that is desired. Raises Rejected and DriverError."""
         item, published = assigned.get(SpecItem, spec_key(task)), assigned.get(PortsItem, task.service_id)
         assert item is not None, "a task that has not ended comes with its spec"
         if plugin := self._plugin_of(task):
@@ -273,7 +273,7 @@ class Executor:
             if not pull.lock.locked():
                 self._pulls.pop(key, None)
         if images.lookup(name) is None:
-            raise PortError("pull", f"cannot pull {name}: {pull.error}" if pull.error else f"No such image: {name}")
+            raise DriverError("pull", f"cannot pull {name}: {pull.error}" if pull.error else f"No such image: {name}")
 
     async def _try_pull(self, task: TaskState, item: SpecItem, *, is_here: bool) -> str:
         """Return why it has failed, or ""."""
@@ -287,7 +287,7 @@ class Executor:
         try:
             with patience:
                 await self._support.images.pull(request, answered, _cause(task.id))
-        except (Rejected, PortError) as error:
+        except (Rejected, DriverError) as error:
             return error.message
         return ""
 
@@ -300,13 +300,13 @@ class _Pull:
         self.error: str | None = None
 
 
-def local_tasks(context: ReactorContext) -> set[str]:
+def local_tasks(context: EngineContext) -> set[str]:
     """Return the tasks of which this node has a container or files."""
-    owners = (owner for owner in context.ports.swarm().files.owners() if not owner.startswith(OWNER))
+    owners = (owner for owner in context.drivers.swarm().files.owners() if not owner.startswith(OWNER))
     return {*map(task_of, context.views.containers), *owners} - {"", ROUTES}
 
 
-async def remove_task(context: ReactorContext, task_id: TaskID, patience_s: float = math.inf) -> None:
+async def remove_task(context: EngineContext, task_id: TaskID, patience_s: float = math.inf) -> None:
     """Stop and remove a task's container, with its anonymous volumes and its files. patience_s: limits its grace
     period. Idempotent."""
     key = container_of(task_id)
@@ -325,10 +325,10 @@ async def remove_task(context: ReactorContext, task_id: TaskID, patience_s: floa
                 continue
         await context.pump.until(CONTAINER, key, lambda now: now.status is not Status.REMOVING)
         break
-    context.ports.swarm().files.discard(task_id)
+    context.drivers.swarm().files.discard(task_id)
 
 
-async def _stop(context: ReactorContext, task_id: TaskID) -> None:
+async def _stop(context: EngineContext, task_id: TaskID) -> None:
     container, now = context.container(container_of(task_id)), context.clock.now_ns()
     signal = parse_signal(container.config.stop_signal) if container.config.stop_signal else SIGTERM
     deadline = stop_deadline(now, container.config.stop_timeout or 0)

@@ -18,8 +18,8 @@ from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.aggregates.values.swarm.cluster import SECOND_NS
 from engine.aggregates.values.swarm.service import TaskID
 from engine.concurrency.keyed_tasks import KeyedTasks
-from engine.errors import PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError
+from engine.operations.context import EngineContext
 from engine.planning.swarm.assignment.items import Assigned, SpecItem, spec_key
 
 PAUSE_S_MIN, PAUSE_S_MAX = 0.1, 60.0
@@ -30,7 +30,7 @@ logger = logging.getLogger("ishmael.swarm")
 class Ipv6Listeners:
     """look_again: called when the next look at a task is due."""
 
-    def __init__(self, context: ReactorContext, works: KeyedTasks, look_again: Callable[[TaskID], None]) -> None:
+    def __init__(self, context: EngineContext, works: KeyedTasks, look_again: Callable[[TaskID], None]) -> None:
         self._context = context
         self._works = works
         self._warned = ""
@@ -53,12 +53,12 @@ class Ipv6Listeners:
             if port.is_ingress and not (goes_astray and port.protocol == "udp")
         }
         try:
-            netns_fd = await context.ports.sandboxes.enter(container.container_id, container.pid)
-        except PortError:  # It has just ended.
+            netns_fd = await context.drivers.sandboxes.enter(container.container_id, container.pid)
+        except DriverError:  # It has just ended.
             return ()
         try:
-            admitted = await context.ports.swarm().overlays.admit_ipv6(netns_fd, endpoint, ports)
-        except PortError as error:
+            admitted = await context.drivers.swarm().overlays.admit_ipv6(netns_fd, endpoint, ports)
+        except DriverError as error:
             if error.message != self._warned:
                 logger.warning("%s cannot see the addresses of IPv6 clients: %s", container.name, error.message)
             self._warned = error.message

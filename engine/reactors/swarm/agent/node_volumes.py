@@ -18,8 +18,8 @@ from engine.aggregates.values.swarm.cluster_volume import CsiVolume
 from engine.concurrency.keyed_tasks import KeyedTasks, Turns, log_failure
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.csi import MountedVolume
-from engine.errors import PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError
+from engine.operations.context import EngineContext
 from engine.peers.task_frames import ERROR_LENGTH_MAX, VolumeReport
 from engine.planning.swarm.assignment.items import Assigned, TaskItem, VolumeItem
 from engine.planning.volume import host_paths
@@ -33,10 +33,10 @@ RETRIES, RETRY_S = 5, 1.0
 class NodeVolumes:
     """changed: notified when assignments or containers have changed, and by this class when it has reports."""
 
-    def __init__(self, context: ReactorContext, changed: Notifier) -> None:
+    def __init__(self, context: EngineContext, changed: Notifier) -> None:
         self._context = context
         self._changed = changed
-        self._storage, self._files = context.ports.swarm().storage, context.ports.swarm().files
+        self._storage, self._files = context.drivers.swarm().storage, context.drivers.swarm().files
         self._turns = Turns()
         self._mounted = {owner.removeprefix(OWNER) for owner in self._files.owners() if owner.startswith(OWNER)}
         self._assigned: Assigned | None = None
@@ -49,9 +49,9 @@ class NodeVolumes:
         self.reports = {key: each for key, each in self.reports.items() if each.serial == self._withdrawal(key)}
 
     async def mount(self, volume_id: str) -> MountedVolume:
-        """Waits until the leader has attached the volume. Raises PortError if that, or mounting, keeps failing."""
+        """Waits until the leader has attached the volume. Raises DriverError if that, or mounting, keeps failing."""
         for _ in range(RETRIES):
-            with contextlib.suppress(PortError):
+            with contextlib.suppress(DriverError):
                 return await self._try_mount(volume_id)
             await trio.sleep(RETRY_S)
         return await self._try_mount(volume_id)
@@ -68,9 +68,9 @@ class NodeVolumes:
                 self._files.write(OWNER + volume_id, _FILE, msgspec.msgpack.encode(replace(item.volume, secrets={})))
                 try:
                     return await self._storage.mount(item.volume, item.publication.context)
-                except PortError as error:
+                except DriverError as error:
                     words = error.message
-        raise PortError("mount volume", f"volume {item.volume.settings.name}: {words}")
+        raise DriverError("mount volume", f"volume {item.volume.settings.name}: {words}")
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -106,17 +106,17 @@ class NodeVolumes:
         )
 
     async def _release(self, key: str) -> None:
-        """Raises PortError, and is then repeated."""
+        """Raises DriverError, and is then repeated."""
         serial, words = self._withdrawal(key), ""
         try:
             await self._unmount(key)
-        except PortError as error:
+        except DriverError as error:
             words = error.message
         if serial:
             self.reports[key] = VolumeReport(key, serial, words[:ERROR_LENGTH_MAX])
             self._changed.notify()
         if words:
-            raise PortError("unmount volume", words, retriable=True)
+            raise DriverError("unmount volume", words, retriable=True)
 
     async def _unmount(self, key: str) -> None:
         """After a reboot only the item is left, and after a removal by force only the file."""

@@ -49,7 +49,7 @@ class PluginTasks:
         return Observation(phase=Phase.FAILED, error=f"plugin {change}")
 
     async def advance(self, task: TaskState, spec: PluginSpec, credentials: bytes, cause: Cause) -> None:
-        """Idempotent. credentials: as in a SpecItem. Raises Rejected and PortError."""
+        """Idempotent. credentials: as in a SpecItem. Raises Rejected and DriverError."""
         if task.is_running or task.desired is not Phase.RUNNING:
             return
         async with self._turns.turn(task.service_id):
@@ -71,7 +71,7 @@ class PluginTasks:
                 await self._plugins.enable(name, LISTEN_S, cause)
 
     async def remove(self, service_id: str) -> None:
-        """Idempotent. A plugin that the engine needs for authorization stays. Raises PortError."""
+        """Idempotent. A plugin that the engine needs for authorization stays. Raises DriverError."""
         async with self._turns.turn(service_id):
             if plugin := self._of(service_id):
                 cause = Cause(actor="reactor:agent", correlation=f"service:{service_id}")

@@ -21,9 +21,9 @@ from engine.aggregates.values.swarm.data_path import DataPath
 from engine.aggregates.values.swarm.service import TaskID
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.network import NameRecord
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.operations.network.local_networks import LocalNetworks
 from engine.planning.swarm.assignment.items import Assigned, BackendsItem, NetworkItem, PortsItem, RouteItem, TaskItem
 from engine.planning.swarm.assignment.node_network import OverlayPlan, plan_data_path, plan_overlays
@@ -47,7 +47,7 @@ class Router:
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         network: ContainerNetwork,
         node_id: NodeID,
         confirm: Callable[[Collection[TaskID]], None] = lambda _: None,
@@ -57,7 +57,7 @@ class Router:
         self._network = network
         self._node_id = node_id
         self._local = LocalNetworks(context)
-        self._drivers = context.ports.swarm()
+        self._drivers = context.drivers.swarm()
         self._assigned: Assigned | None = None
         self.in_force = Assigned({})
         """The assignments that were last applied, possibly those from before a restart."""
@@ -83,18 +83,18 @@ class Router:
         self._wanted.notify()
 
     async def ready(self, network_ids: Collection[str], places: Collection[str] = ()) -> None:
-        """Return when the assignments of this moment are applied, and these networks can be joined. Raises PortError if
-        one of them, or of the mesh's ports, does not work."""
+        """Return when the assignments of this moment are applied, and these networks can be joined. Raises DriverError
+        if one of them, or of the mesh's ports, does not work."""
         generation, deadline = self._generation, trio.current_time() + NAMESAKE_S
         while True:
             if self._applied_generation >= generation and self._assigned is not None:
                 for key in (*network_ids, *places, *([GATEWAY_NETWORK] if network_ids or places else [])):
                     if problem := self._creation_errors.get(key) or self._kernel_errors.get(key):
-                        raise PortError("prepare the network", problem)
+                        raise DriverError("prepare the network", problem)
                 if all(key in self._joinable or key not in self._assigned.items for key in network_ids):
                     return
                 if trio.current_time() >= deadline:
-                    raise PortError(
+                    raise DriverError(
                         "prepare the network", "a removed network of the same name still has containers on this node"
                     )
             with trio.move_on_after(NAMESAKE_S / 10):
@@ -152,7 +152,7 @@ class Router:
             try:
                 if key not in failed:
                     await step()
-            except (Rejected, PortError) as error:
+            except (Rejected, DriverError) as error:
                 failed[key] = error.message
         self._creation_errors, self._retry_is_due = failed, False
 

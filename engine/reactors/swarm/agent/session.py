@@ -19,22 +19,22 @@ from engine.aggregates.swarm.membership import SELF
 from engine.aggregates.system.conditions import HOST
 from engine.aggregates.values.condition import Condition
 from engine.aggregates.values.swarm.cluster import NodeDescription
-from engine.errors import PortError, ungrouped
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError, ungrouped
+from engine.operations.context import EngineContext
 from engine.peers.frames import (
     HEARTBEAT_S,
     OLD_HISTORY,
-    ORDERS,
     REMOVED,
+    SESSION_MESSAGE,
     Frames,
     HealthReport,
     Heard,
-    Orders,
     PeerGone,
     Refused,
     Relayed,
     Report,
     SessionHello,
+    SessionMessage,
 )
 from engine.planning.swarm.node_conditions import reportable
 from engine.reactors.swarm.agent.condition import NodeCondition
@@ -59,12 +59,12 @@ class Agent:
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         identity: NodeIdentity,
         address: str,
         describe: Callable[[], NodeDescription],
         managers: FindLeader,
-        take: Callable[[Orders], Awaitable[None]],
+        take: Callable[[SessionMessage], Awaitable[None]],
     ) -> None:
         self._context = context
         self.identity = identity
@@ -110,7 +110,7 @@ class Agent:
             try:
                 if address:
                     await self._session(address)
-            except PortError as error:
+            except DriverError as error:
                 self.trouble = error.message
                 self.ousted |= error.message == OLD_HISTORY
                 own = self._context.application.state(MEMBERSHIP, SELF)
@@ -134,7 +134,7 @@ class Agent:
                 await self._left.wait()
 
     async def _session(self, address: str) -> None:
-        """Returns when another manager should be asked. Raises PortError."""
+        """Returns when another manager should be asked. Raises DriverError."""
         own = self._context.application.state(MEMBERSHIP, SELF)
         connection = await self.identity.dial(address)
         self._left = trio.Event()
@@ -155,7 +155,7 @@ class Agent:
         """End a relayed session when the leader can be reached again."""
         while not session.cancel_called:
             await trio.sleep(DIRECT_S)
-            with contextlib.suppress(PortError):
+            with contextlib.suppress(DriverError):
                 await (await self.identity.dial(leader)).frames.aclose()
                 self._leader = leader
                 session.cancel()
@@ -195,7 +195,7 @@ class Agent:
     async def _obey(self, frames: Frames, nursery: trio.Nursery) -> None:
         while True:
             with trio.move_on_after(self._period_s + REPLY_S) as silence:
-                orders = await frames.receive(ORDERS)
+                orders = await frames.receive(SESSION_MESSAGE)
             if silence.cancelled_caught:
                 raise PeerGone("the leader does not answer")
             if isinstance(orders, Heard):

@@ -26,8 +26,8 @@ from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.concurrency.waiting import Notifier, until_first
 from engine.drivers.interfaces.plugins import NETWORK
-from engine.errors import PortError, Rejected, ungrouped
-from engine.operations.context import ReactorContext, follow_log
+from engine.errors import DriverError, Rejected, ungrouped
+from engine.operations.context import EngineContext, follow_log
 from engine.peers.frames import Frames, LogsHello, LogsWanted, Refused, TasksHello
 from engine.peers.task_frames import (
     ERROR_LENGTH_MAX,
@@ -62,14 +62,14 @@ logger = logging.getLogger("ishmael.swarm")
 
 class ManagerAccess(Protocol):
     async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
-        """Open a connection to the manager at the address, or to any. Raises PortError."""
+        """Open a connection to the manager at the address, or to any. Raises DriverError."""
         ...
 
 
 class TaskAgent:
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         support: TaskSupport,
         node_id: NodeID,
         managers: ManagerAccess,
@@ -97,7 +97,7 @@ class TaskAgent:
             self._works = KeyedTasks(nursery)
             self._executor = Executor(context, self._support, self.router, self._volumes, self._works, self._note)
             run_forever(nursery, "router", self.router.run)
-            prober = PathProber(context.ports.swarm().overlays, lambda: self.router.path, self._condition)
+            prober = PathProber(context.drivers.swarm().overlays, lambda: self.router.path, self._condition)
             run_forever(nursery, "data path", prober.run)
             run_forever(nursery, "cluster volumes", self._volumes.run)
             run_forever(nursery, "assignments", self._keep_connected)
@@ -123,7 +123,7 @@ class TaskAgent:
     async def _find_plugins(self) -> None:
         """The scheduler needs to know a node's plugins before their first use. One search finds all kinds."""
         while True:
-            await self._context.ports.plugins.available(NETWORK)
+            await self._context.drivers.plugins.available(NETWORK)
             await trio.sleep(PLUGINS_S)
 
     async def _keep_connected(self) -> None:
@@ -131,7 +131,7 @@ class TaskAgent:
             try:
                 async with contextlib.aclosing(await self._managers.connect(TasksHello())) as frames:
                     await until_first(partial(self._receive, frames), partial(self._send, frames))
-            except PortError as error:
+            except DriverError as error:
                 logger.debug("no assignments: %s", error.message)
             self._condition.assignments_lost_at = min(self._condition.assignments_lost_at, trio.current_time())
             await trio.sleep(self._context.entropy.below(AGAIN_MS) / 1000)
@@ -156,7 +156,7 @@ class TaskAgent:
                 case LogsWanted():
                     self._works.begin(("logs", message.subscription), partial(self._send_logs, message))
                 case Refused():
-                    raise PortError("get assignments", message.words)
+                    raise DriverError("get assignments", message.words)
 
     def _assign(self, assigned: Assigned) -> None:
         self._condition.assignments_lost_at = math.inf
@@ -190,7 +190,7 @@ class TaskAgent:
         return item is not None and not item.task.has_ended and seen.follows(item.task.seen)
 
     async def _send_logs(self, wanted: LogsWanted) -> None:
-        with contextlib.suppress(PortError):  # The client has left, or the manager asks again.
+        with contextlib.suppress(DriverError):  # The client has left, or the manager asks again.
             frames = await self._managers.connect(LogsHello(wanted.subscription), wanted.address)
             async with contextlib.aclosing(frames):
                 await TaskLogs(self._context, wanted, frames, self._changed).run()
@@ -203,9 +203,9 @@ def _in_frames(reports: Sequence[tuple[TaskID, Observation]]) -> Iterator[dict[T
     yield from (dict(plain[start : start + REPORTS_MAX]) for start in range(0, len(plain), REPORTS_MAX))
 
 
-async def clear_node(context: ReactorContext, support: TaskSupport) -> None:
+async def clear_node(context: EngineContext, support: TaskSupport) -> None:
     """Remove the tasks and networks of a cluster that this node has left. Plain containers only lose those networks.
-    Idempotent. Raises PortError."""
+    Idempotent. Raises DriverError."""
     with ungrouped():
         async with trio.open_nursery() as nursery:
             for task_id in sorted(local_tasks(context)):

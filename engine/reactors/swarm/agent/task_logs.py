@@ -18,8 +18,8 @@ from engine.aggregates.values.logging.files import log_file
 from engine.aggregates.values.swarm.service import TaskID
 from engine.concurrency.waiting import Notifier, until_first
 from engine.drivers.interfaces.logs import ALL_LINES, LogEntry, LogQuery
-from engine.errors import PortError
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError
+from engine.operations.context import EngineContext
 from engine.peers.frames import Frames, LogsWanted
 from engine.peers.task_frames import RECEIPT, LogLines
 from engine.planning.swarm.assignment.containers import SERVICE_LABEL, task_of
@@ -31,7 +31,7 @@ BATCH_LENGTH = 100_000
 class TaskLogs:
     """One subscription. changed: notified when containers have changed."""
 
-    def __init__(self, context: ReactorContext, wanted: LogsWanted, frames: Frames, changed: Notifier) -> None:
+    def __init__(self, context: EngineContext, wanted: LogsWanted, frames: Frames, changed: Notifier) -> None:
         self._context = context
         self._wanted = wanted
         self._frames = frames
@@ -71,7 +71,7 @@ class TaskLogs:
         await self._frames.send(None)
 
     async def _send_log(self, task_id: TaskID, container: ContainerState, query: LogQuery) -> None:
-        ports, config, key = self._context.ports, container.host.log_config, container.container_id
+        ports, config, key = self._context.drivers, container.host.log_config, container.container_id
         log = log_file(config.type, cached=reads_from_cache(config), folder=ports.folders.path(key), container_id=key)
         if log is None:
             await self._send(
@@ -89,7 +89,7 @@ class TaskLogs:
                 async for batches in reading:
                     for batch in batches:
                         await self._send(batch)
-        except PortError as error:
+        except DriverError as error:
             await self._send(LogLines(task_id, error=f"task {task_id}: {error.message}"))
 
     async def _send(self, batch: LogLines) -> None:

@@ -15,7 +15,7 @@ from engine.operations.plugin.manager import PluginService
 from engine.planning.container.create import Request
 
 ContainerMaker = Callable[[ContainerID, str, Request, Cause], Awaitable[object]]
-"""Creates a container with this id and name, as `docker create` does. Raises Rejected and PortError."""
+"""Creates a container with this id and name, as `docker create` does. Raises Rejected and DriverError."""
 
 
 class TaskSupport(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from engine.aggregates.values.swarm.cluster import ClusterSpec, NodeID, Role, RootCertificate, refused
 from engine.drivers.interfaces.peers import PeerNetwork
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.peers import certificates
 from engine.peers.certificates import BadCertificate, Root
 from engine.peers.cfssl import ExternalSigner
@@ -29,14 +29,14 @@ class Authority:
         self._network = network
 
     async def renew(self, node_id: NodeID, request: bytes) -> bytes:
-        """Return a new certificate (PEM) for a node of this cluster. Raises PortError."""
+        """Return a new certificate (PEM) for a node of this cluster. Raises DriverError."""
         node = self._manager.views.nodes.get(node_id)
         if node is None:
-            raise PortError("sign a certificate", f"node {node_id} is not part of this swarm")
+            raise DriverError("sign a certificate", f"node {node_id} is not part of this swarm")
         return await self.sign(node_id, node.peer, request)
 
     async def sign(self, node_id: NodeID, peer: int, request: bytes) -> bytes:
-        """peer: 0 for a worker. Raises PortError."""
+        """peer: 0 for a worker. Raises DriverError."""
         state = self._manager.cluster
         assert state.signing_root is not None, "a cluster has a root"
         return await self._sign(state.signing_root, state.spec, node_id, peer, request)
@@ -60,7 +60,7 @@ class Authority:
                     expiry_s=(spec.certificate_expiry_ns or ClusterSpec().certificate_expiry_ns) / 1e9,
                 )
         except BadCertificate as error:
-            raise PortError("sign a certificate", str(error)) from error
+            raise DriverError("sign a certificate", str(error)) from error
         return certificate + root.cross.encode()
 
     def _urls(self, root: RootCertificate, spec: ClusterSpec) -> list[str]:
@@ -73,7 +73,7 @@ class Authority:
 
     async def next_root(self, given: SigningRoot, spec: ClusterSpec) -> RootCertificate | None:
         """Return the root to which an update rotates, or None. Raises Rejected, also if nobody could sign afterwards,
-        and PortError."""
+        and DriverError."""
         manager, state = self._manager, self._manager.cluster
         assert state.root is not None, "a cluster has a root"
         if not (given.certificate or given.key or spec.force_rotate != state.spec.force_rotate):
@@ -107,5 +107,5 @@ class Authority:
             request = certificates.request_of(manager.identity.keys.node)
             try:
                 await self._sign(root, spec, manager.node_id, manager.log.id, request)
-            except PortError as error:
+            except DriverError as error:
                 raise refused("InvalidArgument", f"{NEEDS_CA.format(which)}: {error.message}") from error

@@ -24,7 +24,7 @@ from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.swarm.cluster import INT64_MAX, NodeID
 from engine.clock import Clock
 from engine.concurrency.waiting import until_first
-from engine.errors import PortError, Reason, Rejected, ungrouped
+from engine.errors import DriverError, Reason, Rejected, ungrouped
 from engine.eventlog.pump import log_grows
 from engine.gocompat import regexp
 from engine.peers.frames import Frames, LogsWanted
@@ -143,14 +143,14 @@ class Dispatcher:
             link.post(replace(wanted, nodes=()))
 
     async def serve(self, frames: Frames, node_id: NodeID) -> None:
-        """Run until the node connects again, or this manager is cut off. Raises PortError."""
+        """Run until the node connects again, or this manager is cut off. Raises DriverError."""
         if len(self._links) >= LEADER_LINKS and self._may_send_away(node_id):
             self._sent_away.add(node_id)
-            raise PortError("serve assignments", "the leader is busy: ask another manager")
+            raise DriverError("serve assignments", "the leader is busy: ask another manager")
         with trio.move_on_after(LEADERLESS_S) as patience:
             await self._log.read_index()
         if patience.cancelled_caught:
-            raise PortError("serve assignments", NO_LEADER)
+            raise DriverError("serve assignments", NO_LEADER)
         if earlier := self._links.get(node_id):
             earlier.end()
         with ungrouped():

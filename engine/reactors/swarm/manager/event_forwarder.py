@@ -18,7 +18,7 @@ from engine.aggregates.decider import Decider, Event, Recorded
 from engine.aggregates.swarm import config, network, node, secret, service
 from engine.aggregates.swarm.membership import SELF, ReportClusterChange
 from engine.aggregates.swarm.node import NodeState
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.raft.cluster_log import ClusterLog
 
 ACTIONS: Mapping[type[Event], tuple[str, str]] = {
@@ -47,10 +47,10 @@ EVENTS_AT_ONCE = 256
 DECIDERS: Mapping[str, Decider[Any]] = {each.name: each for each in (node.DECIDER, secret.DECIDER, config.DECIDER)}
 
 
-class ClusterNews:
+class SwarmEventForwarder:
     """begin: returns the position after which this manager reports, if it has reported nothing yet."""
 
-    def __init__(self, context: ReactorContext, log: ClusterLog, begin: Callable[[], Awaitable[int]]) -> None:
+    def __init__(self, context: EngineContext, log: ClusterLog, begin: Callable[[], Awaitable[int]]) -> None:
         self._context = context
         self._log = log
         self._begin = begin

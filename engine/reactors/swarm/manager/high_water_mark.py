@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import trio
 
-from engine.errors import PortError
+from engine.errors import DriverError
 
 FILE = "last-applied"
 _RECORD = struct.Struct("<QQQ")
@@ -44,11 +44,11 @@ class HighWaterMark:
             self.applied = Applied(position, managers)
 
     async def save(self, applied: Applied) -> None:
-        """Raises PortError."""
+        """Raises DriverError."""
         try:
             await trio.to_thread.run_sync(self._write, _RECORD.pack(self._peer, *applied))
         except OSError as error:
-            raise PortError("record the position of the swarm's log", f"{self._path}: {error.strerror}") from error
+            raise DriverError("record the position of the swarm's log", f"{self._path}: {error.strerror}") from error
         self.applied = applied
 
     def _write(self, record: bytes) -> None:

@@ -21,7 +21,7 @@ from engine.aggregates.swarm.cluster import ReportForked, ReportLeader
 from engine.aggregates.swarm.node import NodeState, ReportManager, ReportNodeDown, ReportReplication, UpdateNode
 from engine.aggregates.values.swarm.cluster import Role
 from engine.concurrency.bulkhead import run_forever
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.raft.core.messages import PeerID
 from engine.reactors.swarm.manager.node_health import CHECK_S
 from engine.reactors.swarm.manager.orchestration import orchestrate
@@ -71,7 +71,7 @@ class LeaderDuties:
 
     async def execute(self, *commands: Command, correlation: str = "leader") -> None:
         """Execute commands only if this manager still leads in the term of these duties: a replaced leader must not act
-        through its successor. Raises Rejected, and PortError (NotLeading if the term is over)."""
+        through its successor. Raises Rejected, and DriverError (NotLeading if the term is over)."""
         cause = Cause(actor="reactor:cluster", correlation=correlation)
         await self._manager.log.execute(*commands, cause=cause, term=self.term)
 
@@ -121,7 +121,7 @@ class LeaderDuties:
     async def _report_replication(self, node: NodeState, unreachable: str) -> None:
         if unreachable == node.unreachable:
             return
-        with contextlib.suppress(Rejected, PortError):  # The next check tries again.
+        with contextlib.suppress(Rejected, DriverError):  # The next check tries again.
             await self.execute(ReportReplication(node_id=node.id, at=self._manager.now_ns(), unreachable=unreachable))
             if unreachable:
                 logger.warning("manager %s is unreachable: %s", node.name or node.id, unreachable)
@@ -160,14 +160,14 @@ class LeaderDuties:
             after = manager.log.application.position
             try:
                 step = await self._step()
-            except (Rejected, PortError):
+            except (Rejected, DriverError):
                 # The leader has changed, or the log cannot be written: the next check shows which
                 step = Step.WAITS
             with trio.move_on_after(LOOK_AGAIN_S[step]):
                 await manager.next_event(after)
 
     async def _step(self) -> Step:
-        """Raises Rejected and PortError."""
+        """Raises Rejected and DriverError."""
         log, state = self._manager.log, self._manager.cluster
         if state.term < self.term:
             await self.execute(ReportLeader(cluster_id=state.id, term=self.term, node_id=self._manager.node_id))

@@ -19,7 +19,7 @@ from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.swarm.cluster import ID_BYTES, NodeID, new_id
 from engine.concurrency.waiting import Notifier, until_first
 from engine.drivers.interfaces.logs import LogEntry, LogQuery
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.gocompat.rfc3339 import fixed_time
 from engine.peers.frames import Frames, LogsWanted
 from engine.peers.task_frames import ERROR_LENGTH_MAX, LOG_LINES, LogLines
@@ -60,7 +60,7 @@ class LogBroker:
         self, service_id: str, task_id: str, query: LogQuery, nursery: trio.Nursery
     ) -> AsyncGenerator[list[LogEntry]]:
         """Yield the lines of a service's tasks, or of one task, with the ids of node, service and task among their
-        attributes. nursery: outlives the reading. Raises PortError at the end if some logs are missing."""
+        attributes. nursery: outlives the reading. Raises DriverError at the end if some logs are missing."""
         manager, errors = self._manager, list[str]()
         key = new_id(manager.random(ID_BYTES))
         wanted = LogsWanted(key, manager.addresses.advertise, service_id, task_id, query, history=manager.history)
@@ -79,7 +79,7 @@ class LogBroker:
         errors += [f"node {each} is not available" for each in sorted(self._nodes(wanted) - subscription.finished)]
         if errors:
             words = "warning: incomplete log stream. some logs could not be retrieved for the following reasons"
-            raise PortError("read logs", f"{words}: {', '.join(errors)}")
+            raise DriverError("read logs", f"{words}: {', '.join(errors)}")
 
     def close(self) -> None:
         """End all readings, because the manager stops."""
@@ -121,7 +121,7 @@ class LogBroker:
 
     def _ask(self, wanted: LogsWanted, nursery: trio.Nursery) -> None:
         async def tell(peer: PeerID) -> None:
-            with trio.move_on_after(ANSWER_S), contextlib.suppress(PortError):  # It is asked again.
+            with trio.move_on_after(ANSWER_S), contextlib.suppress(DriverError):  # It is asked again.
                 async with contextlib.aclosing((await self._manager.dial(peer)).frames) as frames:
                     await frames.send(wanted)
 

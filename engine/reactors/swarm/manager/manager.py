@@ -35,13 +35,13 @@ from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.swarm.cluster import ClusterSpec, NodeDescription, NodeID
 from engine.concurrency.bulkhead import run_forever
 from engine.drivers.interfaces.logs import LogEntry, LogQuery
-from engine.errors import Fault, PortError, Reason, Rejected
+from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.eventlog.cluster_keys import Sealer
 from engine.eventlog.pump import log_grows
 from engine.eventlog.write.application import Committed
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.peers.connections import PeerConnections
-from engine.peers.frames import OLD_HISTORY, REMOVED, ManagerKeys, Orders, PeerGone, RaftHello
+from engine.peers.frames import OLD_HISTORY, REMOVED, ManagerKeys, PeerGone, RaftHello, SessionMessage
 from engine.peers.secure import SecureStream
 from engine.peers.server import PeerServer
 from engine.planning.swarm.membership import PORT, PREPARING, split_address
@@ -55,7 +55,7 @@ from engine.reactors.swarm import ids
 from engine.reactors.swarm.agent.session import Agent
 from engine.reactors.swarm.identity import NodeIdentity
 from engine.reactors.swarm.manager.authority import Authority
-from engine.reactors.swarm.manager.event_forwarder import ClusterNews
+from engine.reactors.swarm.manager.event_forwarder import SwarmEventForwarder
 from engine.reactors.swarm.manager.high_water_mark import Applied, HighWaterMark
 from engine.reactors.swarm.manager.leader import LeaderDuties
 from engine.reactors.swarm.manager.peer_requests import PeerRequests
@@ -100,12 +100,12 @@ class Manager:
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         directory: Path,
         membership: MembershipState,
         identity: NodeIdentity,
         describe: Callable[[], NodeDescription],
-        take_orders: Callable[[Orders], Awaitable[None]],
+        take_orders: Callable[[SessionMessage], Awaitable[None]],
         *,
         found: bool = False,
     ) -> None:
@@ -147,7 +147,7 @@ class Manager:
             clock=context.clock,
             projections=(*self.views.all(), self._members_ever),
         )
-        self.authority = Authority(self, context.ports.peers)
+        self.authority = Authority(self, context.drivers.peers)
         self.settings = Settings(self)
         self.sessions = Sessions(self)
         self.services = ManagerServices(context, self)
@@ -156,17 +156,17 @@ class Manager:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Manager]:
-        """Take part in the cluster during the block; afterwards another manager becomes the leader. Raises PortError if
-        the log or the port cannot be used."""
+        """Take part in the cluster during the block; afterwards another manager becomes the leader. Raises DriverError
+        if the log or the port cannot be used."""
         await self._mark.load()
-        listener = await self._context.ports.peers.listen(*split_address(self.addresses.listen, PORT))
+        listener = await self._context.drivers.peers.listen(*split_address(self.addresses.listen, PORT))
         server = PeerServer(lambda: self.identity.credentials, PeerRequests(self))
         async with contextlib.aclosing(listener), trio.open_nursery() as network:
             await network.start(self.connections.run)
             async with self.log.running(), trio.open_nursery() as serving:
                 await self._compare_with_mark()
                 serving.start_soon(server.run, listener)
-                news = ClusterNews(self._context, self.log, self._news_begin)
+                news = SwarmEventForwarder(self._context, self.log, self._news_begin)
                 async with trio.open_nursery() as nursery:
                     run_forever(nursery, "cluster news", news.run)
                     run_forever(nursery, "node identity", self._keep_identity)
@@ -208,7 +208,7 @@ class Manager:
         try:
             if position > self._mark.applied.position:
                 await self._mark.save(Applied(position, sum(1 for node in self.views.nodes if node.peer)))
-        except PortError as error:
+        except DriverError as error:
             if error.message != self._mark_warning:
                 logger.warning("%s", error.message)
             self._mark_warning = error.message
@@ -217,7 +217,7 @@ class Manager:
         """Inform the others that this node stops, because a leader has no session that would do it."""
         if self.log.node.may_decide and len(self.log.node.configuration.voters) > 1:
             stopped = ReportNodeDown(node_id=self.node_id, at=self.now_ns(), message=STOPPED)
-            with trio.move_on_after(GOODBYE_S), contextlib.suppress(PortError, Rejected):
+            with trio.move_on_after(GOODBYE_S), contextlib.suppress(DriverError, Rejected):
                 await self.execute(stopped, cause=_cause("node"))
 
     async def _record_quorum(self) -> None:
@@ -260,7 +260,7 @@ class Manager:
         """See `ClusterLog.execute`. A manager that cannot write refuses at once: it would not learn the outcome. So
         does one that the swarm has gone on without, because the change would be lost."""
         if self.log.node.disk_trouble or self._split:
-            raise PortError("change the swarm", self.trouble, fault=Fault.UNAVAILABLE)
+            raise DriverError("change the swarm", self.trouble, kind=ErrorKind.UNAVAILABLE)
         return await self.log.execute(*commands, cause=cause)
 
     async def refresh(self) -> bool:
@@ -297,7 +297,7 @@ class Manager:
         return self.sealer.seal(value)
 
     def open(self, sealed: EncryptedValue) -> bytes:
-        """Raises PortError."""
+        """Raises DriverError."""
         return self.sealer.open(sealed)
 
     @property
@@ -500,7 +500,7 @@ class Manager:
 
     async def settle_identity(self) -> None:
         """Update the key file according to the log. The leader renews its own certificate; others get theirs from it.
-        Idempotent. Raises Rejected and PortError."""
+        Idempotent. Raises Rejected and DriverError."""
         own = self.views.nodes.get(self.node_id)
         if own is None or own.peer != self.log.id:
             return  # the log is catching up, and has only older keys so far
@@ -517,7 +517,7 @@ class Manager:
             try:
                 certificate = await self.authority.renew(self.node_id, identity.renewal_request())
                 await identity.take(identity.keys.roots, certificate)
-            except PortError as error:
+            except DriverError as error:
                 logger.warning("this node's certificate is not renewed yet: %s", error.message)
         if reports := self._own_reports(own):
             await self.log.execute(*reports, cause=_cause("node"), term=term)

@@ -21,7 +21,7 @@ from engine.aggregates.values.network.secrets import masked
 from engine.aggregates.values.network.subnet import claim_subnet
 from engine.concurrency.keyed_tasks import KeyedTasks, Turns
 from engine.drivers.interfaces.network_plugins import NetworkPlugins, Options
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.eventlog.pump import log_grows
 from engine.operations.network.grant_ledger import GrantLedger
 from engine.operations.network.ipam_requests import Described, IpamPlugins, IpamRequests
@@ -37,7 +37,7 @@ Step = Callable[[str], Awaitable[None]]
 
 
 class NetworkController:
-    """For one term. Its steps take the id of a network, and raise PortError or Rejected."""
+    """For one term. Its steps take the id of a network, and raise DriverError or Rejected."""
 
     def __init__(self, manager: Manager, plugins: NetworkPlugins) -> None:
         self._manager = manager
@@ -86,14 +86,14 @@ class NetworkController:
         return unmet
 
     async def _make(self, step: Step, key: str) -> None:
-        """Raises PortError, and is then repeated."""
+        """Raises DriverError, and is then repeated."""
         async with self._turns.turn(key):
             await self._manager.log.read_index()  # A leader that was replaced learns it here.
             if self._manager.log.node.may_decide and step in self._due(key):
                 try:
                     await step(key)
-                except (PortError, Rejected) as error:
-                    raise PortError("allocate addresses", error.message, retriable=True) from error
+                except (DriverError, Rejected) as error:
+                    raise DriverError("allocate addresses", error.message, retriable=True) from error
 
     async def _catch_up(self, key: str) -> None:
         """Bring the plugins in line with the log: replay, settle a lost answer, and release what is due."""
@@ -116,7 +116,7 @@ class NetworkController:
                 ):
                     await self._make(self._catch_up, ledger.network_id)
             outcome: tuple[Command, ...] = (await self._ask_plugins(network),)
-        except (PortError, Rejected) as error:
+        except (DriverError, Rejected) as error:
             outcome = end_swarm_network(network, error.message)
         await self._execute(f"swarm_network:{key}", *outcome)
 
@@ -146,7 +146,7 @@ class NetworkController:
         demand = next(each for each in self._unmet(network) if each.owner in network.guests)
         try:
             await self._grant(network, demand)
-        except (PortError, Rejected) as error:
+        except (DriverError, Rejected) as error:
             words = f"network {network.name} ({demand.subnets}): {error.message}"
             refusal = AllocateGuest(network_id=network.id, container_id=demand.owner, error=words)
             await self._execute(f"swarm_network:{key}", refusal)

@@ -14,7 +14,7 @@ from engine.aggregates.swarm.node import NodeState, NodeStatus, ReportNodeCondit
 from engine.aggregates.values.condition import Condition, same_conditions
 from engine.aggregates.values.swarm.cluster import NodeID
 from engine.aggregates.values.swarm.data_path import PATH_FAULTS_MAX, PathFault
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.peers.frames import HealthReport
 from engine.peers.rate_limit import RateLimit
 from engine.planning.swarm.node_conditions import is_stuck, lag_condition, path_condition, reportable, stuck_condition
@@ -117,7 +117,7 @@ class NodeHealth:
                 if not same_conditions(conditions, node.conditions) and self._allowance.spend(node.id):
                     commands.append(ReportNodeConditions(node_id=node.id, at=at, conditions=tuple(conditions)))
             if commands:
-                with contextlib.suppress(Rejected, PortError):  # The next check tries again.
+                with contextlib.suppress(Rejected, DriverError):  # The next check tries again.
                     await execute(*commands)
 
     def _path_conditions(self, node: NodeState) -> Iterator[Condition]:

@@ -10,7 +10,7 @@ import trio
 
 from engine.aggregates.decider import Cause
 from engine.concurrency.bulkhead import Bulkhead
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.eventlog.pump import log_grows
 from engine.planning.swarm.orchestration.orchestrator import Orchestrator
 from engine.projections.swarm.views import ClusterViews
@@ -39,7 +39,7 @@ async def orchestrate(log: ClusterLog, views: ClusterViews, now_ns: Callable[[],
                         cause = Cause(actor="reactor:orchestrator", correlation=stream)
                         await log.execute(*commands, cause=cause, term=term)
                     undone.remove(stream)
-                except (Rejected, PortError) as error:  # such as a user's update that came first
+                except (Rejected, DriverError) as error:  # such as a user's update that came first
                     logger.debug("%s is planned again: %s", stream, error.message)
             await trio.lowlevel.checkpoint()
         await trio.sleep(

@@ -17,7 +17,7 @@ from engine.aggregates.swarm.cluster import AddManager
 from engine.aggregates.swarm.node import AdmitNode, NodeStatus
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.swarm.cluster import NodeSpec, Role
-from engine.errors import Fault, PortError, Rejected
+from engine.errors import DriverError, ErrorKind, Rejected
 from engine.peers.certificates import Identity
 from engine.peers.frames import (
     CALL,
@@ -65,8 +65,8 @@ TOO_MANY_JOINS = (
 NO_TOKEN = "A valid join token is necessary to join this cluster"  # noqa: S105 - words, not a token
 
 
-def forbidden(words: str) -> PortError:
-    return PortError("answer another node", words, fault=Fault.FORBIDDEN)
+def forbidden(words: str) -> DriverError:
+    return DriverError("answer another node", words, kind=ErrorKind.FORBIDDEN)
 
 
 class PeerRequests:
@@ -80,7 +80,7 @@ class PeerRequests:
         self._joins_by_token = RateLimit(TOKEN_JOINS, TOKEN_JOIN_S)
 
     async def handle(self, first: FirstFrame, connection: SecureStream) -> None:
-        """Raises PeerGone, and PortError for refused requests."""
+        """Raises PeerGone, and DriverError for refused requests."""
         try:
             await self._handle(first, connection)
         except Rejected as rejected:
@@ -237,7 +237,7 @@ class PeerRequests:
     # -- who may ask ---------------------------------------------------------------------------------------------------
 
     def _check_member(self, identity: Identity | None) -> Identity:
-        """Raises PortError."""
+        """Raises DriverError."""
         if identity is None:
             raise forbidden("this request needs the certificate of a node of this swarm")
         if identity.cluster_id != self._manager.cluster_id:
@@ -249,7 +249,7 @@ class PeerRequests:
     def _check_manager(self, identity: Identity | None, history: str, sender: PeerID | None = None) -> None:
         """Check the certificate and the log's data about the manager, because a demoted one keeps its certificate for a
         while. Only for Raft's messages, a follower believes the certificate of a member that its log does not have
-        yet: that may be the leader, from which it must learn of it. Raises PortError."""
+        yet: that may be the leader, from which it must learn of it. Raises DriverError."""
         member = self._check_member(identity)
         node_id = member.node_id
         self._check_history(history)
@@ -260,6 +260,6 @@ class PeerRequests:
             raise forbidden(f"node {node_id} is no manager of this swarm")
 
     def _check_history(self, history: str) -> None:
-        """Raises PortError."""
+        """Raises DriverError."""
         if history != self._manager.history:
             raise forbidden(OLD_HISTORY)

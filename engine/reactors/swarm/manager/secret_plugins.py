@@ -15,7 +15,7 @@ from engine.aggregates.swarm import secret as secrets
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.drivers.interfaces.plugins import SECRET, Answer, PluginRefused, Plugins
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.planning.swarm.assignment.items import FileItem
 from engine.projections.swarm.views import ClusterViews
 
@@ -45,7 +45,7 @@ class SecretPlugins:
             secret = self._views.secrets.find(secret_id)
             value = await self._ask(secret, task_id)
             secrets.KIND.check_size(len(value))
-        except (Rejected, PortError) as error:
+        except (Rejected, DriverError) as error:
             return FileItem(data=b"", error=error.message)
         return FileItem(data=value, templating=secret.templating.name if secret.templating else "")
 
@@ -56,15 +56,15 @@ class SecretPlugins:
         async with self._room[plugin]:
             task = self._views.tasks.get(task_id)
             if task is None or not task.is_wanted:
-                raise PortError(METHOD, "the task is no longer wanted")
+                raise DriverError(METHOD, "the task is no longer wanted")
             spec = self._views.services.find(task.service_id).revisions[task.revision].spec
             try:
                 return (await self._plugins.call(plugin, METHOD, _request(secret, task, spec), _Secret)).value
-            except PortError as error:
+            except DriverError as error:
                 if error.retriable or isinstance(error, PluginRefused):
                     raise
                 # The message of a parser may quote what it has read.
-                raise PortError(METHOD, f"{METHOD}: plugin {plugin} gave no valid response in time") from None
+                raise DriverError(METHOD, f"{METHOD}: plugin {plugin} gave no valid response in time") from None
 
 
 def _request(secret: secrets.SecretState, task: TaskState, spec: ServiceSpec) -> dict[str, object]:

@@ -29,8 +29,8 @@ from engine.aggregates.swarm.node import (
 from engine.aggregates.swarm.task import ReportTaskWithdrawn
 from engine.aggregates.values.swarm.cluster import NodeDescription, NodeID
 from engine.aggregates.values.swarm.service import TaskID
-from engine.errors import PortError, Rejected, ungrouped
-from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Orders, Refused, Report
+from engine.errors import DriverError, Rejected, ungrouped
+from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Refused, Report, SessionMessage
 from engine.peers.rate_limit import RateLimit
 from engine.peers.secure import SecureStream
 from engine.planning.swarm.membership import is_address
@@ -109,7 +109,7 @@ class Sessions:
         """Return b"" if none can be signed now. The node stays ready, and asks again."""
         try:
             return await self._manager.authority.renew(node_id, request) if self._allowance.spend(node_id) else b""
-        except PortError as error:
+        except DriverError as error:
             if error.message != self._last_warning:
                 logger.warning("the certificate of node %s is not renewed yet: %s", node_id, error.message)
             self._last_warning = error.message
@@ -121,13 +121,13 @@ class Sessions:
         next_s = period_s - trio.current_time() % (period_s / BATCHES)
         return Heard(next_s, self._manager.knows_of_fork, self.health.down_peers(node_id))
 
-    def orders(self, node_id: NodeID) -> Orders | None:
+    def orders(self, node_id: NodeID) -> SessionMessage | None:
         """Return None for a node that is no longer part of the cluster."""
         manager = self._manager
         state, node = manager.cluster, manager.views.nodes.get(node_id)
         if node is None:
             return None
-        return Orders(
+        return SessionMessage(
             roots=state.trusted,
             managers=tuple(self._manager_ids()),
             manager_ids=self._manager_ids(),
@@ -193,7 +193,7 @@ class Sessions:
 
     async def _execute(self, *commands: Command) -> None:
         """If a report cannot be recorded now, the next heartbeat repeats it."""
-        with contextlib.suppress(Rejected, PortError):
+        with contextlib.suppress(Rejected, DriverError):
             await self._manager.duties.execute(*commands, correlation="session")
 
     # -- all of them ---------------------------------------------------------------------------------------------------
@@ -275,7 +275,7 @@ class _Session:
         self._frames = connection.frames
         self._remote = connection.remote
         self._nursery = nursery
-        self._given: Orders | None = None
+        self._given: SessionMessage | None = None
         self._certificate = b""
         self._request = b""
         self._is_sending = self._is_renewing = False

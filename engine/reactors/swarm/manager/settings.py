@@ -103,7 +103,7 @@ class Settings:
 
     def unlock_key(self) -> str:
         """Return the key in the format for users: `SWMKEY-1-...`; "" if managers are not locked. Also raises
-        PortError."""
+        DriverError."""
         sealed = self._manager.cluster.unlock_key
         return readable(self._manager.open(sealed)) if sealed is not None else ""
 

@@ -12,9 +12,9 @@ from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.swarm.membership import SELF
 from engine.aggregates.values.swarm.cluster import NodeID
 from engine.concurrency.bulkhead import Bulkhead, run_forever
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.pump import log_grows
-from engine.operations.context import ReactorContext
+from engine.operations.context import EngineContext
 from engine.peers.frames import Frames, LogsHello, TasksHello
 from engine.peers.loopback import loopback
 from engine.reactors.swarm.identity import NodeIdentity
@@ -33,7 +33,7 @@ OWN_LOG_S = 3.0
 class RemoteManagers:
     """Tries the managers in turn, beginning with a random one, so that they share the workers."""
 
-    def __init__(self, context: ReactorContext, identity: NodeIdentity) -> None:
+    def __init__(self, context: EngineContext, identity: NodeIdentity) -> None:
         self._context = context
         self._identity = identity
         self._turns = itertools.count(context.entropy.below(1 << 16))
@@ -42,7 +42,7 @@ class RemoteManagers:
         own = self._context.application.state(MEMBERSHIP, SELF)
         addresses = [address] if address else [other for other in own.managers if other != own.addresses.advertise]
         if not addresses:
-            raise PortError("get assignments", "no manager is known")
+            raise DriverError("get assignments", "no manager is known")
         frames = (await self._identity.dial(addresses[next(self._turns) % len(addresses)])).frames
         try:
             await frames.send(hello)
@@ -55,14 +55,14 @@ class RemoteManagers:
 class ManagerServices:
     """What each manager does for services: it serves nodes, its own among them, and gathers logs."""
 
-    def __init__(self, context: ReactorContext, manager: Manager) -> None:
+    def __init__(self, context: EngineContext, manager: Manager) -> None:
         self._manager = manager
-        self._network_plugins = context.ports.network_plugins
+        self._network_plugins = context.drivers.network_plugins
         self._others = RemoteManagers(context, manager.identity)
         self._nursery: trio.Nursery
-        secrets = SecretPlugins(context.ports.plugins, manager.views)
+        secrets = SecretPlugins(context.drivers.plugins, manager.views)
         self.dispatcher = Dispatcher(manager.log, manager.views, manager.open, context.clock, secrets)
-        self.volumes = VolumeController(manager, context.ports.swarm().storage)
+        self.volumes = VolumeController(manager, context.drivers.swarm().storage)
         self.logs = LogBroker(manager, self.dispatcher)
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -85,7 +85,7 @@ class ManagerServices:
         await NetworkController(self._manager, self._network_plugins()).run()
 
     async def serve(self, hello: TasksHello | LogsHello, frames: Frames, node_id: NodeID) -> None:
-        """Serve a node's connection until it ends. Raises PortError."""
+        """Serve a node's connection until it ends. Raises DriverError."""
         if isinstance(hello, LogsHello):
             await self.logs.serve(frames, node_id, hello.subscription)
         else:
@@ -109,6 +109,6 @@ class ManagerServices:
         return False
 
     async def _serve_own(self, hello: TasksHello | LogsHello, frames: Frames) -> None:
-        with Bulkhead("own node").contain(), contextlib.suppress(PortError):
+        with Bulkhead("own node").contain(), contextlib.suppress(DriverError):
             async with contextlib.aclosing(frames):
                 await self.serve(hello, frames, self._manager.node_id)

@@ -24,7 +24,7 @@ from engine.aggregates.values.swarm.cluster import HOUR_NS, NodeID
 from engine.aggregates.values.swarm.cluster_volume import VolumeInfo
 from engine.concurrency.keyed_tasks import KeyedTasks, Turns
 from engine.drivers.interfaces.csi import ClusterStorage
-from engine.errors import Fault, PortError, Rejected
+from engine.errors import DriverError, ErrorKind, Rejected
 from engine.eventlog.pump import log_grows
 from engine.planning.swarm.volume_requests import forget_cluster_volume
 from engine.planning.swarm.volumes import for_plugin
@@ -64,7 +64,7 @@ class VolumeController:
         return volume is not None and call in _due(volume)
 
     async def _make(self, call: _Call) -> None:
-        """Raises PortError, and is then repeated."""
+        """Raises DriverError, and is then repeated."""
         manager = self._manager
         async with self._turns.turn(call.volume_id):  # CSI allows one call for each volume at a time.
             await manager.log.read_index()  # A leader that was replaced learns it here, and is cancelled.
@@ -73,9 +73,9 @@ class VolumeController:
             volume = manager.views.volumes.find(call.volume_id)
             try:
                 outcome = await self._call_plugin(call, volume)
-            except PortError as error:
+            except DriverError as error:
                 await self._record_failure(call, volume, error.message)
-                raise PortError(error.operation, error.message, retriable=True) from error
+                raise DriverError(error.operation, error.message, retriable=True) from error
             await self._record(volume, *outcome)
 
     async def _call_plugin(self, call: _Call, volume: ClusterVolumeState) -> Sequence[Command]:
@@ -85,8 +85,8 @@ class VolumeController:
             case "create" | "identify":
                 try:
                     return [self._provisioned(volume, await storage.create(opened))]
-                except PortError as error:
-                    if error.fault is Fault.INVALID and call.step == "identify":
+                except DriverError as error:
+                    if error.kind is ErrorKind.INVALID and call.step == "identify":
                         return forget_cluster_volume(volume, now())
                     raise
             case "delete":

@@ -16,7 +16,7 @@ import trio
 
 from engine.aggregates.values.swarm.cluster import ForkPoint
 from engine.entropy import Entropy
-from engine.errors import PortError
+from engine.errors import DriverError
 
 if TYPE_CHECKING:
     from engine.eventlog.cluster_keys import KeyFile
@@ -44,20 +44,20 @@ class ClusterFolder:
         return (self.path / LOG).exists() and not (self.path / DISPOSABLE).exists()
 
     def mark_disposable(self) -> None:
-        """Allow the deletion of the log, also after a crash. Raises PortError."""
+        """Allow the deletion of the log, also after a crash. Raises DriverError."""
         try:
             if self.path.exists():
                 (self.path / DISPOSABLE).touch()
                 sync_path(self.path)
         except OSError as error:
-            raise PortError("give up the swarm's log", f"{self.path}: {error.strerror}") from error
+            raise DriverError("give up the swarm's log", f"{self.path}: {error.strerror}") from error
 
     def keep(self) -> None:
         """Undo `mark_disposable`."""
         (self.path / DISPOSABLE).unlink(missing_ok=True)
 
     async def fork_log(self, peer: int) -> ForkPoint:
-        """Make this manager the only member. The log must not be in use. May be repeated. Raises PortError."""
+        """Make this manager the only member. The log must not be in use. May be repeated. Raises DriverError."""
         from engine.raft.core.messages import PeerID
         from engine.raft.force_new_cluster import force_new_cluster
 
@@ -74,12 +74,12 @@ class ClusterFolder:
         self.keep()
 
     def set_aside(self, prefix: str) -> Path:
-        """Move the folder into a new one in the data root, and return that. Blocking. Raises PortError."""
+        """Move the folder into a new one in the data root, and return that. Blocking. Raises DriverError."""
         try:
             aside = Path(tempfile.mkdtemp(prefix=prefix, dir=self.path.parent))
             self.path.rename(aside / self.path.name)
         except OSError as error:
-            raise PortError("set the swarm's log aside", f"{self.path}: {error.strerror}") from error
+            raise DriverError("set the swarm's log aside", f"{self.path}: {error.strerror}") from error
         return aside
 
     async def remove(self) -> None:

@@ -16,7 +16,7 @@ from engine.aggregates.swarm.membership import NodeAddresses
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.aggregates.values.swarm.cluster import refused
 from engine.drivers.interfaces.peers import Credentials, PeerNetwork
-from engine.errors import PortError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.eventlog.cluster_keys import NodeKeys
 from engine.peers import certificates
 from engine.peers.frames import JOIN_REPLY, ROOT_REPLY, AskRoot, AskToJoin, Joined, PeerGone, Refused
@@ -25,7 +25,7 @@ from engine.planning.swarm.membership import (
     ANY_ADDRESS,
     JOIN_S,
     PORT,
-    AddressWishes,
+    AddressRequest,
     JoinSwarm,
     node_addresses,
     split_address,
@@ -41,10 +41,10 @@ class Place(NamedTuple):
 
 
 async def ask_to_join(network: PeerNetwork, request: JoinSwarm, interfaces: Sequence[HostInterface]) -> Place:
-    """Ask one manager after the other. Raises Rejected, and PortError if none can be reached."""
+    """Ask one manager after the other. Raises Rejected, and DriverError if none can be reached."""
     if not certificates.is_token(request.token):
         raise Rejected(Reason.INVALID, "invalid join token")
-    failure: PortError | None = None
+    failure: DriverError | None = None
     for manager in request.managers:
         address = split_address(manager, PORT)
         try:
@@ -116,7 +116,7 @@ async def _ask(
 async def addresses_after_fork(
     network: PeerNetwork,
     own: NodeAddresses,
-    wishes: AddressWishes,
+    wishes: AddressRequest,
     interfaces: Sequence[HostInterface],
     *,
     is_listening: bool,
@@ -141,6 +141,6 @@ async def _cannot_listen(network: PeerNetwork, host: str, port: int) -> str:
     joins does it, because a token does not show its role."""
     try:
         await (await network.listen(host, port)).aclose()
-    except PortError as error:
+    except DriverError as error:
         return error.message
     return ""

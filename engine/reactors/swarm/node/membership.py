@@ -37,13 +37,13 @@ from engine.aggregates.values.swarm.cluster import NodeID
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import log_failure
 from engine.drivers.interfaces.network import Networks
-from engine.errors import LogDamaged, PortError, Reason, Rejected, ungrouped
-from engine.operations.context import ReactorContext
+from engine.errors import DriverError, LogDamaged, Reason, Rejected, ungrouped
+from engine.operations.context import EngineContext
 from engine.planning.swarm.membership import (
     JOIN_S,
     PORT,
     PREPARING,
-    AddressWishes,
+    AddressRequest,
     InitSwarm,
     JoinSwarm,
     LocalState,
@@ -64,7 +64,7 @@ from engine.reactors.swarm.node.moving import current_addresses, is_stranded
 
 if TYPE_CHECKING:  # loaded only by a node in a cluster
     from engine.peers.certificates import Root
-    from engine.peers.frames import Orders
+    from engine.peers.frames import SessionMessage
     from engine.reactors.swarm.agent.attachments import Guests
     from engine.reactors.swarm.agent.description import SelfDescription
     from engine.reactors.swarm.agent.router import Router
@@ -105,7 +105,7 @@ logger = logging.getLogger("ishmael.swarm")
 class SwarmService:
     """See the module."""
 
-    def __init__(self, context: ReactorContext, data_root: Path, networks: Networks, support: TaskSupport) -> None:
+    def __init__(self, context: EngineContext, data_root: Path, networks: Networks, support: TaskSupport) -> None:
         self._context = context
         self._folder = ClusterFolder(data_root, context.entropy)
         self._networks = networks
@@ -147,7 +147,7 @@ class SwarmService:
         if self._membership.joined:
             from engine.aggregates.values.swarm.data_path import DataPath
 
-            overlays, files, _ = self._context.ports.swarm()
+            overlays, files, _ = self._context.drivers.swarm()
             await overlays.apply(DataPath())
             for owner in files.owners():
                 files.discard(owner)
@@ -208,7 +208,7 @@ class SwarmService:
         raise Rejected(Reason.UNAVAILABLE, words)
 
     async def init(self, request: InitSwarm, cause: Cause) -> NodeID:
-        """Create a new cluster with this node as its manager. Raises Rejected and PortError; then nothing has
+        """Create a new cluster with this node as its manager. Raises Rejected and DriverError; then nothing has
         changed."""
         async with self._turn:
             if self._membership.joined and request.force_new_cluster:
@@ -244,7 +244,7 @@ class SwarmService:
             raise Rejected(Reason.SYSTEM, self._error)
         return self._membership.node_id
 
-    async def restore(self, backup_path: Path, wishes: AddressWishes, unlock_key: bytes, cause: Cause) -> list[str]:
+    async def restore(self, backup_path: Path, wishes: AddressRequest, unlock_key: bytes, cause: Cause) -> list[str]:
         """Make this node the only manager of the swarm in a backup, from the engine's next start on.
 
         The backup is verified before anything changes. An interrupted restore can be repeated.
@@ -252,7 +252,7 @@ class SwarmService:
         Returns:
             What the administrator has to know.
         Raises:
-            Rejected, PortError, OSError: The backup or the addresses cannot be used.
+            Rejected, DriverError, OSError: The backup or the addresses cannot be used.
         """
         context, folder = self._context, self._folder.path
         async with self._turn:
@@ -295,7 +295,7 @@ class SwarmService:
         self._root_of(request)
         interfaces = await self._networks.interfaces()
         addresses = await addresses_after_fork(
-            self._context.ports.peers, own.addresses, request.addresses, interfaces, is_listening=part is not None
+            self._context.drivers.peers, own.addresses, request.addresses, interfaces, is_listening=part is not None
         )
         peer, history = new_peer(self._context.entropy), new_history(self._context.entropy)
         with trio.CancelScope(shield=True):
@@ -316,13 +316,13 @@ class SwarmService:
             backup = await trio.to_thread.run_sync(
                 restoring.read_backup, self._folder.path, unlock_key, self._context.entropy
             )
-        except (Rejected, PortError) as error:
+        except (Rejected, DriverError) as error:
             raise Rejected(Reason.UNAVAILABLE, f"this manager cannot go on alone: {error.message}") from error
         if backup.node_id != self._membership.node_id:
             raise Rejected(Reason.UNAVAILABLE, self._foreign_log)
 
     async def join(self, request: JoinSwarm, cause: Cause) -> None:
-        """Return when this node is part of the cluster. Raises Rejected and PortError. This node is then in no
+        """Return when this node is part of the cluster. Raises Rejected and DriverError. This node is then in no
         cluster, although the cluster may list it. But if it was admitted and then fails or waits for 20 s, it stays a
         member and keeps trying."""
         from engine.reactors.swarm.node.joining import ask_to_join
@@ -333,7 +333,7 @@ class SwarmService:
                 return
             self._check_no_foreign_log()
             deadline = trio.current_time() + JOIN_S
-            place = await ask_to_join(self._context.ports.peers, request, await self._networks.interfaces())
+            place = await ask_to_join(self._context.drivers.peers, request, await self._networks.interfaces())
             joined = ReportJoined(
                 at=self._context.clock.now_ns(),
                 cluster_id=place.joined.cluster_id,
@@ -371,7 +371,7 @@ class SwarmService:
         for address in request.managers:
             try:
                 await (await part.agent.identity.dial(address)).frames.aclose()
-            except PortError as error:
+            except DriverError as error:
                 failures.append(f"It cannot use {address} as a manager of its present swarm: {error.message}.")
             else:
                 await self._report(ReportManagers(managers=(join_address(*split_address(address, PORT)),)))
@@ -459,7 +459,7 @@ class SwarmService:
 
     # -- orders of the leader ------------------------------------------------------------------------------------------
 
-    async def take_orders(self, orders: Orders) -> None:
+    async def take_orders(self, orders: SessionMessage) -> None:
         """Store the managers' addresses, and change this node's role if required."""
         own = self._membership
         if orders.managers != own.managers:
@@ -467,7 +467,7 @@ class SwarmService:
         if (orders.manager.peer if orders.manager is not None else 0) != own.peer:
             self._nursery.start_soon(self._change_role, orders, name="change of role")
 
-    async def _change_role(self, orders: Orders) -> None:
+    async def _change_role(self, orders: SessionMessage) -> None:
         keys = orders.manager
         peer = keys.peer if keys is not None else 0
         async with self._turn:
@@ -484,7 +484,7 @@ class SwarmService:
                 else:
                     self._folder.mark_disposable()
                 await self._report(ReportRole(at=self._context.clock.now_ns(), peer=peer, history=orders.history))
-            except PortError as error:
+            except DriverError as error:
                 logger.warning("this node's role can not be changed: %s", error.message)
                 await trio.sleep(RESTART_S)  # its next session brings the same orders
             await self._resume(identity.unlock_key)
@@ -599,16 +599,16 @@ class SwarmService:
             self._fail(error, unlock_key)
 
     def _check_folder(self, identity: NodeIdentity) -> None:
-        """Raises PortError if `cluster/` belongs to another node, or to this worker as a former manager."""
+        """Raises DriverError if `cluster/` belongs to another node, or to this worker as a former manager."""
         own = self._membership
         if identity.node_id != own.node_id or (not own.peer and self._folder.has_foreign_log):
-            raise PortError("take part in the swarm", self._foreign_log)
+            raise DriverError("take part in the swarm", self._foreign_log)
 
     def _fail(self, error: Exception, unlock_key: bytes) -> None:
         """Try again later, because a full disk or a taken port may pass."""
-        if not isinstance(error, PortError):
+        if not isinstance(error, DriverError):
             logger.error("this node's part in its swarm has failed", exc_info=error)
-            error = PortError("take part in the swarm", FAILED)
+            error = DriverError("take part in the swarm", FAILED)
         if error.message != self._last_logged:
             logger.error("this node takes no part in its swarm: %s", error.message)
         self._error = self._last_logged = error.message

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.swarm.membership import MembershipState, NodeAddresses
 from engine.aggregates.values.network.interfaces import HostInterface
-from engine.errors import PortError, Rejected
+from engine.errors import DriverError, Rejected
 from engine.peers.secure import SecureStream
 from engine.planning.swarm.membership import PORT, has_address, node_addresses, split_address
 
@@ -66,7 +66,7 @@ def _bound(addresses: NodeAddresses) -> list[str]:
 async def _source_address(managers: Sequence[str], dial: Dial) -> str:
     """Return this host's address on a connection to a manager; "" if none answers."""
     for manager in managers:
-        with contextlib.suppress(PortError):
+        with contextlib.suppress(DriverError):
             connection = await dial(manager)
             await connection.frames.aclose()
             return connection.local

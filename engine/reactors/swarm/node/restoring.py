@@ -22,7 +22,7 @@ from engine.errors import Reason, Rejected
 from engine.eventlog.cluster_keys import KeyFile, Locked, Sealer
 from engine.eventlog.salvage import salvage
 from engine.peers.certificates import identity_of
-from engine.planning.swarm.membership import PORT, AddressWishes, node_addresses, split_address
+from engine.planning.swarm.membership import PORT, AddressRequest, node_addresses, split_address
 from engine.projections.swarm.views import ClusterViews
 from engine.reactors.swarm.ids import new_history, new_peer
 from engine.reactors.swarm.node.folder import DISPOSABLE, KEYS, LOG, sync_path
@@ -41,7 +41,7 @@ class SwarmBackup:
         self._events = events
         self.node_id = self._node.id
 
-    def addresses(self, wishes: AddressWishes, interfaces: Sequence[HostInterface]) -> NodeAddresses:
+    def addresses(self, wishes: AddressRequest, interfaces: Sequence[HostInterface]) -> NodeAddresses:
         """Return the restored manager's addresses: by default those of the backup, if this machine has them.
 
         Raises:
@@ -82,7 +82,7 @@ def read_backup(folder: Path, unlock_key: bytes, entropy: Entropy) -> SwarmBacku
 
     Raises:
         Rejected: It is incomplete, damaged or locked.
-        PortError: Its keys cannot be read, or do not belong to its log.
+        DriverError: Its keys cannot be read, or do not belong to its log.
     """
     if not (folder / KEYS).is_file():
         raise Rejected(Reason.INVALID, "the backup lacks the swarm's keys: make it with `replay backup --keys`")

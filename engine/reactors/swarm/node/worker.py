@@ -11,8 +11,8 @@ from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.swarm.membership import SELF, MembershipState
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.concurrency.bulkhead import run_forever
-from engine.operations.context import ReactorContext
-from engine.peers.frames import OLD_HISTORY, Orders
+from engine.operations.context import EngineContext
+from engine.peers.frames import OLD_HISTORY, SessionMessage
 from engine.reactors.swarm.agent.session import Agent
 from engine.reactors.swarm.identity import NodeIdentity
 from engine.reactors.swarm.manager.task_access import RemoteManagers
@@ -23,11 +23,11 @@ class Worker:
 
     def __init__(
         self,
-        context: ReactorContext,
+        context: EngineContext,
         membership: MembershipState,
         identity: NodeIdentity,
         describe: Callable[[], NodeDescription],
-        take_orders: Callable[[Orders], Awaitable[None]],
+        take_orders: Callable[[SessionMessage], Awaitable[None]],
     ) -> None:
         self._context = context
         self.services = RemoteManagers(context, identity)

@@ -32,7 +32,7 @@ from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry import policy as policies
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy, endpoints, is_insecure, tls_context
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 MANIFEST = b'{"schemaVersion":2,"config":{},"layers":[]}'
 BLOB = os.urandom(300_000)
@@ -133,7 +133,7 @@ async def test_a_token_server_that_has_moved_is_found_again() -> None:
     with serving(handle) as server:
         async with impatient() as client:
             realm = "127.0.0.1:1"
-            with pytest.raises(PortError, match="refused"):
+            with pytest.raises(DriverError, match="refused"):
                 await client.manifest(image_on(server), AHAB)
             realm = server.address
             assert (await client.manifest(image_on(server), AHAB)).body == MANIFEST
@@ -169,9 +169,9 @@ async def test_a_refused_token_is_unauthorized_and_names_no_password() -> None:
 
     with serving(handle) as server:
         async with impatient() as client:
-            with pytest.raises(PortError, match="unauthorized: incorrect username or password") as refused:
+            with pytest.raises(DriverError, match="unauthorized: incorrect username or password") as refused:
                 await client.manifest(image_on(server), AHAB)
-    assert refused.value.fault is Fault.UNAUTHORIZED and "whale" not in repr(refused.value.__dict__)
+    assert refused.value.kind is ErrorKind.UNAUTHORIZED and "whale" not in repr(refused.value.__dict__)
 
 
 async def test_a_blob_that_breaks_is_resumed_where_it_broke() -> None:
@@ -214,9 +214,9 @@ async def test_five_failures_in_a_row_are_enough() -> None:
         async with impatient() as client:
             for ask in (read_blob(client, server), client.manifest(image_on(server), None)):
                 server.seen.clear()
-                with pytest.raises(PortError, match="503") as refused:
+                with pytest.raises(DriverError, match="503") as refused:
                     await ask
-                assert refused.value.fault is Fault.UNAVAILABLE and len(server.seen) == 5
+                assert refused.value.kind is ErrorKind.UNAVAILABLE and len(server.seen) == 5
 
 
 async def test_another_host_never_sees_the_authorization() -> None:
@@ -244,7 +244,7 @@ async def test_a_registry_that_turns_in_circles_is_given_up() -> None:
 
     with serving(handle) as server:
         async with impatient() as client:
-            with pytest.raises(PortError, match="redirects"):
+            with pytest.raises(DriverError, match="redirects"):
                 await client.manifest(image_on(server), None)
 
 
@@ -257,9 +257,9 @@ async def test_a_manifest_must_be_what_was_promised() -> None:
     with serving(handle) as server:
         async with impatient() as client:
             for text in (":1", ":huge", "@sha256:" + "1" * 64):
-                with pytest.raises(PortError) as refused:
+                with pytest.raises(DriverError) as refused:
                     await client.manifest(parse(f"{server.address}/app{text}"), None)
-                assert refused.value.fault is Fault.INVALID
+                assert refused.value.kind is ErrorKind.INVALID
 
 
 async def test_denied_and_unknown_are_told_in_dockers_words() -> None:
@@ -278,9 +278,9 @@ async def test_denied_and_unknown_are_told_in_dockers_words() -> None:
                 ("manifest_unknown", f"manifest for {name}:manifest_unknown not found: "
                                      "manifest unknown: words of the registry"),
             ):  # fmt: skip
-                with pytest.raises(PortError) as refused:
+                with pytest.raises(DriverError) as refused:
                     await client.manifest(parse(f"{name}:{tag}"), None)
-                assert (refused.value.fault, refused.value.message) == (Fault.NOT_FOUND, words)
+                assert (refused.value.kind, refused.value.message) == (ErrorKind.NOT_FOUND, words)
 
 
 async def test_the_hub_is_asked_through_its_mirror_without_its_password() -> None:
@@ -308,7 +308,7 @@ async def test_what_a_mirror_has_not_got_is_the_hubs_to_say(monkeypatch: pytest.
         for address, words in (("127.0.0.1:1", "connection refused"), (hub.address, "pull access denied")):
             monkeypatch.setattr(policies, "HUB_HOST", address)
             async with impatient(RegistryPolicy(mirrors=(f"http://{mirror.address}",))) as client:
-                with pytest.raises(PortError, match=words):
+                with pytest.raises(DriverError, match=words):
                     await client.manifest(parse("alpine"), None)
 
 
@@ -320,7 +320,7 @@ async def test_a_registry_that_went_away_is_told_as_one_that_never_was_there() -
         with serving(handle) as registry:
             image = image_on(registry)
             assert await client.tags(image, None) == ("a",)
-        with pytest.raises(PortError) as gone:
+        with pytest.raises(DriverError) as gone:
             await client.tags(image, None)
     assert gone.value.message.startswith(f'Get "http://{registry.address}/v2/": dial tcp {registry.address}: ')
 
@@ -369,7 +369,7 @@ def test_plain_http_is_for_registries_that_are_declared_insecure() -> None:
 def test_a_client_certificate_without_its_key_is_told(tmp_path: Path) -> None:
     (tmp_path / "reg:5000").mkdir()
     (tmp_path / "reg:5000/client.cert").write_text("")
-    with pytest.raises(PortError, match="missing key client.key for client certificate client.cert"):
+    with pytest.raises(DriverError, match="missing key client.key for client certificate client.cert"):
         tls_context(RegistryPolicy(certs_dir=str(tmp_path)), "reg:5000", verify=True)
 
 
@@ -417,7 +417,7 @@ async def test_tls_trusts_the_hosts_own_certs_d_and_nobody_else(tmp_path: Path) 
         trusted = tmp_path / "certs.d" / host
         reference = parse(f"{host}/app:1")
         async with RegistryClient(RegistryPolicy(certs_dir=str(tmp_path / "none"))) as client:
-            with pytest.raises(PortError) as refused:
+            with pytest.raises(DriverError) as refused:
                 await client.manifest(reference, None)
         words = "tls: failed to verify certificate: x509: certificate signed by unknown authority"
         assert refused.value.message == f'Get "https://{host}/v2/": {words}'
@@ -475,19 +475,19 @@ async def test_a_manifest_is_put_again_when_the_registry_was_busy() -> None:
 @pytest.mark.parametrize(
     ("status", "code", "fault"),
     [
-        (403, "DENIED", Fault.FORBIDDEN),
-        (401, "UNAUTHORIZED", Fault.UNAUTHORIZED),
-        (404, "MANIFEST_UNKNOWN", Fault.NOT_FOUND),
+        (403, "DENIED", ErrorKind.FORBIDDEN),
+        (401, "UNAUTHORIZED", ErrorKind.UNAUTHORIZED),
+        (404, "MANIFEST_UNKNOWN", ErrorKind.NOT_FOUND),
     ],
 )
-async def test_who_does_not_pull_hears_the_registrys_own_refusal(status: int, code: str, fault: Fault) -> None:
+async def test_who_does_not_pull_hears_the_registrys_own_refusal(status: int, code: str, fault: ErrorKind) -> None:
     """IMG-19."""
     body = json.dumps({"errors": [{"code": code, "message": "not for you"}]}).encode()
     with serving(lambda request: answer(request, status, body)) as server:
         async with impatient() as client:
-            with pytest.raises(PortError) as refused:
+            with pytest.raises(DriverError) as refused:
                 await client.manifest(image_on(server), None, to_pull=False)
-    assert refused.value.fault is fault
+    assert refused.value.kind is fault
     assert refused.value.message == f"{code.lower().replace('_', ' ')}: not for you"
 
 
@@ -504,13 +504,13 @@ async def test_a_token_that_is_not_enough_is_told_as_docker_hub_means_it() -> No
 
     with serving(handle) as server:
         async with impatient() as client:
-            with pytest.raises(PortError) as refused:
+            with pytest.raises(DriverError) as refused:
                 await client.manifest(image_on(server), None)
-            assert refused.value.fault is Fault.NOT_FOUND
+            assert refused.value.kind is ErrorKind.NOT_FOUND
             assert "pull access denied for" in refused.value.message
             assert refused.value.message.endswith("denied: requested access to the resource is denied")
             descriptor = Descriptor(media_type="application/json", digest=BLOB_DIGEST, size=len(MANIFEST))
-            with pytest.raises(PortError) as refused:
+            with pytest.raises(DriverError) as refused:
                 await client.push_manifest(image_on(server), descriptor, MANIFEST, None)
             assert refused.value.message == "denied: requested access to the resource is denied"
 
@@ -528,9 +528,9 @@ async def test_answers_that_make_no_sense_are_failures_and_no_bugs(body: bytes) 
     with serving(handle) as server:
         async with impatient() as client:
             for ask in (client.manifest, client.tags):
-                with pytest.raises(PortError):
+                with pytest.raises(DriverError):
                     await ask(image_on(server), None)
-            with pytest.raises(PortError, match="unable to parse server address"):
+            with pytest.raises(DriverError, match="unable to parse server address"):
                 await client.login("\x7f", AHAB)
 
 
@@ -541,7 +541,7 @@ async def test_a_name_nobody_knows_is_told(monkeypatch: pytest.MonkeyPatch) -> N
 
     trio.socket.set_custom_hostname_resolver(Nobody())
     async with impatient() as client:
-        with pytest.raises(PortError) as refused:
+        with pytest.raises(DriverError) as refused:
             await client.manifest(parse("registry.test/app:1"), None)
     assert refused.value.message == 'Get "https://registry.test/v2/": dial tcp: lookup registry.test: no such host'
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.support.servers.registry import free_port
 from tests.unit.drivers.registry.test_client import answer, impatient, serving
 
@@ -27,20 +27,20 @@ async def test_a_url_is_read_with_the_size_its_server_tells() -> None:
 @pytest.mark.parametrize(
     ("status", "fault"),
     [
-        (400, Fault.INVALID),
-        (401, Fault.UNAUTHORIZED),
-        (403, Fault.FORBIDDEN),
-        (404, Fault.NOT_FOUND),
-        (500, Fault.SYSTEM),
+        (400, ErrorKind.INVALID),
+        (401, ErrorKind.UNAUTHORIZED),
+        (403, ErrorKind.FORBIDDEN),
+        (404, ErrorKind.NOT_FOUND),
+        (500, ErrorKind.SYSTEM),
     ],
 )
-async def test_a_refusal_is_told_with_what_the_server_said(status: int, fault: Fault) -> None:
+async def test_a_refusal_is_told_with_what_the_server_said(status: int, fault: ErrorKind) -> None:
     """IMG-16."""
     with serving(lambda request: answer(request, status, b" no such thing\n")) as server:
         async with impatient() as client:
-            with pytest.raises(PortError) as refused:
+            with pytest.raises(DriverError) as refused:
                 await read(client, f"http://{server.address}/x")
-    assert refused.value.fault is fault
+    assert refused.value.kind is fault
     assert refused.value.message.startswith(f"failed to GET http://{server.address}/x with status {status} ")
     assert refused.value.message.endswith(": no such thing")
 
@@ -54,5 +54,5 @@ async def test_what_is_no_url_or_nobody_serves_is_refused_in_words() -> None:
             ("http:///x", "no Host in request URL"),
             (f"http://127.0.0.1:{free_port()}/x", "connect: connection refused"),
         ):
-            with pytest.raises(PortError, match=words):
+            with pytest.raises(DriverError, match=words):
                 await read(client, url)

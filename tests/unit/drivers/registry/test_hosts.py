@@ -11,7 +11,7 @@ import trio
 from engine.aggregates.values.image.reference import parse
 from engine.drivers.registry.hosts_file import read_hosts_file
 from engine.drivers.registry.policy import RegistryPolicy
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.unit.drivers.registry.test_client import (
     AHAB,
     BLOB,
@@ -49,7 +49,7 @@ async def test_a_name_server_cannot_turn_off_tls_for_an_address_elsewhere() -> N
         async with impatient() as client:
             await client.manifest(reference, AHAB)
             names.address = "0.0.0.0"
-            with pytest.raises(PortError):
+            with pytest.raises(DriverError):
                 await client.manifest(reference, AHAB)
     assert len(server.seen) == 1
 
@@ -91,12 +91,12 @@ async def test_a_server_is_trusted_as_the_file_says(tmp_path: Path) -> None:
                 with_hosts_file(tmp_path, folder, text)
                 assert (await client.manifest(reference, None)).body == MANIFEST
             with_hosts_file(tmp_path, folder, "")
-            with pytest.raises(PortError, match="unknown authority"):
+            with pytest.raises(DriverError, match="unknown authority"):
                 await client.manifest(reference, None)
 
 
 @pytest.mark.parametrize("text", ["[", 'capabilities = ["fly"]', 'server = "ftp://a"', "client = [[]]", "host = 1"])
 def test_an_invalid_file_is_named(tmp_path: Path, text: str) -> None:
     with_hosts_file(tmp_path, "_default", text)
-    with pytest.raises(PortError, match="invalid .*/_default/hosts.toml: "):
+    with pytest.raises(DriverError, match="invalid .*/_default/hosts.toml: "):
         read_hosts_file(str(tmp_path), "docker.io")

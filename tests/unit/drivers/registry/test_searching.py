@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from engine.drivers.interfaces.registry import SearchResult
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from tests.support.servers.registry import free_port
 from tests.unit.drivers.registry.test_client import AHAB, answer, impatient, serving
 
@@ -42,7 +42,7 @@ async def test_credentials_go_to_who_demands_them() -> None:
     with serving(handle) as server:
         async with impatient() as client:
             assert await client.search(server.address, "whale", 1, AHAB) == ()
-            with pytest.raises(PortError, match="unexpected status code 401"):
+            with pytest.raises(DriverError, match="unexpected status code 401"):
                 await client.search(server.address, "whale", 1, None)
 
 
@@ -58,16 +58,16 @@ async def test_what_is_no_answer_is_refused(status: int, body: bytes, words: str
     """IMG-17."""
     with serving(lambda request: answer(request, status, body)) as server:
         async with impatient() as client:
-            with pytest.raises(PortError, match=words) as refused:
+            with pytest.raises(DriverError, match=words) as refused:
                 await client.search(server.address, "whale", 1, None)
-    assert refused.value.fault is Fault.SYSTEM
+    assert refused.value.kind is ErrorKind.SYSTEM
 
 
 async def test_a_registry_that_is_not_there_is_bad_input() -> None:
     """IMG-17."""
     nobody = f"127.0.0.1:{free_port()}"
     async with impatient() as client:
-        with pytest.raises(PortError, match=f'invalid registry endpoint "http://{nobody}/v1/"') as refused:
+        with pytest.raises(DriverError, match=f'invalid registry endpoint "http://{nobody}/v1/"') as refused:
             await client.search(nobody, "whale", 1, None)
-    assert refused.value.fault is Fault.INVALID
+    assert refused.value.kind is ErrorKind.INVALID
     assert refused.value.message.count("connection refused") == 2

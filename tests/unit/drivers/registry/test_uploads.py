@@ -11,7 +11,7 @@ import pytest
 
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.errors import PortError
+from engine.errors import DriverError
 from tests.unit.drivers.registry.test_client import answer, image_on, impatient, serving
 
 LARGE = random.Random(3).randbytes(9_000_000)
@@ -87,6 +87,6 @@ async def test_a_registry_that_can_not_resume_gets_the_blob_anew(registry: Resum
 async def test_an_upload_that_never_gets_further_is_given_up() -> None:
     """IMG-05."""
     registry = ResumingRegistry([1_000_000, *[0] * 20])
-    with pytest.raises(PortError):
+    with pytest.raises(DriverError):
         await upload_large(registry)
     assert [method for method, _, _ in registry.asked].count("PATCH") == 6

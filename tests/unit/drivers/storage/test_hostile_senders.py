@@ -15,7 +15,7 @@ from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.tree import packets
 from engine.drivers.linux.storage.tree.packets import Entry
-from engine.errors import PortError
+from engine.errors import DriverError
 
 pytestmark = pytest.mark.root
 PART, NEXT = "a" * 64, "b" * 64
@@ -76,7 +76,7 @@ async def test_no_name_leads_out_of_the_context(trees: LinuxBuildTrees, tmp_path
     )
     for number, stats in enumerate(hostile):
         part = f"{number:064x}"
-        with pytest.raises(PortError):
+        with pytest.raises(DriverError):
             await trees.synchronize(part, None, Sender(context(*stats, files=2)))
         assert not await trees.has((part,)), stats
     assert [path.name for path in outside.iterdir()] == ["victim"]
@@ -116,7 +116,7 @@ async def test_random_packets_fail_their_own_transfer(trees: LinuxBuildTrees, tm
         with trio.fail_after(20):
             try:
                 await trees.synchronize(part, None, Sender(map(bytes, sent)))
-            except PortError:
+            except DriverError:
                 assert not await trees.has((part,))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["data"]
 

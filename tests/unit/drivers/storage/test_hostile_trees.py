@@ -17,7 +17,7 @@ from engine.drivers.linux.storage.tar.inheritance import inherit
 from engine.drivers.linux.storage.tasks.measuring import tree_size
 from engine.drivers.linux.storage.tree import packets
 from engine.drivers.linux.storage.tree.spilling import Table
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.llb.keys import Selection
 from tests.contracts.test_build_trees import CONTEXT, PARTS, STEP, archive, copy, names, where
 from tests.unit.drivers.storage.test_hostile_senders import Sender
@@ -49,7 +49,7 @@ async def test_a_client_cannot_ask_for_the_contents_of_a_device(storage: LinuxSt
     await storage.build_trees.write(STEP, {})
     os.mknod(where(storage, STEP) / "disk", stat.S_IFCHR | 0o600, os.stat(os.devnull).st_rdev)
     client = Sender([packets.framed(packets.REQUEST, 0), packets.framed(packets.END)])
-    with pytest.raises(PortError, match="/disk: not a regular file"):
+    with pytest.raises(DriverError, match="/disk: not a regular file"):
         await storage.build_trees.send((STEP,), client)
 
 

@@ -18,7 +18,7 @@ from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.tasks.synchronizing import ENTRY_BYTES_MAX, OPEN_FILES_MAX, REQUESTS_MAX
 from engine.drivers.linux.storage.tree import packets, spilling
 from engine.drivers.linux.storage.tree.spilling import Table, sorted_names
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.llb.keys import Selection
 from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, copy, unclaimed
 from tests.unit.drivers.storage.test_hostile_senders import FOLDER, LINK, Sender, entry
@@ -104,7 +104,7 @@ async def test_a_layer_is_the_same_if_every_table_spills(monkeypatch: pytest.Mon
 async def test_a_sender_cannot_fill_the_memory_of_the_worker(tmp_path: Path) -> None:
     trees = LinuxStorage(str(tmp_path)).build_trees
     unfinished = [entry(f"f{n}") + packets.framed(packets.DATA, n, b"x") for n in range(OPEN_FILES_MAX + 1)]
-    with pytest.raises(PortError, match="files are sent at once"):
+    with pytest.raises(DriverError, match="files are sent at once"):
         await trees.synchronize(NEXT, None, Sender(unfinished))
-    with pytest.raises(PortError, match="are too large"):
+    with pytest.raises(DriverError, match="are too large"):
         await trees.synchronize(NEXT, None, Sender([entry("f", xattrs={b"user.a": bytes(ENTRY_BYTES_MAX)})]))

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import trio
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.operations.image.content.holds import Holds
 from engine.operations.image.removal import LEASES_LOOKED_AT_S, Collector
 
@@ -16,7 +16,7 @@ class Refusing(Collector):
     """Each of its operations fails the first time."""
 
     def __init__(self, holds: Holds) -> None:
-        reactor_context = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 0), ports=SimpleNamespace(layers=None))
+        reactor_context = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 0), drivers=SimpleNamespace(layers=None))
         super().__init__(cast("Any", reactor_context), holds, cast("Any", None))
         self.done: list[str] = []
         self._refused: set[str] = set()
@@ -31,7 +31,7 @@ class Refusing(Collector):
     def _once(self, verb: str) -> None:
         if verb not in self._refused:
             self._refused.add(verb)
-            raise PortError(verb, "no space left on device", fault=Fault.DISK_FULL, retriable=True)
+            raise DriverError(verb, "no space left on device", kind=ErrorKind.DISK_FULL, retriable=True)
         self.done.append(verb)
 
 

@@ -11,7 +11,7 @@ import trio
 
 from engine.aggregates.values.ids import Digest
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.operations.image.content.discards import Discards
 from tests.unit.operations.image.test_pull import once
 
@@ -28,7 +28,7 @@ class FullLog:
     async def report(self, reactor: str, correlation: str, decision: Any) -> None:
         await trio.lowlevel.checkpoint()
         if self._blob.exists():
-            raise PortError("append", "disk is full", fault=Fault.DISK_FULL)
+            raise DriverError("append", "disk is full", kind=ErrorKind.DISK_FULL)
         self.told.append(decision.why)
 
 
@@ -37,7 +37,7 @@ async def test_on_a_full_disk_the_space_comes_before_the_telling(tmp_path: Path)
     storage = LinuxStorage(str(tmp_path))
     blob = await storage.blobs.ingest(once(b"of no use"))
     log = FullLog(Path(storage.blobs.path(blob.digest)))
-    reactor_context: Any = types.SimpleNamespace(report=log.report, ports=storage)
+    reactor_context: Any = types.SimpleNamespace(report=log.report, drivers=storage)
     discards = Discards(reactor_context)
     nothing = Digest("sha256:" + "ab" * 32)
     assert await discards.discard("tried", (blob.digest, nothing)) == 2

@@ -10,7 +10,7 @@ import pytest
 
 from engine.aggregates.values.swarm.cluster import ClusterID, NodeID, Role
 from engine.entropy import SystemEntropy
-from engine.errors import PortError
+from engine.errors import DriverError
 from engine.eventlog.cluster_keys import KeyFile
 from engine.peers import certificates
 from engine.reactors.swarm.identity import NodeIdentity, first_keys, utc
@@ -47,7 +47,9 @@ def test_a_certificate_is_renewed_after_half_of_its_life(tmp_path: Path) -> None
     assert identity.is_due
     identity.check_expiry()
     clock.days = 91
-    with pytest.raises(PortError, match=r"Swarm certificates have expired\. To replace them, leave the swarm and join"):
+    with pytest.raises(
+        DriverError, match=r"Swarm certificates have expired\. To replace them, leave the swarm and join"
+    ):
         identity.check_expiry()
 
 

@@ -30,7 +30,7 @@ from engine.drivers.linux.network.dns.redirect import redirect
 from engine.drivers.linux.network.dns.resolver_process import CONNECTION_ERRORS, ResolverProcess, SandboxSockets
 from engine.drivers.linux.network.netlink import transport
 from engine.drivers.linux.network.state import Kernel
-from engine.errors import PortError
+from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael.resolver")
 
@@ -123,7 +123,7 @@ class LinuxResolver:
             await self._send_sandbox(sandbox)
         except OSError as error:
             message = f"cannot start the resolver of container {container_id}: {error.strerror}"
-            raise PortError("serve", message, errno=error.errno or 0) from error
+            raise DriverError("serve", message, errno=error.errno or 0) from error
 
     def watch(self, container_id: ContainerID, pid: int) -> None:
         sandbox = self._sandboxes.get(container_id)

@@ -22,7 +22,7 @@ from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.nft_elements import Publication
 from engine.drivers.linux.network.firewall.ruleset import BridgeRules
 from engine.drivers.linux.network.netlink import conntrack, transport
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 
 class Firewall(Protocol):
@@ -42,12 +42,12 @@ class Firewall(Protocol):
         """Remove all elements of a bridge whose network is unknown."""
         ...
 
-    def drop_strangers(self, family: str) -> None:
+    def set_forward_policy_drop(self, family: str) -> None:
         """Forward only packets of the engine's networks."""
         ...
 
     def dropping_families(self) -> list[str]:
-        """Return the families for which `drop_strangers` is in force."""
+        """Return the families for which `set_forward_policy_drop` is in force."""
         ...
 
     def has_networks(self) -> bool:
@@ -128,7 +128,7 @@ class NftablesFirewall:
         """Make a change even if another program has just deleted the tables. Their repair restores the elements."""
         try:
             change()
-        except (transport.Refused, PortError):
+        except (transport.Refused, DriverError):
             tables = self._nft.tables()
             if all((family, ruleset.TABLE) in tables for family in self._families):
                 raise
@@ -172,7 +172,7 @@ class NftablesFirewall:
             for element in item.get(kind, {}).get("elem", ())
         ]
 
-    def drop_strangers(self, family: str) -> None:
+    def set_forward_policy_drop(self, family: str) -> None:
         if family in self._families:
             self._nft.apply(ruleset.forward_policy(family, "drop"))
             self._policies[family] = "drop"
@@ -223,14 +223,14 @@ class NftablesFirewall:
         self._port_changed(publications, False)
 
     def _assert_free(self, publications: Sequence[Publication]) -> None:
-        """Raises PortError for a port that a container of another engine uses, even if that engine does not run."""
+        """Raises DriverError for a port that a container of another engine uses, even if that engine does not run."""
         wanted = {each.place for each in publications}
         own = frozenset(self.published())
         for each in self._all_published():
             if each.place in wanted and each not in own:
                 self._refused.add(each.place)
                 message = f"Bind for {each.place.rpartition('/')[0]} failed: port is already allocated"
-                raise PortError("publish", message, fault=Fault.CONFLICT)
+                raise DriverError("publish", message, kind=ErrorKind.CONFLICT)
 
     def published(self) -> list[Publication]:
         found = self._all_published()
@@ -247,7 +247,7 @@ class NftablesFirewall:
         for family in self._families:
             try:
                 marked, homes = (self._elements_of(family, name) for name in ("owners", "home"))
-            except PortError:
+            except DriverError:
                 continue  # An older version wrote these tables, and no engine that marks its bridges has run here.
             owners = dict(drift.commented(each) for each in marked)
             for element in homes:
@@ -291,7 +291,7 @@ class Disabled:
 
     def remove_bridge(self, bridge: str) -> None: ...
 
-    def drop_strangers(self, family: str) -> None: ...
+    def set_forward_policy_drop(self, family: str) -> None: ...
 
     def dropping_families(self) -> list[str]:
         return []

@@ -17,7 +17,7 @@ from jeepney import DBusAddress, DBusErrorResponse, MessageFlag, new_method_call
 from jeepney.io.blocking import DBusConnection, open_dbus_connection
 from jeepney.wrappers import unwrap_msg
 
-from engine.errors import PortError
+from engine.errors import DriverError
 
 TABLE = ("inet", "firewalld")
 """It exists while firewalld filters this namespace with nftables. Its other backend is served by iptables.py."""
@@ -93,7 +93,7 @@ class Firewalld:
         return results[0] if results else None
 
 
-class NotRunningError(PortError):
+class NotRunningError(DriverError):
     """There is no system bus, or firewalld is not on it."""
 
 
@@ -103,7 +103,7 @@ def connect() -> Iterator[Firewalld]:
 
     Raises:
         NotRunningError: There is no firewalld to connect to.
-        PortError: It has refused a call, or has not replied.
+        DriverError: It has refused a call, or has not replied.
     """
     try:
         with open_dbus_connection("SYSTEM", auth_timeout=_TIMEOUT_S) as connection:
@@ -113,6 +113,6 @@ def connect() -> Iterator[Firewalld]:
     except DBusErrorResponse as error:
         if error.name.endswith((".ServiceUnknown", ".NameHasNoOwner")):
             raise NotRunningError("firewalld", "firewalld is not running") from error
-        raise PortError("firewalld", f"firewalld has refused: {error}") from error
+        raise DriverError("firewalld", f"firewalld has refused: {error}") from error
     except OSError as error:
-        raise PortError("firewalld", f"cannot talk to firewalld: {error!r}") from error
+        raise DriverError("firewalld", f"cannot talk to firewalld: {error!r}") from error

@@ -17,7 +17,7 @@ from engine.aggregates.values.drift import Deviation, Difference
 from engine.drivers.linux.network.firewall import firewalld, foreign_chains, iptables
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK, TABLE, BridgeRules
-from engine.errors import PortError
+from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael.firewall")
 
@@ -61,7 +61,7 @@ class HostFirewall:
             self._tell_firewalld(lambda daemon: daemon.remove(bridge))
 
     def teardown(self) -> None:
-        """Remove everything that the engine has added. Raises PortError."""
+        """Remove everything that the engine has added. Raises DriverError."""
         for program, table in self._iptables():
             iptables.write(program, iptables.plan_removal(table))
         for family, name in self._tables():
@@ -92,14 +92,14 @@ class HostFirewall:
         return differences or self._closed_chains(networks, managed)
 
     def mend(self, difference: Difference) -> None:
-        """Raises PortError, always for a chain of another program."""
+        """Raises DriverError, always for a chain of another program."""
         if difference.kind == IPTABLES_CHAIN:
             for program, table in self._iptables():
                 iptables.write(program, iptables.plan_installation(table))
         elif difference.kind == ZONE_MEMBER:
             self._tell_firewalld(lambda daemon: daemon.add(difference.subject))
         else:
-            raise PortError("mend", "the engine does not change the rules of other programs")
+            raise DriverError("mend", "the engine does not change the rules of other programs")
 
     def _closed_chains(self, networks: Sequence[BridgeRules], managed: set[tuple[str, str]]) -> list[Difference]:
         chains = self._nft.listing("list chains")
@@ -111,7 +111,7 @@ class HostFirewall:
             family, table = chain["family"], chain["table"]
             if table.startswith(TABLE) or (family, table) in managed:
                 continue
-            with contextlib.suppress(PortError):  # It has just been deleted, or nft is not installed.
+            with contextlib.suppress(DriverError):  # It has just been deleted, or nft is not installed.
                 if not foreign_chains.drops_by_default(chain, _list("chain", family, table, chain["name"])):
                     continue
                 if foreign_chains.unmentioned(family, _list("table", family, table), networks):
@@ -154,7 +154,7 @@ def _list(*subject: str) -> list[Mapping[str, Any]]:
     try:
         return list(json.loads(iptables.run(["nft", "--json", "list", *subject]))["nftables"])
     except ValueError as error:
-        raise PortError("nft", f"cannot read {' '.join(subject)}: {error}") from error
+        raise DriverError("nft", f"cannot read {' '.join(subject)}: {error}") from error
 
 
 def _is_empty(table: Sequence[Mapping[str, Any]]) -> bool:
@@ -167,5 +167,5 @@ def _is_empty(table: Sequence[Mapping[str, Any]]) -> bool:
 def _logged() -> Iterator[None]:
     try:
         yield
-    except PortError as error:
+    except DriverError as error:
         logger.warning("%s", error.message)

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK
-from engine.errors import PortError
+from engine.errors import DriverError
 
 CHAIN = "ISHMAEL-FORWARD"
 USER_CHAIN = "DOCKER-USER"
@@ -49,12 +49,12 @@ def read(program: str) -> list[str] | None:
     """Return the filter table as `iptables -S` prints it, or None if the kernel does not support the program."""
     try:
         return run([program, "--wait", "-S"]).splitlines()
-    except PortError:
+    except DriverError:
         return None
 
 
 def write(program: str, commands: Sequence[str]) -> None:
-    """Execute commands in the filter table, all or none. Raises PortError."""
+    """Execute commands in the filter table, all or none. Raises DriverError."""
     if commands:
         run([f"{program}-restore", "--wait", "--noflush"], "\n".join(["*filter", *commands, "COMMIT\n"]))
 
@@ -103,16 +103,16 @@ def run(command: Sequence[str], standard_input: str = "") -> str:
     """Run one of the host's firewall programs in the calling thread's namespace, and return its output.
 
     Raises:
-        PortError: It is missing, has failed, or has taken too long.
+        DriverError: It is missing, has failed, or has taken too long.
     """
     try:
         result = subprocess.run(
             command, input=standard_input, capture_output=True, errors="replace", timeout=_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise PortError(command[0], f"cannot run {command[0]}: {error}") from error
+        raise DriverError(command[0], f"cannot run {command[0]}: {error}") from error
     if result.returncode:
-        raise PortError(command[0], f"{command[0]} has failed: {' '.join(result.stderr.split())}")
+        raise DriverError(command[0], f"{command[0]} has failed: {' '.join(result.stderr.split())}")
     return result.stdout
 
 

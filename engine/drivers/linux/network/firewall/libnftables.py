@@ -11,7 +11,7 @@ import functools
 import json
 from typing import Any
 
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
 _LIBRARIES = ("libnftables.so.1", "libnftables.so")
@@ -34,7 +34,7 @@ class Nftables:
             self._context = None
 
     def apply(self, commands: str) -> None:
-        """Execute nft commands as one transaction. Raises PortError with nft's message."""
+        """Execute nft commands as one transaction. Raises DriverError with nft's message."""
         self._library.nft_ctx_output_set_flags(self._context, 0)
         self._run(commands)
 
@@ -63,7 +63,7 @@ class Nftables:
         errors = self._library.nft_ctx_get_error_buffer(self._context) or b""
         self._empty_cache()
         if failed:
-            raise PortError("nft", f"nftables refused the rules: {errors.decode(errors='replace').strip()}")
+            raise DriverError("nft", f"nftables refused the rules: {errors.decode(errors='replace').strip()}")
         text: str = output.decode(errors="replace")
         return text
 
@@ -84,7 +84,7 @@ def _load() -> ctypes.CDLL:
             continue
         break
     else:
-        raise PortError("nft", "libnftables is not installed", fault=Fault.UNAVAILABLE)
+        raise DriverError("nft", "libnftables is not installed", kind=ErrorKind.UNAVAILABLE)
     library.nft_ctx_new.argtypes = [ctypes.c_uint32]
     library.nft_ctx_new.restype = ctypes.c_void_p
     for name in ("nft_ctx_buffer_output", "nft_ctx_buffer_error", "nft_ctx_free"):

@@ -42,7 +42,7 @@ from engine.drivers.linux.network.publishing.hostports import Reservation
 from engine.drivers.linux.network.publishing.userland_proxy import Relays
 from engine.drivers.linux.network.sandbox.joining import veth_name
 from engine.drivers.linux.network.state import Kernel
-from engine.errors import PortError
+from engine.errors import DriverError
 
 _IPV6_MTU_MIN = 1280
 _MARKED = [("FRA_FWMARK", rules.MESH_MARK), ("FRA_FWMASK", 0xFFFF0000)]
@@ -115,7 +115,7 @@ class LinuxOverlays:
             if admitted := await self._kernel.links.call(admit, netns_fd=netns_fd):
                 await self._kernel.links.call(self._kernel.enable_ipv6_forwarding)  # before other nodes rely on it
         except OSError as error:
-            raise PortError("admit IPv6", str(error), errno=error.errno or 0) from error
+            raise DriverError("admit IPv6", str(error), errno=error.errno or 0) from error
         return admitted
 
     def _relay(self, ports: Mapping[str, MeshPort]) -> None:
@@ -129,7 +129,7 @@ class LinuxOverlays:
             published = PublishedPort(
                 host_ip="::", host_port=port.port, container_port=port.port, protocol=port.protocol
             )
-            with contextlib.suppress(PortError, OSError):  # Another program serves this port for IPv6.
+            with contextlib.suppress(DriverError, OSError):  # Another program serves this port for IPv6.
                 if not self._kernel.options.relays:
                     self._relayed[port.place] = Reservation(published, _bound(port, IPV6)), trio.CancelScope()
                     continue
@@ -141,7 +141,7 @@ class LinuxOverlays:
     async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
         await self._kernel.links.call(partial(virtual_ips.install, vips), netns_fd=netns_fd)
 
-    async def rebalance(self, updates: Sequence[VipUpdate]) -> Sequence[PortError | None]:
+    async def rebalance(self, updates: Sequence[VipUpdate]) -> Sequence[DriverError | None]:
         return await self._kernel.links.call(partial(virtual_ips.update, updates))
 
     def _apply(self, path: DataPath) -> dict[str, str]:
@@ -235,7 +235,7 @@ class LinuxOverlays:
             keys += (port.place for port in path.mesh.ports)
         with _noted(problems, keys, "encrypt the network"):
             if encrypted and self._wire is None:
-                raise PortError("encrypt", "the kernel of this node has no WireGuard")
+                raise DriverError("encrypt", "the kernel of this node has no WireGuard")
             if encrypted and path.peers and self._wire is not None:
                 self._wire.ensure(path, max(link.mtu for link in encrypted) + VXLAN_BYTES)
             elif unused := links.find(route, WIRE_LINK):
@@ -406,6 +406,6 @@ def _bound(port: MeshPort, family: Family) -> socket.socket:
 def _noted(problems: dict[str, str], keys: Sequence[str], doing: str) -> Iterator[None]:
     try:
         yield
-    except (OSError, PortError) as error:
-        why = error.message if isinstance(error, PortError) else (error.strerror or str(error)).lower()
+    except (OSError, DriverError) as error:
+        why = error.message if isinstance(error, DriverError) else (error.strerror or str(error)).lower()
         problems.update(dict.fromkeys(keys or [""], f"cannot {doing}: {why}"))

@@ -16,7 +16,7 @@ from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.netlink import conntrack
 from engine.drivers.linux.network.overlay.rules import IPV4, IPV6, family_of, round_robin
-from engine.errors import PortError
+from engine.errors import DriverError
 
 TABLE = "inet ishmael_vips"
 _USED = "used_protocols"
@@ -29,15 +29,15 @@ def install(vips: VirtualIPs) -> None:
     """Write the rules of a new namespace, in which the calling thread is.
 
     Raises:
-        PortError: nftables refused the rules.
+        DriverError: nftables refused the rules.
     """
     with contextlib.closing(Nftables()) as nft:
         nft.apply(_whole_table(vips))
 
 
-def update(updates: Sequence[VipUpdate]) -> list[PortError | None]:
+def update(updates: Sequence[VipUpdate]) -> list[DriverError | None]:
     """Change the rules of running containers, and return the error of each update, or None."""
-    errors: list[PortError | None] = []
+    errors: list[DriverError | None] = []
     # Closing a context waits until the kernel has freed the replaced rules. One wait at the end serves all of them.
     with contextlib.ExitStack() as cleanup:
         home = namespaces.open_current()
@@ -47,7 +47,7 @@ def update(updates: Sequence[VipUpdate]) -> list[PortError | None]:
                 with namespaces.entered(change.netns_fd, home):
                     nft = cleanup.enter_context(contextlib.closing(Nftables()))
                     _update(nft, change.old, change.new)
-            except PortError as error:
+            except DriverError as error:
                 errors.append(error)
             else:
                 errors.append(None)
@@ -56,7 +56,7 @@ def update(updates: Sequence[VipUpdate]) -> list[PortError | None]:
 
 def _update(nft: Nftables, old: VirtualIPs, new: VirtualIPs) -> None:
     if old and new:
-        with contextlib.suppress(PortError):  # A container with NET_ADMIN may have changed the table.
+        with contextlib.suppress(DriverError):  # A container with NET_ADMIN may have changed the table.
             nft.apply(_changes(old, new))
             has_lost_backends = any(set(backends).difference(new.get(vip, ())) for vip, backends in old.items())
             if has_lost_backends and _has_used_udp(nft):

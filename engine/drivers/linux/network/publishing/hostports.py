@@ -20,7 +20,7 @@ import struct
 from collections.abc import Sequence
 
 from engine.aggregates.values.network.endpoints import PublishedPort
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _SO_ATTACH_FILTER = 26
 _DROP_EVERYTHING = struct.pack("HBBI", 0x06, 0, 0, 0)  # BPF_RET | BPF_K, 0 bytes kept
@@ -44,7 +44,7 @@ def reserve(port: PublishedPort, container_address: str, *, relayed: bool) -> Re
     """Bind one published port in the calling thread's namespace.
 
     Return None if the host lacks the address family (`::` on a host without IPv6), which is not an error, as in moby.
-    Raises PortError with moby's message if the port is in use or the address is not the host's.
+    Raises DriverError with moby's message if the port is in use or the address is not the host's.
     """
     version = ipaddress.ip_address(port.host_ip).version
     family = socket.AF_INET if version == 4 else socket.AF_INET6
@@ -93,7 +93,7 @@ def _drop_everything(opened: socket.socket) -> None:
         opened.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HxxxxxxP", 1, ctypes.addressof(program)))
 
 
-def _bind_failed(port: PublishedPort, container_address: str, error: OSError) -> PortError:
+def _bind_failed(port: PublishedPort, container_address: str, error: OSError) -> DriverError:
     host = f"[{port.host_ip}]" if ":" in port.host_ip else port.host_ip
     inside = f"[{container_address}]" if ":" in container_address else container_address
     number = error.errno or 0
@@ -102,11 +102,11 @@ def _bind_failed(port: PublishedPort, container_address: str, error: OSError) ->
         errno.EADDRNOTAVAIL: "cannot assign requested address",
         errno.EACCES: "permission denied",
     }.get(number, os.strerror(number).lower())
-    return PortError(
+    return DriverError(
         "join",
         f"failed to bind host port for {host}:{port.host_port}:{inside}:{port.container_port}/{port.protocol}"
         f": {reason}",
-        fault=Fault.SYSTEM,
+        kind=ErrorKind.SYSTEM,
         errno=number,
         retriable=number == errno.EADDRINUSE,
     )

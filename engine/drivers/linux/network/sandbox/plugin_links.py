@@ -14,7 +14,7 @@ from engine.drivers.interfaces.network import Join
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.firewall.ruleset import PLUGIN_GROUP
 from engine.drivers.linux.network.netlink import links, transport
-from engine.errors import PortError
+from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael.network")
 _VIRTUAL = frozenset({"veth", "vxlan", "dummy"})
@@ -25,7 +25,7 @@ def move_in(route: socket.socket, join: Join, netns_fd: int, inside: socket.sock
     source = join.endpoint.source
     found = links.find(route, source)
     if found is None:
-        raise PortError("join", f'failed to get link by name "{source}" of plugin {join.network.driver}')
+        raise DriverError("join", f'failed to get link by name "{source}" of plugin {join.network.driver}')
     _exempt_from_policy(route, found)
     transport.transact(route, [links.move_link(found.index, netns_fd, join.interface, join.endpoint.endpoint_id)])
     return links.index_of(inside, join.interface)

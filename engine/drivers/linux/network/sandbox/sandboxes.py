@@ -49,7 +49,7 @@ from engine.drivers.linux.network.sandbox.joining import (
     veth_name,
 )
 from engine.drivers.linux.network.state import Kernel
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _ABANDONED_MAX = 4096
 
@@ -134,7 +134,7 @@ class LinuxSandboxes:
                 await self._confirm_pid(container_id, pid)
         except BaseException as error:
             os.close(netns_fd)
-            if isinstance(error, PortError) and error.errno == errno.ESRCH:
+            if isinstance(error, DriverError) and error.errno == errno.ESRCH:
                 raise _not_running(error) from error
             raise
         return netns_fd
@@ -154,7 +154,7 @@ class LinuxSandboxes:
         return next(name for number in range(len(taken) + 1) if (name := f"{prefix}{number}") not in taken)
 
     async def join(self, container_id: ContainerID, netns_fd: int, joins: Sequence[Join]) -> None:
-        """Join endpoints and publish their ports, all or nothing. Raises PortError with moby's message."""
+        """Join endpoints and publish their ports, all or nothing. Raises DriverError with moby's message."""
         linked = [join for join in joins if self._kernel.connects(join)]
         ready = self._opened.pop(container_id, None)
         held: list[tuple[Join, list[Reservation]]] = []
@@ -207,7 +207,7 @@ class LinuxSandboxes:
         self._hold(container_id, join, self._reserve(join))
         try:
             await self._kernel.links.call(lambda: self._publish(join))
-        except PortError:
+        except DriverError:
             await self.withdraw(container_id, join)
             raise
 
@@ -263,7 +263,7 @@ class LinuxSandboxes:
                 continue  # the host's port is not used
             try:
                 reservation = hostports.reserve(port, target_of(join, port), relayed=self._is_relayed(join, port))
-            except PortError as error:
+            except DriverError as error:
                 if tolerant:
                     continue
                 hostports.release(made)
@@ -323,13 +323,13 @@ class LinuxSandboxes:
                 if join.openings and self._is_apart(join):
                     self._open_between(join)
             self._kernel.firewall.publish(self._publications(*joins))
-        except (OSError, PortError) as error:
+        except (OSError, DriverError) as error:
             for index in made:
                 self._delete_at(index)
             for index in made_inside:
                 transport.transact(inside, [links.delete_link_at(index)])
             self._close_between(joins)
-            if isinstance(error, PortError):
+            if isinstance(error, DriverError):
                 raise
             raise _join_failed(error) from error
         finally:
@@ -343,7 +343,7 @@ class LinuxSandboxes:
             bridge = links.index_of(route, networks.bridge_name(join.network))
         except OSError as error:
             message = f"network {join.network.network_id} has no bridge"
-            raise PortError("join", message, fault=Fault.NOT_FOUND) from error
+            raise DriverError("join", message, kind=ErrorKind.NOT_FOUND) from error
         name = veth_name(join.endpoint.endpoint_id)
         try:
             self._make_pair(name, pair(join, netns_fd, bridge))
@@ -432,7 +432,7 @@ class LinuxSandboxes:
         with _route_inside(netns_fd) as inside:
             link = _link_with(inside, endpoint)
             if link is None:
-                raise PortError("route", f"{endpoint.endpoint_id} is not in the sandbox", fault=Fault.NOT_FOUND)
+                raise DriverError("route", f"{endpoint.endpoint_id} is not in the sandbox", kind=ErrorKind.NOT_FOUND)
             try:
                 _check_default_routes(netns_fd, join)
                 transport.transact(inside, default_routes(join, link.index))
@@ -473,13 +473,13 @@ def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> 
 
 
 def _check_default_routes(netns_fd: int, join: Join) -> None:
-    """Raises PortError, see `Join.replaces`."""
+    """Raises DriverError, see `Join.replaces`."""
     if join.replaces is None:
         return
     for destination, hop in join.default_routes:
         with _route_inside(netns_fd) as inside:
             if not {hop, *join.replaces}.issuperset(links.default_hops(inside, destination)):
-                raise PortError("join", "failed to set gateway: file exists", errno=errno.EEXIST)
+                raise DriverError("join", "failed to set gateway: file exists", errno=errno.EEXIST)
 
 
 def _interfaces(pid: int) -> set[str]:
@@ -548,26 +548,26 @@ def _write_sysctls(netns_fd: int, join: Join) -> None:
         os.close(home)
 
 
-def _explained(join: Join, error: PortError) -> PortError:
+def _explained(join: Join, error: DriverError) -> DriverError:
     """Add the endpoint's name to the message, as in Docker."""
     if not join.endpoint_name:
         return error
     prefix = f"driver failed programming external connectivity on endpoint {join.endpoint_name}"
-    return PortError(
+    return DriverError(
         error.operation,
         f"{prefix} ({join.endpoint.endpoint_id}): {error.message}",
-        fault=error.fault,
+        kind=error.kind,
         errno=error.errno,
         retriable=error.retriable,
     )
 
 
-def _join_failed(error: OSError) -> PortError:
+def _join_failed(error: OSError) -> DriverError:
     reason = os.strerror(error.errno).lower() if error.errno else str(error)
-    return PortError("join", f"failed to set up container networking: {reason}", errno=error.errno or 0)
+    return DriverError("join", f"failed to set up container networking: {reason}", errno=error.errno or 0)
 
 
-def _attachment_failed(join: Join, error: OSError) -> PortError:
+def _attachment_failed(join: Join, error: OSError) -> DriverError:
     """A bridge has at most 1,023 ports; otherwise the kernel returns EXFULL."""
     number = error.errno or 0
     veth, bridge = veth_name(join.endpoint.endpoint_id), networks.bridge_name(join.network)
@@ -576,16 +576,19 @@ def _attachment_failed(join: Join, error: OSError) -> PortError:
         words = "this kernel has no veth interfaces: load them with `modprobe veth`"
     elif number == errno.EEXIST:  # The veth's own name was freed, so it is the name inside. The words are moby's.
         words = f'error renaming interface "{veth}" to "{join.interface}": file exists'
-    return PortError("join", f"failed to set up container networking: {words}", errno=number)
+    return DriverError("join", f"failed to set up container networking: {words}", errno=number)
 
 
-def _not_running(error: OSError | PortError) -> PortError:
-    return PortError("network", "the container is not running", errno=error.errno or 0)
+def _not_running(error: OSError | DriverError) -> DriverError:
+    return DriverError("network", "the container is not running", errno=error.errno or 0)
 
 
-def _sysctl_failed(error: OSError) -> PortError:
+def _sysctl_failed(error: OSError) -> DriverError:
     """Use runc's message, because in moby runc writes net.*."""
     reason = os.strerror(error.errno).lower() if error.errno else str(error)
-    return PortError(
-        "open", f"open {error.filename or 'network namespace'}: {reason}", fault=Fault.INVALID, errno=error.errno or 0
+    return DriverError(
+        "open",
+        f"open {error.filename or 'network namespace'}: {reason}",
+        kind=ErrorKind.INVALID,
+        errno=error.errno or 0,
     )

@@ -45,7 +45,7 @@ from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 from engine.drivers.linux.storage.slots import Slots
 from engine.drivers.linux.storage.workers import Workers, new_output_file
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 from engine.llb import operations
 from engine.llb.keys import Selection
 from engine.rpc.messages import decode, to_value
@@ -110,7 +110,9 @@ class LinuxBuildTrees:
             # The runtime would follow a link on the host. A step cannot replace this entry, which is its mount's root.
             if stat.S_IFMT(os.lstat(f"{directory}/diff/cache").st_mode) not in (stat.S_IFDIR, stat.S_IFREG):
                 self._places.discard(directory)
-                raise PortError("build", f"the source of the cache mount {name} is no directory", fault=Fault.INVALID)
+                raise DriverError(
+                    "build", f"the source of the cache mount {name} is no directory", kind=ErrorKind.INVALID
+                )
             os.utime(directory)
         return f"{directory}/diff/cache"
 
@@ -459,18 +461,18 @@ class LinuxBuildTrees:
             raise
 
     def directories(self, tree: Tree) -> tuple[str, ...]:
-        """Return the directories of a tree, topmost first. Raises PortError for a missing one, or too many."""
+        """Return the directories of a tree, topmost first. Raises DriverError for a missing one, or too many."""
         if self._whole:
             words = "building images needs the storage driver overlay2: not supported with vfs"
-            raise PortError("build", words, fault=Fault.NOT_IMPLEMENTED)
+            raise DriverError("build", words, kind=ErrorKind.NOT_IMPLEMENTED)
         directories: dict[int, str] = {}  # by inode: a part and its layer count once, as the upper of them
         for part, path in reversed(list(zip(tree, self._paths(tree), strict=True))):
             try:
                 directories.setdefault(os.stat(path).st_ino, path)
             except OSError as error:
-                raise PortError("build", f"layer {part} is not there any more", fault=Fault.NOT_FOUND) from error
+                raise DriverError("build", f"layer {part} is not there any more", kind=ErrorKind.NOT_FOUND) from error
         if len(directories) > LAYERS_MAX:
-            raise PortError("build", TOO_MANY_LAYERS, fault=Fault.INVALID)
+            raise DriverError("build", TOO_MANY_LAYERS, kind=ErrorKind.INVALID)
         return tuple(directories.values())
 
     def _paths(self, tree: Tree) -> Iterator[str]:
@@ -513,7 +515,7 @@ def _described(action: operations.FileAction) -> dict[str, Any]:
 def _write_files(directory: str, files: Mapping[str, bytes], mode: int, mtime_ns: int) -> None:
     for name, body in files.items():
         if "/" in name or name in ("", ".", ".."):
-            raise PortError("write files", f"invalid file name {name!r}", fault=Fault.INVALID)
+            raise DriverError("write files", f"invalid file name {name!r}", kind=ErrorKind.INVALID)
         path = f"{directory}/{name}"
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
             file.write(body)

@@ -53,7 +53,7 @@ def open_secret_directory() -> Iterator[LinuxSecretDirectory]:
     """Create an empty directory that exists during the block.
 
     Raises:
-        PortError: The kernel refused the tmpfs.
+        DriverError: The kernel refused the tmpfs.
     """
     with as_port_error("make a directory for secrets"):
         fd = kernel.make_filesystem(b"tmpfs", [(b"source", b"tmpfs"), (b"mode", b"700")])

@@ -16,7 +16,7 @@ from engine.drivers.interfaces.storage import FilesMount, FilesRoot, PathStat
 from engine.drivers.linux.sandbox.launcher import PIPE, checked
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile, Overlay, encode_id_map
 from engine.drivers.linux.storage.workers import Workers
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _CHUNK = 256 << 10
 
@@ -74,7 +74,7 @@ class LinuxFiles:
         with contextlib.ExitStack() as stack:
             process = await self._open_process(root, stack)
             if root.pid and process is None:
-                raise PortError("copy", "container is not running", fault=Fault.CONFLICT)
+                raise DriverError("copy", "container is not running", kind=ErrorKind.CONFLICT)
             yield {
                 "container": root.called or root.container_id,
                 "process": process,
@@ -97,7 +97,7 @@ class LinuxFiles:
             stack.callback(os.close, fd)
             if self._confirm_pid is not None:
                 await self._confirm_pid(root.container_id, pid)
-        except (OSError, PortError) as error:
+        except (OSError, DriverError) as error:
             if error.errno not in (errno.ENOENT, errno.ESRCH):
                 raise
             return None

@@ -29,7 +29,7 @@ from engine.drivers.linux.storage.image.layers import LinuxLayerStore
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 from engine.drivers.linux.storage.workers import Workers, new_output_file
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _INIT_DIRECTORIES = ("dev", "dev/pts", "dev/shm", "etc", "proc", "sys")
 _INIT_FILES = ("dev/console", "etc/hostname", "etc/hosts", "etc/resolv.conf")
@@ -67,7 +67,7 @@ class LinuxRootFilesystems(Roots):
             make_init_layer(self._places)
             for chain_id, lower in zip(reversed(chain), lowers, strict=False):
                 if not os.path.isdir(lower):
-                    raise PortError("prepare rootfs", f"layer {chain_id} does not exist", fault=Fault.NOT_FOUND)
+                    raise DriverError("prepare rootfs", f"layer {chain_id} does not exist", kind=ErrorKind.NOT_FOUND)
             if not os.path.isdir(directory):
                 _make_layer(self._places, directory, lowers, limit_bytes)
             else:
@@ -102,7 +102,7 @@ class LinuxRootFilesystems(Roots):
 
 
 def diff_fields(directory: str) -> dict[str, object]:
-    """Describe the read-write layer in a container's directory for tasks/diffing.py. Raises PortError."""
+    """Describe the read-write layer in a container's directory for tasks/diffing.py. Raises DriverError."""
     with as_port_error("read rootfs"), open(f"{directory}/lowers") as file:
         lowers = file.read().split("\n")
     return {"upper": Bind(f"{directory}/upper", follow_links=False), "lowers": [Bind(lower) for lower in lowers]}

@@ -19,7 +19,7 @@ from engine.drivers.linux.storage.container.rootfs import Roots, archived_diff, 
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.measuring import changed_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 
 class VfsRootFilesystems(Roots):
@@ -54,7 +54,7 @@ class VfsRootFilesystems(Roots):
             make_init_layer(self._places)
             lowers = (*self._layers.lowers(chain), f"{self._places.layers}/init/diff")
             if not os.path.isdir(lowers[0]):
-                raise PortError("prepare rootfs", f"layer {chain[-1]} does not exist", fault=Fault.NOT_FOUND)
+                raise DriverError("prepare rootfs", f"layer {chain[-1]} does not exist", kind=ErrorKind.NOT_FOUND)
             temporary = _begun(self._places, lowers)
         try:
             async with self._workers.limiter:

@@ -50,7 +50,7 @@ from engine.drivers.linux.storage.image.speculative_unpack import EarlyLayers, G
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.tar.writer import RECORD_END, header, padding
 from engine.drivers.linux.storage.workers import Workers, new_output_file
-from engine.errors import Fault, PortError, Rejected
+from engine.errors import DriverError, ErrorKind, Rejected
 
 
 class LinuxImageArchives:
@@ -98,7 +98,7 @@ class LinuxImageArchives:
             try:
                 images = await trio.to_thread.run_sync(find_images, archive, platforms, limiter=self._limiter)
             except Rejected as error:
-                raise PortError("load", error.message, fault=Fault.INVALID) from error
+                raise DriverError("load", error.message, kind=ErrorKind.INVALID) from error
             return tuple([await self._keep(image, archive, claim) for image in images])
 
     async def import_layer(

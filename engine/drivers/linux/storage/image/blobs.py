@@ -22,7 +22,7 @@ from engine.drivers.interfaces.storage import Progress
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, hex_of, sync_directory
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 T = TypeVar("T")
 
@@ -62,8 +62,8 @@ class LinuxBlobStore:
                 digest = await self._store(writer, source, expected, size, progress)
             else:
                 digest = await self._store_download(writer, source, expected, size, progress)
-        except PortError as error:
-            if error.fault is Fault.DISK_FULL:
+        except DriverError as error:
+            if error.kind is ErrorKind.DISK_FULL:
                 writer.doubt()  # the disk is full, so do not keep a partial blob
             raise
         finally:
@@ -259,9 +259,9 @@ def _read(path: str) -> bytes:
     with open(path, "rb") as file:
         body = file.read(READ_BYTES_MAX + 1)
     if len(body) > READ_BYTES_MAX:
-        raise PortError("read blob", f"blob is larger than {READ_BYTES_MAX} bytes", fault=Fault.INVALID)
+        raise DriverError("read blob", f"blob is larger than {READ_BYTES_MAX} bytes", kind=ErrorKind.INVALID)
     return body
 
 
-def _mismatch(words: str) -> PortError:
-    return PortError("ingest", words, fault=Fault.INVALID, retriable=True)
+def _mismatch(words: str) -> DriverError:
+    return DriverError("ingest", words, kind=ErrorKind.INVALID, retriable=True)

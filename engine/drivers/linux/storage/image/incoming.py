@@ -17,7 +17,7 @@ from engine.drivers.interfaces.build_trees import NewFile, Peer
 from engine.drivers.interfaces.storage import Progress
 from engine.drivers.linux.sandbox.launcher import PIPE
 from engine.drivers.linux.storage.workers import Workers
-from engine.errors import PortError
+from engine.errors import DriverError
 
 Found = Callable[[dict[str, Any]], None]
 
@@ -30,7 +30,7 @@ async def feed(
     progress: Progress | None = None,
     found: Found | None = None,
 ) -> Any:
-    """Feed a worker and read its reports at the same time. Returns its result. Raises the PortError that it
+    """Feed a worker and read its reports at the same time. Returns its result. Raises the DriverError that it
     reported."""
     done = 0
 
@@ -42,12 +42,12 @@ async def feed(
 
     async with workers.start(task, fields, stdin=PIPE) as worker:
         outcome: Any = None
-        trouble: PortError | None = None
+        trouble: DriverError | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(worker.feed, source), name=f"feed {task}")
             try:
                 outcome = await worker.outcome(advance, found)
-            except PortError as error:
+            except DriverError as error:
                 trouble = error  # raised outside the nursery, which would wrap it in a group
             nursery.cancel_scope.cancel()
         if trouble is not None:
@@ -87,7 +87,7 @@ async def exchange(
     ours.setblocking(False)
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)  # as far as the host allows
     outcome: Any = None
-    trouble: PortError | None = None
+    trouble: DriverError | None = None
     with theirs:
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
         async with stream, trio.open_nursery() as nursery:
@@ -104,7 +104,7 @@ async def exchange(
                 outcome = await workers.run(task, fields, stdin=theirs.fileno(), on_progress=advance)
                 theirs.shutdown(socket.SHUT_WR)
                 await spoken.wait()
-            except PortError as error:
+            except DriverError as error:
                 trouble = error  # raised outside the nursery, which would wrap it in a group
             nursery.cancel_scope.cancel()
     if trouble is not None:

@@ -31,7 +31,7 @@ from engine.drivers.linux.storage.image.trees import Tree, Trees
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
 from engine.drivers.linux.storage.workers import Workers
-from engine.errors import Fault, PortError
+from engine.errors import DriverError, ErrorKind
 
 _DURABLE = "durable"
 
@@ -55,7 +55,7 @@ class _Unpacking:
 
     def __init__(self) -> None:
         self.ended = trio.Event()
-        self.error: PortError | None = None
+        self.error: DriverError | None = None
 
 
 class LinuxLayerStore:
@@ -94,7 +94,7 @@ class LinuxLayerStore:
             own = self._under_way[chain_id] = _Unpacking()
             try:
                 return await self._unpack(chain_id, blob, media_type, diff_id, parent, progress)
-            except PortError as error:
+            except DriverError as error:
                 own.error = error
                 raise
             finally:
@@ -150,7 +150,7 @@ class LinuxLayerStore:
                     lost.append(chain_id)
                 else:
                     await self.unpack(meta.blob, meta.media_type, meta.diff_id, meta.parent)
-            except PortError:
+            except DriverError:
                 lost.append(chain_id)
         return tuple(lost)
 
@@ -210,10 +210,10 @@ class LinuxLayerStore:
 
     async def _ancestors(self, parent: ChainID | None) -> tuple[ChainID, ...]:
         """Return the chain up to `parent`, lowest first. Waits for layers that another caller unpacks. Raises
-        PortError(NOT_FOUND)."""
+        DriverError(NOT_FOUND)."""
         chain: list[ChainID] = []
         while parent is not None:
-            error: PortError | None = None
+            error: DriverError | None = None
             while (meta := await self.meta(parent)) is None and self._asked_for[parent]:
                 others = self._under_way.get(parent)
                 if others is None:  # the caller that unpacked it was cancelled, and the next one has not started yet
@@ -224,7 +224,7 @@ class LinuxLayerStore:
             if meta is None and error is not None:
                 raise error.again()  # raise the parent's error, so that both failures have the same reason
             if meta is None:
-                raise PortError("unpack", f"parent layer {parent} is not there", fault=Fault.NOT_FOUND)
+                raise DriverError("unpack", f"parent layer {parent} is not there", kind=ErrorKind.NOT_FOUND)
             chain.append(parent)
             parent = meta.parent
         return tuple(reversed(chain))

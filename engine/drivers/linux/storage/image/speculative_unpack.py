@@ -25,7 +25,7 @@ from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlob, GrowingBlobs
 from engine.drivers.linux.storage.image.trees import Tree, Trees
 from engine.drivers.linux.storage.paths import Places
-from engine.errors import PortError
+from engine.errors import DriverError
 
 GUESSES_MAX = 127
 """moby's maximum number of layers per image. Files stay open until they have been read."""
@@ -109,7 +109,7 @@ class EarlyLayers:
             try:
                 guess.tree = tree = await self._trees.make(file, hashed=not plain)
                 guess.diff_id = str(blob) if plain else tree.diff_id
-            except PortError:
+            except DriverError:
                 return  # the layer store reports the error when the layer is requested
             finally:
                 os.close(file)
@@ -138,7 +138,7 @@ class EarlyLayers:
                 guess.diff_id = diff_id
                 guess.ended.set()
                 await trio.sleep_forever()
-        except* (PortError, OSError):
+        except* (DriverError, OSError):
             pass  # The layer store unpacks the verified blob itself, and reports the error.
         finally:
             guess.ended.set()

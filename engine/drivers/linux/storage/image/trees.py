@@ -57,7 +57,7 @@ class Trees:
     ) -> Tree:
         """Unpack a layer. blob: an fd at its start; `Workers` limits how many are read concurrently. expects: the
         DiffID that it must have, if hashed. below: the layer is applied to a copy of this tree ("" for an empty one).
-        Raises PortError(INVALID) for a corrupt or malicious archive; nothing is left then."""
+        Raises DriverError(INVALID) for a corrupt or malicious archive; nothing is left then."""
         with as_port_error("unpack"):
             size = os.fstat(blob).st_size
         async with self._new_directory() as directory, self._workers.limiter:
@@ -105,7 +105,7 @@ class Trees:
         """Give the directories without an entry in the archive the attributes that they have in `lowers`.
 
         Raises:
-            PortError: The disk failed.
+            DriverError: The disk failed.
         """
         diff, implied = f"{directory}/diff", f"{directory}/{IMPLIED}"
         with as_port_error("unpack"):

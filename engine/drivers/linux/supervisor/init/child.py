@@ -32,7 +32,7 @@ from .. import kernel as k
 from ..protocol import wire
 from . import process as p
 from . import rootfs
-from .report import Ends, Reporter
+from .report import Reporter, StopHandler
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -69,7 +69,9 @@ class Settings:
         self.supervisor, self.title = supervisor, k.title_memory()
 
 
-def guard(ends: Ends, stdio: Stdio, settings: Settings, kept: set[int], steps: Callable[[Reporter], None]) -> NoReturn:
+def guard(
+    ends: StopHandler, stdio: Stdio, settings: Settings, kept: set[int], steps: Callable[[Reporter], None]
+) -> NoReturn:
     """Run the child's steps, and report a failure to the supervisor. kept: descriptors that the child needs."""
     try:
         k.prctl(k.PR_SET_DUMPABLE, 0)

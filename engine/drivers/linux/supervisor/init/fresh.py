@@ -15,7 +15,7 @@ import sys
 from .. import kernel as k
 from ..protocol import wire
 from . import child
-from .report import Ends, Report, Reporter
+from .report import Report, Reporter, StopHandler
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 OPTION = "--child"
 
 
-def become(ends: Ends, kept: set[int]) -> NoReturn:
+def become(ends: StopHandler, kept: set[int]) -> NoReturn:
     """Called in the child: execute the supervisor's program again, with the descriptors that it needs. Its instructions
     come over the socket."""
     try:

@@ -24,7 +24,7 @@ from .. import kernel as k
 NOTE_BYTES, PID_BYTES = 16 << 10, 4
 """runner.c maps the note with the same size."""
 
-Ends = tuple[int, int, int]
+StopHandler = tuple[int, int, int]
 """The child's descriptors: socket, note and pid."""
 
 
@@ -67,7 +67,7 @@ class Report:
             self.close()
 
     @property
-    def ends(self) -> Ends:
+    def ends(self) -> StopHandler:
         return self._theirs.fileno(), self._memory[0], self._memory[1]
 
     def note(self) -> Note:
@@ -96,7 +96,7 @@ class Report:
 class Reporter:
     """The side of a child of the interpreter. It needs only the socket's descriptor afterwards."""
 
-    def __init__(self, ends: Ends) -> None:
+    def __init__(self, ends: StopHandler) -> None:
         self.sock = socket.socket(fileno=ends[0])
         self._note = k.map_shared(ends[1], NOTE_BYTES)
         self.pid_address = k.map_shared(ends[2], PID_BYTES, inherited=False)

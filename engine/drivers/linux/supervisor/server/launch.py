@@ -11,7 +11,7 @@ import socket
 from .. import kernel as k
 from ..init import child, fresh
 from ..init.child import Settings, Stdio
-from ..init.report import Ends, Report
+from ..init.report import Report, StopHandler
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def _fork_remapped(
     netns_fd: int,
     joins: list[tuple[int, int]],
     settings: Settings,
-    ends: Ends,
+    ends: StopHandler,
     owner: int,
 ) -> list[int]:
     """Start a container with a user namespace (`owner`) in two processes. The container's own process may not mount its
