@@ -26,7 +26,6 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.drift import Outcome
 from engine.api.http.listener import READER_LIMITS, serve_api
 from engine.api.http.tls import TlsTerminator
-from engine.api.http.versions import ENGINE_VERSION
 from engine.clock import SystemClock
 from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.config import proxies, rootless
@@ -81,6 +80,7 @@ from engine.drivers.registry.policy import RegistryPolicy
 from engine.entropy import SystemEntropy
 from engine.errors import Rejected
 from engine.operations.host_profile import HostProfile
+from engine.version import ENGINE_VERSION
 
 if TYPE_CHECKING:
     from engine.drivers.interfaces.swarm import SwarmDrivers

@@ -24,6 +24,8 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from engine.version import ENGINE_VERSION
+
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 OWN_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -99,7 +101,7 @@ def lay_out_files(tree: Path, prefix: str, python: str, build: str) -> Path:
 def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> str:
     """Return the name of the build."""
     digest = hashlib.sha256(wheel.read_bytes() + runtime_lock().encode() + python.encode()).hexdigest()
-    build = f"{PROJECT['version']}-{digest[:12]}"
+    build = f"{ENGINE_VERSION}-{digest[:12]}"
     packages, lock = lay_out_files(tree, prefix, python, build), wheel.with_name("runtime.lock")
     lock.write_text(runtime_lock())
     target = ("install", "--no-compile", "--target", packages, "--python-version", python, "--only-binary=:all:")
@@ -199,7 +201,7 @@ def main() -> None:
     parser.add_argument("--prefix", default="/usr/local")
     parser.add_argument("--destdir", default="")
     parser.add_argument("--python", default="", help="of the release that the package is for; by default this one's")
-    parser.add_argument("--version", nargs="+", default=[PROJECT["version"]], help="of the package")
+    parser.add_argument("--version", nargs="+", default=[ENGINE_VERSION], help="of the package")
     parser.add_argument("--output", type=Path, default=ROOT / "dist")
     given = parser.parse_args()
     os.umask(0o022)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from engine.api.authorization.gate import Gate
 from engine.api.context import ApiContext
-from engine.api.http import versions
 from engine.api.http.app import EngineApp, Middleware
 from engine.api.past import Past
 from engine.api.routes import networks, plugins, volumes
@@ -28,6 +27,7 @@ from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.swarm import nodes, secrets, services, swarm
 from engine.api.routes.system import diagnosis, disk_usage, drift, events, info
 from engine.config.daemon import DaemonConfig
+from engine.version import parse_min_api_version
 
 OBJECTS = (
     info, events, lifecycle, inspect, update, streams, attach, logs,
@@ -41,7 +41,7 @@ READS = (inspect, images, transfers, networks, volumes)
 
 def create_app(context: ApiContext) -> EngineApp:
     app = EngineApp()
-    app.oldest = versions.minimum(context.config.min_api_version)
+    app.oldest = parse_min_api_version(context.config.min_api_version)
     app.any_host_name = context.config.tls is not None
     for module in OBJECTS:
         app.register_blueprint(module.blueprint(context))

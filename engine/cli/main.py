@@ -10,13 +10,13 @@ import logging
 import sys
 from collections.abc import Callable, Sequence
 
-from engine.api.http.versions import ENGINE_VERSION
 from engine.cli.reexec import reexec_if_rootless
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import log_level
 from engine.daemon.pidfile import pidfile
 from engine.printable import JsonFormatter, LineFormatter, printable
+from engine.version import ENGINE_VERSION
 
 logger = logging.getLogger("ishmael")
 

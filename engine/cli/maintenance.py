@@ -13,7 +13,6 @@ from pathlib import Path
 import trio
 
 from engine import bootstrap
-from engine.api.http.versions import ENGINE_VERSION
 from engine.cli.doctor import unix_socket
 from engine.cli.migration.importer import import_docker
 from engine.cli.restore import restore
@@ -26,6 +25,7 @@ from engine.planning.swarm.membership import AddressRequest
 from engine.printable import printable
 from engine.projections.events.feed import EventsFeed
 from engine.projections.views import Views
+from engine.version import ENGINE_VERSION
 
 
 def run(name: str, given: argparse.Namespace, config: DaemonConfig) -> None:

@@ -19,7 +19,6 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.values.container.config import Ulimit
-from engine.api.http import versions
 from engine.config import authorization, builder, rootless
 from engine.config.daemon import (
     DEFAULT_CONFIG_FILE,
@@ -36,6 +35,7 @@ from engine.config.daemon import (
 )
 from engine.gocompat import regexp
 from engine.printable import is_secret, without_password
+from engine.version import parse_min_api_version
 
 HIDDEN = "xxxxx"
 COMMANDS = """\
@@ -447,7 +447,7 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
         raise ConfigError("; ".join(errors))
     config = validate(DaemonConfig(**fields))
     try:
-        versions.minimum(config.min_api_version)
+        parse_min_api_version(config.min_api_version)
     except ValueError as error:
         raise ConfigError(f"invalid min-api-version: {error}") from error
     return config

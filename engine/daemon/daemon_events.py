@@ -14,10 +14,10 @@ import trio
 
 from engine.aggregates.decider import Cause, Command, Event
 from engine.aggregates.system.daemon import DaemonStarted, ReportDaemonStarted, ReportDaemonStopped
-from engine.api.http.versions import ENGINE_VERSION
 from engine.drivers.interfaces.host import HostFacts
 from engine.errors import DriverError
 from engine.operations.context import EngineContext
+from engine.version import ENGINE_VERSION
 
 logger = logging.getLogger("ishmael")
 BEAT_S = 30.0

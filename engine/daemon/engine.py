@@ -28,7 +28,6 @@ from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.api.app import authorization, create_app
 from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
-from engine.api.http.versions import ENGINE_VERSION
 from engine.api.operations.create_container import NewContainer, erased_on_failure
 from engine.api.operations.disk_usage import Sizes
 from engine.api.operations.stats_sampler import Sampling
@@ -69,6 +68,7 @@ from engine.reactors.conditions.monitor import ConditionMonitor
 from engine.reactors.conditions.swarm import swarm_conditions
 from engine.reactors.container.reactor import SURVIVORS_S
 from engine.reactors.container.shutdown import stop_containers
+from engine.version import ENGINE_VERSION
 
 logger = logging.getLogger("ishmael")
 BOOT_S_MAX = 10.0

@@ -21,11 +21,11 @@ from engine.aggregates.values.container.health import HealthStatus
 from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
 from engine.api.http.request import current_request
-from engine.api.http.versions import ENGINE_VERSION
 from engine.api.routes.system.diagnosis import health
 from engine.api.routes.system.info import count_containers
 from engine.operations.context import EngineContext, follow_log
 from engine.reactors.container.health import HealthReactor
+from engine.version import ENGINE_VERSION
 
 COMMIT_BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
 _BUILD_FAILURES = {

@@ -19,13 +19,13 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.values.traceparent import traceparent
 from engine.api.http.app import Route
 from engine.api.http.request import EngineRequest
-from engine.api.http.versions import ENGINE_VERSION
 from engine.errors import DriverError
 from engine.gocompat import regexp
 from engine.monitoring import otlp
 from engine.operations.context import EngineContext, follow_log
 from engine.rpc.messages import encode, valid_text
 from engine.rpc.proto import otlp_pb2
+from engine.version import ENGINE_VERSION
 
 logger = logging.getLogger("ishmael.traces")
 SPANS_MAX, BATCHES_MAX, BATCH_BYTES_MAX = 2048, 16, 1 << 20

@@ -15,10 +15,10 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from engine.aggregates.swarm.catalog import EVERY_DECIDER
-from engine.api.http.versions import ENGINE_VERSION
 from engine.clock import SystemClock
 from engine.eventlog.codec import LogError
 from engine.printable import printable
+from engine.version import ENGINE_VERSION
 from replay.arguments import Verbs
 from replay.cli import at, integrity, log, publish, why
 from replay.cli.diff import between

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import shtab
 
-from engine.api.http.versions import ENGINE_VERSION
 from engine.config import options
+from engine.version import ENGINE_VERSION
 from replay.cli import main as cli
 
 NAMES = "docker ps -a --format '{{.Names}}' 2>/dev/null"

@@ -27,6 +27,7 @@ from engine.api.http.peer import correlation_of
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty
 from engine.errors import Reason, Rejected
+from engine.version import API_VERSION_MAX, API_VERSION_MIN
 
 Route = Callable[[], Awaitable[Response]]
 Middleware = Callable[[EngineRequest, Route], Awaitable[Response]]
@@ -74,7 +75,7 @@ class EngineApp(QuartTrio):
     """Answers requests with the parameter `at` (engine/api/past.py)."""
     refusal = ""
     """Why changes are refused; "" if they are allowed."""
-    oldest = versions.API_VERSION_MIN
+    oldest = API_VERSION_MIN
     """The oldest supported API version."""
     middleware: tuple[Middleware, ...] = ()
     """The outermost comes first."""
@@ -116,7 +117,7 @@ class EngineApp(QuartTrio):
                 scope = {**scope, "path": "/", "raw_path": b"/", "query_string": b""}
             path = scope["path"] if scope["path"].startswith("/") else urlsplit(scope["path"]).path or "/"
             version, path = versions.split(path)
-            state = {**scope.get("state", {}), "version": version, "api_version": versions.API_VERSION_MAX}
+            state = {**scope.get("state", {}), "version": version, "api_version": API_VERSION_MAX}
             state["correlation"] = correlation_of(scope["headers"])
             state["excess"] = excess
             scope = {**scope, "path": path, "state": state}

@@ -20,8 +20,8 @@ from werkzeug.exceptions import RequestEntityTooLarge, RequestTimeout, TooManyRe
 from engine.api.actions import UNKNOWN, action_of
 from engine.api.http.errors import TOO_MUCH_MEMORY
 from engine.api.http.peer import Peer
-from engine.api.http.versions import ApiVersion
 from engine.concurrency.quotas import Charge, Slot
+from engine.version import ApiVersion
 
 BODY_UNREAD_BYTES_MAX = 1 << 20
 WHOLE_BODY_BYTES_MAX = 4 << 20

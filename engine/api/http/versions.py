@@ -1,4 +1,4 @@
-"""API versions: the `/v1.NN` prefix, the supported range, and headers with the version.
+"""The API version of a request: the `/v1.NN` prefix, and the headers that name the engine's version.
 
 Each route handles the differences between versions itself, with `request.api_version`.
 """
@@ -7,30 +7,23 @@ from __future__ import annotations
 
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
-
-ENGINE_VERSION = "0.1.0"
-DOCKER_VERSION = "29.8.0+ishmael"
-"""The release of Docker whose API is served. Clients compare it with Docker's numbers, and cAdvisor refuses a text with
-a second version in it."""
-API_VERSION_MAX = (1, 56)
-API_VERSION_MIN = (1, 24)
-
-ApiVersion = tuple[int, int]
+from engine.version import (
+    API_VERSION_MAX,
+    API_VERSION_MIN,
+    DOCKER_VERSION,
+    ApiVersion,
+    format_api_version,
+    parse_api_version,
+)
 
 _PREFIX = regexp.compile(r"(?s)/v(?P<version>[0-9.]+)(?P<path>/.*)")
-_NUMBER = regexp.compile(r"([0-9]{1,9})\.([0-9]{1,9})")
-
-
-def render(version: ApiVersion) -> str:
-    return f"{version[0]}.{version[1]}"
-
 
 COMMON_HEADERS = {
     "Server": f"Docker/{DOCKER_VERSION} (linux)",
-    "Api-Version": render(API_VERSION_MAX),
+    "Api-Version": format_api_version(API_VERSION_MAX),
     "Ostype": "linux",
 }
-"""Sent with every response (API-03), because clients read the version from any of them."""
+"""Sent with every response, because clients read the version from any of them."""
 
 
 def split(path: str) -> tuple[str, str]:
@@ -39,42 +32,26 @@ def split(path: str) -> tuple[str, str]:
     return (match["version"], match["path"]) if match else ("", path)
 
 
-def minimum(text: str) -> ApiVersion:
-    """Parse the administrator's oldest supported version. Raises ValueError in moby's words (daemon/config/config.go,
-    ValidateMinAPIVersion)."""
-    if not text:
-        raise ValueError("value is empty")
-    if text[0] in "vV":
-        raise ValueError('API version must be provided without "v" prefix')
-    match = _NUMBER.fullmatch(text)
-    if match is None:
-        raise ValueError(f"not a version: {text}")
-    version = (int(match[1]), int(match[2]))
-    if version < API_VERSION_MIN:
-        raise ValueError(f"minimum supported API version is {render(API_VERSION_MIN)}: {text}")
-    if version > API_VERSION_MAX:
-        raise ValueError(f"maximum supported API version is {render(API_VERSION_MAX)}: {text}")
-    return version
-
-
 def check(text: str, oldest: ApiVersion = API_VERSION_MIN) -> ApiVersion:
-    """Return the version of a prefix, or the newest for "". Raises Rejected(INVALID) outside the range, in moby's words
-    (daemon/server/middleware/version.go), which the CLI displays."""
+    """Return the version of a prefix, or the newest for "".
+
+    Raises:
+        Rejected: It is outside the supported range. The messages are moby's (daemon/server/middleware/version.go).
+    """
     if not text:
         return API_VERSION_MAX
-    match = _NUMBER.fullmatch(text)
-    if match is None:
+    version = parse_api_version(text)
+    if version is None:
         raise Rejected(Reason.NOT_FOUND, "page not found")
-    version = (int(match[1]), int(match[2]))
     if version < oldest:
         raise Rejected(
             Reason.INVALID,
-            f"client version {text} is too old. Minimum supported API version is {render(oldest)}, "
+            f"client version {text} is too old. Minimum supported API version is {format_api_version(oldest)}, "
             "please upgrade your client to a newer version",
         )
     if version > API_VERSION_MAX:
         raise Rejected(
             Reason.INVALID,
-            f"client version {text} is too new. Maximum supported API version is {render(API_VERSION_MAX)}",
+            f"client version {text} is too new. Maximum supported API version is {format_api_version(API_VERSION_MAX)}",
         )
     return version

@@ -30,7 +30,6 @@ from engine.aggregates.values.volume.secrets import masked, split_mounts
 from engine.aggregates.volume import CreateVolume
 from engine.api.context import ApiContext
 from engine.api.creation_networks import networks_as_meant
-from engine.api.http.versions import API_VERSION_MAX
 from engine.api.operations import create_versions, plugin_drivers, volume_secrets
 from engine.api.operations.guests import with_swarm_networks
 from engine.api.operations.image_platforms import find
@@ -41,6 +40,7 @@ from engine.planning import transactions
 from engine.planning.container import random_names
 from engine.planning.container.create import ContainerPlanner, Plan, Request, checked_name, volumes_of
 from engine.planning.volume import mount_options
+from engine.version import API_VERSION_MAX
 
 PLATFORM_SINCE = (1, 41)
 

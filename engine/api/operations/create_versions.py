@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Mount, NetworkingConfig
 from engine.aggregates.values.container.mounts import MountPoint
-from engine.api.http.versions import ApiVersion
 from engine.errors import Reason, Rejected
+from engine.version import ApiVersion
 
 OPTIONS = (("VolumeOptions", "volume"), ("BindOptions", "bind"), ("TmpfsOptions", "tmpfs"), ("ImageOptions", "image"))
 

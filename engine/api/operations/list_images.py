@@ -16,7 +16,6 @@ from engine.aggregates.values.image.manifest import descriptor
 from engine.aggregates.values.image.reference import parse
 from engine.api.context import ApiContext
 from engine.api.filters import Filters
-from engine.api.http.versions import ApiVersion
 from engine.api.operations.image_platforms import find
 from engine.api.operations.prune import prune_label_match
 from engine.api.serializers import image_manifests
@@ -24,6 +23,7 @@ from engine.api.serializers import images as shapes
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp, regexp_limits
 from engine.gocompat.timestamps import timestamp_ns
+from engine.version import ApiVersion
 
 LIST_FILTERS = frozenset({"dangling", "label", "label!", "before", "since", "reference", "until"})
 _WILDCARDS = frozenset("*?[\\")

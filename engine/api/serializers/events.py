@@ -9,9 +9,9 @@ from typing import Any
 
 from engine.aggregates.values.image import reference
 from engine.api.filters import Filters
-from engine.api.http.versions import ApiVersion
 from engine.errors import Rejected
 from engine.projections.events.messages import FeedMessage
+from engine.version import ApiVersion
 
 BY_NAME = ("daemon", "container", "plugin", "volume", "network", "service", "node", "secret", "config")
 WITH_DETAIL = frozenset({"health_status", "exec_create", "exec_start"})

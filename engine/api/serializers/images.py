@@ -16,9 +16,9 @@ from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.image.manifest import ImageConfig, layer_history
 from engine.aggregates.values.image.reference import parse
-from engine.api.http.versions import ApiVersion
 from engine.api.serializers.times import ZERO_TIME, rfc3339_nano
 from engine.config.daemon import DaemonConfig
+from engine.version import ApiVersion
 
 NS = 1_000_000_000
 ONE_SIZE_SINCE = (1, 44)

@@ -15,8 +15,8 @@ from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.container.config import EndpointConfig
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.aggregates.values.network.subnet import Pool
-from engine.api.http.versions import ApiVersion
 from engine.api.serializers.times import rfc3339_nano
+from engine.version import ApiVersion
 
 
 class ConnectBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

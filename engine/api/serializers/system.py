@@ -13,12 +13,12 @@ from typing import Any
 
 import msgspec
 
-from engine.api.http import versions
 from engine.api.serializers.nodes import generic_resources
 from engine.api.serializers.times import rfc3339_nano
 from engine.config.daemon import DaemonConfig, offered_resources
 from engine.drivers.interfaces.host import HostFacts
 from engine.printable import without_password
+from engine.version import API_VERSION_MAX, DOCKER_VERSION, ENGINE_VERSION, ApiVersion, format_api_version
 
 INDEX_SERVER = "https://index.docker.io/v1/"
 INSECURE_BY_NATURE = ("::1/128", "127.0.0.0/8")
@@ -63,7 +63,7 @@ class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
 def version(host: HostFacts, oldest: str, *, experimental: bool = False) -> dict[str, Any]:
     """oldest: the oldest supported API version."""
     details = {
-        "ApiVersion": versions.render(versions.API_VERSION_MAX),
+        "ApiVersion": format_api_version(API_VERSION_MAX),
         "Arch": host.architecture,
         "BuildTime": "",
         "Experimental": str(experimental).lower(),
@@ -75,16 +75,16 @@ def version(host: HostFacts, oldest: str, *, experimental: bool = False) -> dict
     }
     return {
         "Platform": {"Name": "Ishmael"},
-        "Version": versions.DOCKER_VERSION,
-        "ApiVersion": versions.render(versions.API_VERSION_MAX),
+        "Version": DOCKER_VERSION,
+        "ApiVersion": format_api_version(API_VERSION_MAX),
         "MinAPIVersion": oldest,
         "Os": "linux",
         "Arch": host.architecture,
         "KernelVersion": host.kernel_version,
         **({"Experimental": True} if experimental else {}),
         "Components": [
-            {"Name": "Engine", "Version": versions.DOCKER_VERSION, "Details": details},
-            {"Name": "Ishmael", "Version": versions.ENGINE_VERSION},
+            {"Name": "Engine", "Version": DOCKER_VERSION, "Details": details},
+            {"Name": "Ishmael", "Version": ENGINE_VERSION},
             {"Name": "Python", "Version": sys.version.split()[0]},
         ],
         # Clients display these values. This engine has no Go version.
@@ -92,7 +92,7 @@ def version(host: HostFacts, oldest: str, *, experimental: bool = False) -> dict
     }
 
 
-def info(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
+def info(facts: InfoFacts, api_version: ApiVersion) -> dict[str, Any]:
     host, config = facts.host, facts.config
     running, paused, stopped = facts.containers
     return {
@@ -135,7 +135,7 @@ def info(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
         "Name": host.name,
         "Labels": list(config.labels),
         "ExperimentalBuild": config.experimental,
-        "ServerVersion": versions.DOCKER_VERSION,
+        "ServerVersion": DOCKER_VERSION,
         "Runtimes": runtimes(config, facts.runtime_features),
         "DefaultRuntime": config.default_runtime,
         "Swarm": facts.swarm,
@@ -153,7 +153,7 @@ def info(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
     }
 
 
-def gated(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
+def gated(facts: InfoFacts, api_version: ApiVersion) -> dict[str, Any]:
     """Return keys that exist only in some versions."""
     keys: dict[str, Any] = {}
     if api_version >= (1, 49):
@@ -168,7 +168,7 @@ def gated(facts: InfoFacts, api_version: versions.ApiVersion) -> dict[str, Any]:
     return keys
 
 
-def registry_config(config: DaemonConfig, api_version: versions.ApiVersion) -> dict[str, Any]:
+def registry_config(config: DaemonConfig, api_version: ApiVersion) -> dict[str, Any]:
     """Insecure registries are listed separately as networks and names, as the CLI displays them."""
     networks = [entry for entry in config.insecure_registries if "/" in entry]
     names = [entry for entry in config.insecure_registries if "/" not in entry]
@@ -279,7 +279,7 @@ def warnings(facts: InfoFacts) -> list[str]:
     return found
 
 
-def commit(api_version: versions.ApiVersion) -> dict[str, str]:
+def commit(api_version: ApiVersion) -> dict[str, str]:
     """Return Docker's format for the commit of a program that this engine does not use."""
     return {"ID": "", "Expected": ""} if api_version < (1, 49) else {"ID": ""}
 

@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from engine.api.http.versions import ENGINE_VERSION
+from engine.version import ENGINE_VERSION
 from tests.support.engine import Engine
 from tests.support.servers.registry import tool
 

@@ -21,12 +21,12 @@ from engine.api.context import ApiContext
 from engine.api.detach import detach_keys
 from engine.api.http.hijack import HIJACKED, hijack
 from engine.api.http.request import current_request
-from engine.api.http.versions import ApiVersion
 from engine.api.http.websocket import bridge, websocket
 from engine.api.operations.notes import note
 from engine.api.params import Query, cause_of
 from engine.api.routes.container.logs import backlog
 from engine.errors import Reason, Rejected
+from engine.version import ApiVersion
 
 WEBSOCKET_CHOOSES_SINCE = (1, 42)
 """Before this version, a websocket was always attached to all three streams."""

@@ -15,12 +15,12 @@ from engine.aggregates.container.state import ContainerState, with_log_secrets, 
 from engine.api.context import ApiContext
 from engine.api.http.request import current_request
 from engine.api.http.responses import JSON, json_response
-from engine.api.http.versions import ApiVersion
 from engine.api.params import Query
 from engine.api.serializers import containers as shapes
 from engine.api.serializers.container_filters import ContainerFilter
 from engine.api.serializers.container_rows import ContainerRows
 from engine.eventlog.vault import open_strings
+from engine.version import ApiVersion
 
 START_WAIT_S = 1.0
 """Inspections wait for a start until it is this old, so a start that hangs does not delay them. cAdvisor inspects a

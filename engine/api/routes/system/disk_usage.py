@@ -15,7 +15,6 @@ from engine.aggregates.image.image import ImageStatus
 from engine.api.context import ApiContext
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
-from engine.api.http.versions import ApiVersion
 from engine.api.params import Query
 from engine.api.serializers import containers as container_shapes
 from engine.api.serializers import images as image_shapes
@@ -24,6 +23,7 @@ from engine.api.serializers.container_filters import image_name
 from engine.api.serializers.times import rfc3339_nano
 from engine.errors import Reason, Rejected
 from engine.planning.builder.cache_policy import Record
+from engine.version import ApiVersion
 
 TYPES = ("container", "image", "volume", "build-cache")
 TRUE, FALSE = frozenset({"1", "t", "T", "true", "TRUE", "True"}), frozenset({"0", "f", "F", "false", "FALSE", "False"})

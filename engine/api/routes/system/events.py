@@ -23,13 +23,13 @@ from engine.api.filters import Filters
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import EVENT_STREAM, JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
-from engine.api.http.versions import ApiVersion
 from engine.api.params import Query, cause_of
 from engine.api.serializers import events as shapes
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 from engine.projections.events.feed import Feed
 from engine.projections.events.messages import FeedMessage
+from engine.version import ApiVersion
 
 T = TypeVar("T")
 NEGOTIATED_SINCE = (1, 52)

@@ -1,0 +1,48 @@
+"""The version of the engine, and the versions of Docker and its API that it serves."""
+
+from __future__ import annotations
+
+from engine.gocompat import regexp
+
+ENGINE_VERSION = "0.1.0"
+"""Also the version of the package: pyproject.toml reads it from here."""
+DOCKER_VERSION = "29.8.0+ishmael"
+"""The release of Docker whose API is served. Clients compare it with Docker's numbers, and cAdvisor refuses a text with
+a second version in it."""
+
+ApiVersion = tuple[int, int]
+
+API_VERSION_MIN: ApiVersion = (1, 24)
+API_VERSION_MAX: ApiVersion = (1, 56)
+
+_API_VERSION = regexp.compile(r"([0-9]{1,9})\.([0-9]{1,9})")
+
+
+def format_api_version(version: ApiVersion) -> str:
+    return f"{version[0]}.{version[1]}"
+
+
+def parse_api_version(text: str) -> ApiVersion | None:
+    """Return (1, 53) for "1.53", and None if the text is not a version."""
+    match = _API_VERSION.fullmatch(text)
+    return (int(match[1]), int(match[2])) if match else None
+
+
+def parse_min_api_version(text: str) -> ApiVersion:
+    """Parse the setting `min-api-version`.
+
+    Raises:
+        ValueError: With the messages of moby's ValidateMinAPIVersion (daemon/config/config.go).
+    """
+    if not text:
+        raise ValueError("value is empty")
+    if text[0] in "vV":
+        raise ValueError('API version must be provided without "v" prefix')
+    version = parse_api_version(text)
+    if version is None:
+        raise ValueError(f"not a version: {text}")
+    if version < API_VERSION_MIN:
+        raise ValueError(f"minimum supported API version is {format_api_version(API_VERSION_MIN)}: {text}")
+    if version > API_VERSION_MAX:
+        raise ValueError(f"maximum supported API version is {format_api_version(API_VERSION_MAX)}: {text}")
+    return version
