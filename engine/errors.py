@@ -34,6 +34,18 @@ class Rejected(Exception):  # noqa: N818 - "Rejected" is the word of the archite
         self.message = message
 
 
+class NameInUseError(Rejected):
+    """Another object of the same kind has the name."""
+
+
+class AmbiguousPrefixError(Rejected):
+    """Several objects have an id that begins with the prefix."""
+
+
+class UpdateInProgressError(Rejected):
+    """The kernel is still applying an earlier update of the container's limits."""
+
+
 class ErrorKind(enum.Enum):
     """The kind of a DriverError; engine/api/http/errors.py maps it to a status code."""
 
@@ -82,6 +94,10 @@ class DriverError(Exception):
             retriable=self.retriable,
             exit_code=self.exit_code,
         )
+
+
+class MissingCredentialsError(DriverError):
+    """A registry requires a user name and a password, and the client sent none."""
 
 
 class LogDamaged(DriverError):  # noqa: N818 - it says what the log is

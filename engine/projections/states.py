@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from engine.aggregates.decider import Decider, Recorded
-from engine.errors import Reason, Rejected
+from engine.errors import AmbiguousPrefixError, Reason
 
 S = TypeVar("S")
 
@@ -111,5 +111,5 @@ class States(Generic[S]):
             return None
         found = [key for key in self._states if key.startswith(prefix)]
         if len(found) > 1:
-            raise Rejected(Reason.INVALID, f"multiple IDs found with provided prefix: {prefix}")
+            raise AmbiguousPrefixError(Reason.INVALID, f"multiple IDs found with provided prefix: {prefix}")
         return self._states[found[0]] if found else None

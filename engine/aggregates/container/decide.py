@@ -20,9 +20,8 @@ from engine.aggregates.decider import Decider
 from engine.aggregates.values.container.config import RestartPolicy
 from engine.aggregates.values.container.signals import SIGKILL, SIGTERM, parse_signal
 from engine.aggregates.values.network.endpoints import NetworkAttachment
-from engine.errors import Reason, Rejected
+from engine.errors import Reason, Rejected, UpdateInProgressError
 
-UPDATE_UNDER_WAY = "another update is under way"
 HOST_NETWORK_IS_FIXED = "cannot disconnect container from host network - container was created in host network mode"
 NONE_IS_ALONE = "container cannot be connected to multiple networks with one of the networks in private (none) mode"
 SHARED_NETWORK_IS_FIXED = (
@@ -257,7 +256,7 @@ def _update(state: ContainerState, command: c.UpdateContainer) -> Events:
     if resources is not None and (contradiction := update_conflict(state.host, resources)):
         _conflict(prefix + contradiction)
     if state.updating is not None:
-        _conflict(prefix + UPDATE_UNDER_WAY)
+        raise UpdateInProgressError(Reason.CONFLICT, prefix + "another update is under way")
     if resources is not None and state.status in ALIVE:
         number = state.updates + 1
         return (e.ContainerUpdateRequested(number=number, at=command.at, resources=resources, restart_policy=policy),)

@@ -13,7 +13,7 @@ import msgspec
 
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.ids import short
-from engine.errors import Reason, Rejected
+from engine.errors import NameInUseError, Reason
 
 
 class NameKind(enum.Enum):
@@ -89,7 +89,7 @@ def decide(state: NameState, command: ReserveName | MoveName | ReleaseName) -> t
             if state.owner == command.owner:
                 return ()
             if state.owner:
-                raise Rejected(Reason.CONFLICT, _taken(command, state.owner))
+                raise NameInUseError(Reason.CONFLICT, _taken(command, state.owner))
             return (NameReserved(owner=command.owner),)
         case MoveName():
             return () if state.owner == command.owner else (NameReserved(owner=command.owner),)

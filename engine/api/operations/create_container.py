@@ -34,7 +34,7 @@ from engine.api.operations import create_versions, plugin_drivers, volume_secret
 from engine.api.operations.guests import with_swarm_networks
 from engine.api.operations.image_platforms import find
 from engine.api.operations.refusals import Refusals
-from engine.errors import DriverError, Reason, Rejected
+from engine.errors import DriverError, NameInUseError, Reason, Rejected
 from engine.eventlog.network_secrets import encrypt_attachment
 from engine.planning import transactions
 from engine.planning.container import random_names
@@ -258,8 +258,8 @@ class NewContainer:
             try:
                 named = replace(command, name=name)
                 await self._context.application.execute(*volumes, *transactions.create(named), cause=cause)
-            except Rejected as rejected:
-                if command.name or attempt == attempts or not rejected.message.startswith("Conflict. The container"):
+            except NameInUseError:
+                if command.name or attempt == attempts:
                     raise
             else:
                 return

@@ -32,7 +32,7 @@ from engine.api.params import Query, cause_of
 from engine.api.routes.swarm.swarm import current
 from engine.api.serializers import networks as shapes
 from engine.drivers.interfaces.drivers import network_drivers
-from engine.errors import DriverError, Reason, Rejected
+from engine.errors import AmbiguousPrefixError, DriverError, Reason, Rejected
 from engine.eventlog.network_secrets import encrypt_attachment
 from engine.planning import transactions
 from engine.planning.network import ipam
@@ -146,9 +146,7 @@ class NetworkRoutes:
         """NET-03. Raises Rejected: NOT_FOUND, INVALID for a prefix of several ids."""
         try:
             return self._context.views.networks.find(name)
-        except Rejected as error:
-            if error.reason is not Reason.INVALID:
-                raise
+        except AmbiguousPrefixError as error:
             count = sum(state.network_id.startswith(name) for state in self._context.views.networks)
             words = f"network {name} is ambiguous ({count} matches found based on ID prefix)"
             raise Rejected(Reason.INVALID, words) from error

@@ -19,7 +19,7 @@ import msgspec
 import trio
 
 from engine.drivers.interfaces.registry import Credentials
-from engine.errors import DriverError, ErrorKind
+from engine.errors import DriverError, ErrorKind, MissingCredentialsError
 from engine.gocompat import regexp
 
 CLIENT_ID = "docker"
@@ -100,7 +100,9 @@ class Tokens:
             return f"Bearer {await self._token(schemes['bearer'], scope, credentials)}"
         if "basic" in schemes:
             if credentials is None or not credentials.username:
-                raise DriverError("registry", f'Get "{url}": no basic auth credentials', kind=ErrorKind.UNAUTHORIZED)
+                raise MissingCredentialsError(
+                    "registry", f'Get "{url}": no basic auth credentials', kind=ErrorKind.UNAUTHORIZED
+                )
             return basic(credentials.username, credentials.password)
         return None
 

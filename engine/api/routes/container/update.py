@@ -8,7 +8,6 @@ from quart import Blueprint, Response
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
-from engine.aggregates.container.decide import UPDATE_UNDER_WAY
 from engine.aggregates.container.resource_rules import PER_DEVICE, UPDATABLE, admitted, not_updatable
 from engine.aggregates.container.rules import check_restart_policy
 from engine.aggregates.container.state import ContainerState
@@ -20,7 +19,7 @@ from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
 from engine.api.params import cause_of
-from engine.errors import Reason, Rejected
+from engine.errors import Reason, Rejected, UpdateInProgressError
 
 PER_DEVICE_SINCE = (1, 55)
 
@@ -89,9 +88,7 @@ class _Updates:
             )
             try:
                 committed = await self._context.application.execute(command, cause=cause)
-            except Rejected as rejected:
-                if not rejected.message.endswith(UPDATE_UNDER_WAY):
-                    raise
+            except UpdateInProgressError:
                 continue
             requests = [r.event for r in committed.recorded if isinstance(r.event, e.ContainerUpdateRequested)]
             if requests:

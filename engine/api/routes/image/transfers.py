@@ -10,7 +10,7 @@ from engine.api.http.request import request
 from engine.api.http.streaming import Emit, eager_raw_response, progress_stream
 from engine.api.operations.image_platforms import decode_platform, platform_of
 from engine.api.params import Query, cause_of, forgiven_credentials
-from engine.errors import DriverError, Reason, Rejected
+from engine.errors import DriverError, MissingCredentialsError, Reason, Rejected
 from engine.gocompat import regexp
 from engine.planning.image.references import pull_reference, push_reference, tag_reference
 from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
@@ -19,7 +19,6 @@ from engine.printable import without_url_secrets
 TAR = "application/x-tar"
 _ESCAPED_HOST = regexp.compile(r"[^:/]+://[^/?#]*?(%[0-7][0-9A-Fa-f])")
 """A URL with escaped ASCII in its host, which was probably a path. Source: Go's net/url."""
-NO_CREDENTIALS = "no basic auth credentials"
 
 
 def blueprint(context: ApiContext) -> Blueprint:
@@ -81,9 +80,7 @@ async def _pull(context: ApiContext, query: Query, platform: Platform | None) ->
     async def produce(emit: Emit) -> None:
         try:
             await context.images.pull(wanted, emit, cause)
-        except DriverError as error:
-            if NO_CREDENTIALS not in error.message:
-                raise
+        except MissingCredentialsError as error:
             # dockerd answers 500 here. With 401 the CLI would ask for a password, even without a user.
             raise DriverError(error.operation, error.message) from error
 
