@@ -17,7 +17,18 @@ from typing import Protocol
 import trio
 
 from engine.errors import DriverError, ungrouped
-from engine.peers.frames import CALL_REPLY, OLD_HISTORY, REFUSAL, Answer, Call, CallsHello, Frames, PeerGone, RaftHello
+from engine.peers.frames import (
+    CALL_REPLY,
+    REFUSAL,
+    Answer,
+    Call,
+    CallsHello,
+    ExcludedError,
+    Exclusion,
+    Frames,
+    PeerGone,
+    RaftHello,
+)
 from engine.peers.secure import SecureStream
 from engine.raft.core.messages import AnyMessage, PeerID
 from engine.raft.node import NotLeading
@@ -107,7 +118,7 @@ class PeerConnections:
                 try:
                     await self._feed(peer, outbox)
                 except DriverError as error:
-                    if error.message == OLD_HISTORY:
+                    if isinstance(error, ExcludedError) and error.exclusion is Exclusion.OLD_HISTORY:
                         self.forked.add(peer)
                     if error.message != last_warning:
                         logger.warning("manager %s: %s", self._directory.name_of(peer), error.message)
@@ -153,7 +164,7 @@ class PeerConnections:
     async def _watch(frames: Frames) -> None:
         """Wait for the end of the connection. The other side sends at most the reason."""
         refused = await frames.receive(REFUSAL)
-        raise PeerGone(refused.words)
+        raise refused.as_error()
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ leader |
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Mapping
 from typing import Annotated, TypeVar
@@ -33,6 +34,7 @@ from engine.aggregates.values.swarm.data_path import PathFault
 from engine.aggregates.values.swarm.service import TaskID
 from engine.drivers.interfaces.logs import LogQuery
 from engine.drivers.interfaces.peers import PeerGone as PeerGone
+from engine.errors import DriverError, ErrorKind
 from engine.raft.core.messages import AnyMessage, PeerID
 
 STRANGER_BYTES_MAX = 64 << 10
@@ -228,6 +230,21 @@ class SessionMessage(msgspec.Struct, frozen=True, array_like=True, tag="Orders")
     """Those of this node in the swarm's log."""
 
 
+class Exclusion(enum.Enum):
+    """Why a manager refuses everything that a node asks."""
+
+    REMOVED = "removed"
+    OLD_HISTORY = "old history"
+
+
+class ExcludedError(DriverError):
+    """A node is refused because the swarm goes on without it. Raised on both sides of the connection."""
+
+    def __init__(self, exclusion: Exclusion, message: str) -> None:
+        super().__init__("take part in the swarm", message, kind=ErrorKind.FORBIDDEN)
+        self.exclusion = exclusion
+
+
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """leader: the address to ask instead, "" when there is none. code: gRPC's word for the reason, which Docker's users
     read in front of the words."""
@@ -235,6 +252,11 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):
     words: str
     leader: str = ""
     code: str = "Unavailable"
+    exclusion: Exclusion | None = None
+
+    def as_error(self) -> DriverError:
+        """Return the error that the receiver raises."""
+        return PeerGone(self.words) if self.exclusion is None else ExcludedError(self.exclusion, self.words)
 
 
 FirstFrame = (

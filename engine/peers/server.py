@@ -24,6 +24,7 @@ from engine.peers.frames import (
     FRAME_BYTES_MAX,
     STRANGER_BYTES_MAX,
     WORKER_BYTES_MAX,
+    ExcludedError,
     FirstFrame,
     PeerGone,
     Refused,
@@ -130,8 +131,9 @@ class PeerServer:
         except PeerGone:
             raise
         except DriverError as error:
+            exclusion = error.exclusion if isinstance(error, ExcludedError) else None
             with trio.move_on_after(GREETING_S):
-                await connection.frames.send(Refused(error.message))
+                await connection.frames.send(Refused(error.message, exclusion=exclusion))
         finally:
             self._open.remove(node_id)
             await connection.frames.aclose()

@@ -23,9 +23,9 @@ from engine.errors import DriverError, ungrouped
 from engine.operations.context import EngineContext
 from engine.peers.frames import (
     HEARTBEAT_S,
-    OLD_HISTORY,
-    REMOVED,
     SESSION_MESSAGE,
+    ExcludedError,
+    Exclusion,
     Frames,
     HealthReport,
     Heard,
@@ -112,9 +112,9 @@ class Agent:
                     await self._session(address)
             except DriverError as error:
                 self.trouble = error.message
-                self.ousted |= error.message == OLD_HISTORY
-                own = self._context.application.state(MEMBERSHIP, SELF)
-                self.removed |= error.message == REMOVED.format(own.node_id)
+                if isinstance(error, ExcludedError):
+                    self.ousted |= error.exclusion is Exclusion.OLD_HISTORY
+                    self.removed |= error.exclusion is Exclusion.REMOVED
                 if error.message != self._warned.get(address) and not self.ousted and not self._leaving.is_set():
                     logger.warning("no session with the swarm's leader: %s", error.message)
                 self._warned[address] = error.message
@@ -207,7 +207,7 @@ class Agent:
                 continue
             if isinstance(orders, Refused):
                 if not orders.leader:
-                    raise PeerGone(orders.words)
+                    raise orders.as_error()
                 self._leader = orders.leader
                 return
             if orders.period_s != self._period_s:

@@ -30,6 +30,8 @@ from engine.peers.frames import (
     AskToJoin,
     Call,
     CallsHello,
+    ExcludedError,
+    Exclusion,
     FirstFrame,
     Joined,
     LogsHello,
@@ -243,7 +245,7 @@ class PeerRequests:
         if identity.cluster_id != self._manager.cluster_id:
             raise forbidden("this certificate is of another swarm")
         if self._manager.log.application.state(NODE, identity.node_id).status is NodeStatus.REMOVED:
-            raise forbidden(REMOVED.format(identity.node_id))
+            raise ExcludedError(Exclusion.REMOVED, REMOVED.format(identity.node_id))
         return identity
 
     def _check_manager(self, identity: Identity | None, history: str, sender: PeerID | None = None) -> None:
@@ -262,4 +264,4 @@ class PeerRequests:
     def _check_history(self, history: str) -> None:
         """Raises DriverError."""
         if history != self._manager.history:
-            raise forbidden(OLD_HISTORY)
+            raise ExcludedError(Exclusion.OLD_HISTORY, OLD_HISTORY)

@@ -30,7 +30,7 @@ from engine.aggregates.swarm.task import ReportTaskWithdrawn
 from engine.aggregates.values.swarm.cluster import NodeDescription, NodeID
 from engine.aggregates.values.swarm.service import TaskID
 from engine.errors import DriverError, Rejected, ungrouped
-from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Heard, Refused, Report, SessionMessage
+from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Exclusion, Heard, Refused, Report, SessionMessage
 from engine.peers.rate_limit import RateLimit
 from engine.peers.secure import SecureStream
 from engine.planning.swarm.membership import is_address
@@ -90,7 +90,7 @@ class Sessions:
             await frames.send(Refused("this manager does not lead the swarm", leader=manager.leader_address))
             return
         if manager.views.nodes.get(node_id) is None:
-            await frames.send(Refused(REMOVED.format(node_id)))
+            await frames.send(Refused(REMOVED.format(node_id), exclusion=Exclusion.REMOVED))
             return
         frames.bytes_max = REPORT_BYTES_MAX
         with ungrouped():
