@@ -42,11 +42,14 @@ from engine.drivers.interfaces.network_plugins import NetworkPlugins
 from engine.drivers.interfaces.nri import NriPlugins
 from engine.drivers.interfaces.runtime import Checkpoints
 from engine.drivers.interfaces.storage import ContainerFolders
-from engine.drivers.linux.host import apparmor, requirements, user_namespaces
+from engine.drivers.linux.diagnostics import requirements
+from engine.drivers.linux.diagnostics.facts import LinuxHost
+from engine.drivers.linux.diagnostics.mounts import LinuxMountInspector
+from engine.drivers.linux.host import apparmor, user_namespaces
+from engine.drivers.linux.host.cgroups import HostFacts as CgroupFacts
+from engine.drivers.linux.host.cgroups import discover
 from engine.drivers.linux.host.devices import LinuxHostDevices
-from engine.drivers.linux.host.facts import LinuxHost
 from engine.drivers.linux.host.inotify import watches
-from engine.drivers.linux.host.mounts import LinuxMountInspector
 from engine.drivers.linux.host.process_table import ProcessTable
 from engine.drivers.linux.host.selinux import usual_labels
 from engine.drivers.linux.logging.reading import FileLogs
@@ -59,8 +62,6 @@ from engine.drivers.linux.network.uplink import Uplink
 from engine.drivers.linux.peers import TlsNetwork
 from engine.drivers.linux.runtime.checkpoints import LinuxCheckpoints
 from engine.drivers.linux.runtime.driver import LinuxRuntime
-from engine.drivers.linux.runtime.host import HostFacts as CgroupFacts
-from engine.drivers.linux.runtime.host import discover
 from engine.drivers.linux.runtime.meter import LinuxMeter
 from engine.drivers.linux.runtime.users import LinuxIdentities
 from engine.drivers.linux.storage import quota

@@ -20,7 +20,7 @@ from engine.planning.transactions import EphemeralRange
 
 LINK_VARIABLES = "DOCKER_KEEP_DEPRECATED_LEGACY_LINKS_ENV_VARS"
 """dockerd's environment variable. Here the variables of links are on by default, and any value but 1 turns them off."""
-SECCOMP_PROFILE = Path(__file__).parents[1] / "drivers/linux/runtime/data/seccomp-default.json"
+SECCOMP_PROFILE = Path(__file__).parents[1] / "drivers/linux/seccomp/data/seccomp-default.json"
 INIT_NAMES = ("docker-init", "tini-static", "tini")
 
 

@@ -20,8 +20,8 @@ from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.image.layers import chain_ids
 from engine.config.daemon import ConfigError
 from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.launcher import PIPE
-from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.driver_choice import storage_driver
 from engine.drivers.linux.storage.inode_placement import Spreading, region_of
 from engine.drivers.linux.storage.store import LinuxStorage
@@ -45,13 +45,13 @@ def mounted(rootfs: RootFilesystem, place: Path) -> Iterator[Path]:
     """Mount a root as for a container."""
     place.mkdir(exist_ok=True)
     if rootfs.lowers:
-        kernel.mount_overlay(str(place), rootfs.lowers, rootfs.upper, rootfs.work, volatile=False)
+        libc.mount_overlay(str(place), rootfs.lowers, rootfs.upper, rootfs.work, volatile=False)
     else:
-        kernel.mount(rootfs.upper, str(place), "", kernel.MS_BIND)
+        libc.mount(rootfs.upper, str(place), "", libc.MS_BIND)
     try:
         yield place
     finally:
-        kernel.umount(str(place))
+        libc.umount(str(place))
 
 
 async def stream(data: bytes, size: int = 65536) -> AsyncIterator[bytes]:
@@ -448,7 +448,7 @@ async def test_where_no_overlay_can_be_mounted_there_are_copies(tmp_path: Path) 
     for name in ("lower", "upper", "work", "merged"):
         (tmp_path / name).mkdir()
     inside = tmp_path / "merged"
-    kernel.mount_overlay(
+    libc.mount_overlay(
         str(inside), (str(tmp_path / "lower"),), str(tmp_path / "upper"), str(tmp_path / "work"), volatile=False
     )
     try:
@@ -462,7 +462,7 @@ async def test_where_no_overlay_can_be_mounted_there_are_copies(tmp_path: Path) 
         assert not os.path.lexists(f"{rootfs.upper}/gone")
         await storage.workers.launcher.retire(idle_s=0)
     finally:
-        kernel.umount(str(inside))
+        libc.umount(str(inside))
 
 
 @pytest.mark.parametrize("is_writable", [False, True])
@@ -474,16 +474,16 @@ def test_a_kernel_without_lowerdir_plus_mounts_all_layers(
     def refuse(_context: int, _name: str, _value: str) -> None:
         raise OSError(errno.EINVAL, "Invalid argument")
 
-    monkeypatch.setattr(kernel, "_fsconfig", refuse)
+    monkeypatch.setattr(libc, "_fsconfig", refuse)
     lowers = [tmp_path / f"{number:064}" for number in range(500)]
     for directory in (*lowers, tmp_path / "upper", tmp_path / "work", tmp_path / "merged"):
         directory.mkdir()
     for lower in lowers:
         (lower / lower.name).touch()
     upper, working_directory = str(tmp_path / "upper") if is_writable else "", os.getcwd()
-    kernel.mount_overlay(f"{tmp_path}/merged", tuple(map(str, lowers)), upper, f"{tmp_path}/work", volatile=False)
+    libc.mount_overlay(f"{tmp_path}/merged", tuple(map(str, lowers)), upper, f"{tmp_path}/work", volatile=False)
     try:
         assert len(os.listdir(tmp_path / "merged")) == 500
         assert os.getcwd() == working_directory
     finally:
-        kernel.umount(f"{tmp_path}/merged")
+        libc.umount(f"{tmp_path}/merged")

@@ -16,7 +16,7 @@ from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.drivers.interfaces.plugins import Plugin
 from engine.drivers.interfaces.volume import Fill
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
@@ -33,7 +33,7 @@ def volumes(tmp_path: Path) -> Iterator[LocalVolumes]:
     yield LocalVolumes(Places(str(tmp_path)), Workers())
     data = str(tmp_path / "volumes/sea/_data")
     while os.path.isdir(data) and is_mount_point(data):
-        kernel.umount(data)
+        libc.umount(data)
 
 
 async def test_a_volume_is_a_directory_until_it_is_removed(volumes: LocalVolumes, tmp_path: Path) -> None:
@@ -228,7 +228,7 @@ async def test_a_plugin_that_swaps_its_mount_point_gets_no_folder_of_the_host(tm
     (tmp_path / "plugin/link").symlink_to(tmp_path / "host")
     volumes = PluggedVolumes(Places(str(tmp_path)), Workers(), None, OnePlugin(tmp_path / "plugin"), "engine")
     seen: set[str] = set()
-    with repeating(lambda: kernel.exchange(f"{tmp_path}/plugin/volume", f"{tmp_path}/plugin/link")):
+    with repeating(lambda: libc.exchange(f"{tmp_path}/plugin/volume", f"{tmp_path}/plugin/link")):
         for _ in range(100):
             with contextlib.suppress(DriverError):
                 seen.update(os.listdir(await volumes.mount(NAME, {PLUGIN: "shelf"})))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from engine.drivers.linux.host.facts import emulated_in
+from engine.drivers.linux.diagnostics.facts import emulated_in
 
 ARM64 = "enabled\ninterpreter /usr/bin/qemu\nflags: POF\noffset 0\nmagic 7f454c460201010000000000000000000200b700\n"
 

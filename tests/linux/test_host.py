@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.drivers.linux.host.facts import LinuxHost
+from engine.drivers.linux.diagnostics.facts import LinuxHost
 
 MOUNTS = """\
 22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw

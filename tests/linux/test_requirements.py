@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.drivers.linux.host.requirements import advice, missing_kernel, missing_right
+from engine.drivers.linux.diagnostics.requirements import advice, missing_kernel, missing_right
 
 EVERYTHING = (1 << 41) - 1
 

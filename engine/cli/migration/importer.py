@@ -20,9 +20,9 @@ import trio
 
 from engine.cli.migration.docker_root import CHUNK_BYTES, UNREADABLE, DockerRoot, Document, container_body
 from engine.config.daemon import ConfigError
+from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, Worker
 from engine.drivers.linux.sandbox.trees import Bind
-from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.workers import READ_TREES, TASKS
 from engine.errors import DriverError
 from engine.printable import printable
@@ -159,7 +159,7 @@ class _Import:
         for log in (self._root.path / "containers" / kept["ID"]).glob("*-json.log*"):
             folder.mkdir(0o710, parents=True, exist_ok=True)
             shutil.copy2(log, folder / log.name.replace(kept["ID"], made["Id"]), follow_symlinks=False)
-        kernel.syncfs(made["GraphDriver"]["Data"]["UpperDir"])
+        libc.syncfs(made["GraphDriver"]["Data"]["UpperDir"])
         _checked(await self._client.post(f"/containers/{staged}/rename", params={"name": name}))
         return IMPORTED
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from tests.e2e.volume.test_dead_share import send
 from tests.support.certificates import Authority
 from tests.support.engine import ROOT, Engine
@@ -36,7 +36,7 @@ def host(tmp_path: Path) -> Iterator[Engine]:
     flags = ("-Htcp://127.0.0.1:2376", "--tls", "--tlsverify=false", f"--tlscert={certificate}", f"--tlskey={key}")
     engine = Engine(*flags, f"--plugin-dir={tmp_path}", "--metrics-addr=127.0.0.1:9323")
     engine.data_root.mkdir()
-    kernel.mount("tmpfs", str(engine.data_root), "tmpfs", 0, "size=200m")
+    libc.mount("tmpfs", str(engine.data_root), "tmpfs", 0, "size=200m")
     try:
         engine.start()
         engine.load_busybox()
@@ -44,7 +44,7 @@ def host(tmp_path: Path) -> Iterator[Engine]:
         assert "Traceback" not in engine.log.read_text()
     finally:
         engine.close()
-        kernel.umount(str(engine.data_root), kernel.MNT_DETACH)
+        libc.umount(str(engine.data_root), libc.MNT_DETACH)
         subprocess.run(["rm", "-rf", str(engine.root)], check=True)
 
 
@@ -139,10 +139,10 @@ def test_breakages_are_reported_everywhere_and_cleared_when_fixed(host: Engine, 
 def test_stalled_helpers_and_exhausted_resources_are_reported() -> None:
     engine = Engine()
     engine.exec_root.mkdir()
-    kernel.mount("tmpfs", str(engine.exec_root), "tmpfs", 0, "size=8m")
+    libc.mount("tmpfs", str(engine.exec_root), "tmpfs", 0, "size=8m")
     with contextlib.ExitStack() as stack:
         stack.callback(subprocess.run, ["rm", "-rf", str(engine.root)], check=True)
-        stack.callback(kernel.umount, str(engine.exec_root), kernel.MNT_DETACH)
+        stack.callback(libc.umount, str(engine.exec_root), libc.MNT_DETACH)
         stack.callback(engine.close)
         engine.start()
         engine.load_busybox()

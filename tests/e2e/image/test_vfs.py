@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from tests.support.engine import Engine, running_engine
 from tests.support.images import image_of, layer_of
 
@@ -24,7 +24,7 @@ def inside() -> Iterator[Engine]:
     for part in parts:
         part.mkdir()
     lower, upper, work, data = map(str, parts)
-    kernel.mount_overlay(data, (lower,), upper, work, volatile=False)
+    libc.mount_overlay(data, (lower,), upper, work, volatile=False)
     try:
         engine.start()
         engine.load_busybox()
@@ -34,7 +34,7 @@ def inside() -> Iterator[Engine]:
             engine.close()
         finally:
             with contextlib.suppress(OSError):
-                kernel.umount(data)
+                libc.umount(data)
             subprocess.run(["rm", "-rf", str(engine.root)], check=True)
 
 

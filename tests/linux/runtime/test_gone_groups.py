@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
-from engine.drivers.linux.runtime.host import HostFacts
 from engine.errors import DriverError, ErrorKind
 
 pytestmark = pytest.mark.root

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from engine.drivers.linux.runtime.host import HostFacts
+from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime.meter import LinuxMeter
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from engine.drivers.linux.host.cgroups import Hierarchy, HostFacts
 from engine.drivers.linux.runtime import cgroup_plan
 from engine.drivers.linux.runtime.device_program import DeviceRule, compile_rules
-from engine.drivers.linux.runtime.host import Hierarchy, HostFacts
 from engine.drivers.linux.runtime.mount_options import mount_entry
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tasks.users import resolve_user

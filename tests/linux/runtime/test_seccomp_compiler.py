@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from engine.aggregates.values.container import capabilities
-from engine.drivers.linux.runtime.seccomp import ACTIONS, LAST_STEPS, compile_filter, default_profile, filter_of
+from engine.drivers.linux.seccomp.compiler import ACTIONS, LAST_STEPS, compile_filter, default_profile, filter_of
 from engine.oci import seccomp as profiles
 
 ALLOW = ACTIONS["SCMP_ACT_ALLOW"]

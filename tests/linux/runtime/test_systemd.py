@@ -13,9 +13,9 @@ import trio
 from jeepney import HeaderFields, Message, new_error, new_method_return, new_signal
 from jeepney.low_level import Parser
 
+from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime import systemd
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
-from engine.drivers.linux.runtime.host import HostFacts
 from engine.drivers.linux.runtime.scope_plan import Scope
 from engine.errors import DriverError
 

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from engine.drivers.linux.runtime.host import discover
+from engine.drivers.linux.host.cgroups import discover
 from tests.support.engine import ROOT
 
 pytestmark = pytest.mark.root

@@ -14,7 +14,7 @@ import pytest
 from engine.drivers.interfaces.runtime import ExecLaunch, Stdio
 from engine.drivers.linux.runtime import plan
 from engine.drivers.linux.runtime.mount_options import mount_entry
-from engine.drivers.linux.runtime.seccomp import LAST_STEPS
+from engine.drivers.linux.seccomp.compiler import LAST_STEPS
 from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.init.child import Settings
 from engine.drivers.linux.supervisor.protocol import wire
@@ -54,7 +54,7 @@ def exec_list(**changes: Any) -> bytes:
 
 
 def test_the_numbers_of_system_calls_are_the_kernels() -> None:
-    tables = json.loads((resources.files("engine.drivers.linux.runtime") / "data/syscalls.json").read_text())
+    tables = json.loads((resources.files("engine.drivers.linux.seccomp") / "data/syscalls.json").read_text())
     for name, numbers in kernel.NUMBERS_BY_MACHINE.items():
         assert numbers == tuple(tables[f"SCMP_ARCH_{machine.upper()}"][name] for machine in kernel.MACHINES)
 

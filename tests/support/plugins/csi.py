@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from engine.rpc import grpc
 from engine.rpc.http2 import Connection
 from engine.rpc.messages import decode, encode
@@ -103,12 +103,12 @@ class FolderPlugin:
                 target.mkdir()
             else:
                 os.mknod(source := target, stat.S_IFBLK | 0o600, os.makedev(7, 0))
-            kernel.mount(str(source), str(target), "", kernel.MS_BIND)
+            libc.mount(str(source), str(target), "", libc.MS_BIND)
 
     def _unpublish(self, asked: pb.VolumeAtPath) -> None:
         target = Path(self._root + asked.path)
         expect(target.exists(), "not published", grpc.NOT_FOUND)
-        kernel.umount(str(target), 0)
+        libc.umount(str(target), 0)
         (target.rmdir if target.is_dir() else target.unlink)()
 
 

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 
 _LOOKUP, _FORGET, _GETATTR, _INIT, _BATCH_FORGET = 1, 2, 3, 26, 42
 _VERSION = struct.pack("4I2HI", 7, 22, 0, 0, 0, 0, 4096)
@@ -54,7 +54,7 @@ def mounted_share(path: Path) -> Iterator[Share]:
     """Mount it on a new directory. At the end, all calls that still wait fail."""
     path.mkdir()
     fd = os.open("/dev/fuse", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-    kernel.mount("share", str(path), "fuse", 0, f"fd={fd},rootmode=40000,user_id=0,group_id=0,allow_other")
+    libc.mount("share", str(path), "fuse", 0, f"fd={fd},rootmode=40000,user_id=0,group_id=0,allow_other")
     share = Share(path, fd)
     server = threading.Thread(target=share.serve, daemon=True)
     server.start()
@@ -64,4 +64,4 @@ def mounted_share(path: Path) -> Iterator[Share]:
         share.is_closed = True
         server.join()
         os.close(fd)
-        kernel.umount(str(path), kernel.MNT_DETACH)
+        libc.umount(str(path), libc.MNT_DETACH)

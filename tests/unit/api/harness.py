@@ -23,8 +23,8 @@ from engine.api.routes.container import checkpoints
 from engine.api.routes.system import events, info
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
+from engine.drivers.linux.diagnostics.facts import LinuxHost
 from engine.drivers.linux.host.devices import LinuxHostDevices
-from engine.drivers.linux.host.facts import LinuxHost
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.entropy import SystemEntropy
 from engine.projections.containers import Containers

@@ -7,7 +7,6 @@ Source: inotify(7).
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
 import struct
@@ -16,6 +15,7 @@ from collections.abc import AsyncIterator, Iterator
 import trio
 
 from engine.concurrency.bulkhead import run_forever
+from engine.drivers.linux import libc
 
 IN_MODIFY = 0x2
 IN_MOVED_FROM = 0x40
@@ -46,18 +46,14 @@ class Watch:
 class Watches:
     """All watches of the engine. Created by `watches()`."""
 
-    def __init__(self, fd: int, libc: ctypes.CDLL) -> None:
+    def __init__(self, fd: int) -> None:
         self._fd = fd
-        self._libc = libc
         self._waiters: dict[int, list[Watch]] = {}
 
     @contextlib.contextmanager
     def watch(self, directory: str) -> Iterator[Watch]:
         """Watch a directory while the block runs. Raises OSError (ENOENT; ENOSPC if the user has no watch left)."""
-        number = self._libc.inotify_add_watch(self._fd, os.fsencode(directory), MASK)
-        if number < 0:
-            code = ctypes.get_errno()
-            raise OSError(code, os.strerror(code), directory)
+        number = libc.inotify_add_watch(self._fd, directory, MASK)
         watch = Watch()
         waiters = self._waiters.setdefault(number, [])
         waiters.append(watch)
@@ -67,8 +63,7 @@ class Watches:
             waiters.remove(watch)
             if not waiters and self._waiters.get(number) is waiters:
                 del self._waiters[number]
-                # Fails if the directory was deleted, which removed the watch
-                self._libc.inotify_rm_watch(self._fd, number)
+                libc.inotify_rm_watch(self._fd, number)
 
     async def run(self) -> None:
         """Wake waiting tasks until cancelled."""
@@ -97,12 +92,8 @@ class Watches:
 @contextlib.asynccontextmanager
 async def watches() -> AsyncIterator[Watches]:
     """Yield the engine's inotify instance. Raises OSError (EMFILE)."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    fd = libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
-    if fd < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code), "inotify_init1")
-    instance = Watches(fd, libc)
+    fd = libc.inotify_init()
+    instance = Watches(fd)
     try:
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "inotify", instance.run)

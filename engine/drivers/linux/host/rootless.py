@@ -19,8 +19,8 @@ from pathlib import Path
 from engine.aggregates.values.container.id_map import joined, table
 from engine.config import rootless
 from engine.config.daemon import ConfigError
+from engine.drivers.linux.host import cgroups
 from engine.drivers.linux.host.user_namespaces import SUBORDINATE_SIZE, subordinate
-from engine.drivers.linux.runtime import host
 from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.server import container_cgroups
 
@@ -64,7 +64,7 @@ def _move_to_user_manager(command: list[str]) -> None:
     """Run the command again in a scope. A process in the cgroup of a login session may not create children in the
     cgroups that are delegated to its user."""
     program = shutil.which("systemd-run")
-    if program and host.user_manager() and not host.delegated_cgroup() and _SCOPE_VARIABLE not in os.environ:
+    if program and cgroups.user_manager() and not cgroups.delegated_cgroup() and _SCOPE_VARIABLE not in os.environ:
         environment = {**os.environ, _SCOPE_VARIABLE: "1"}
         os.execve(program, [program, "--user", "--scope", "--quiet", "--collect", *command], environment)  # noqa: S606
 

@@ -11,7 +11,6 @@ and exits.
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import grp
 import os
@@ -24,6 +23,7 @@ from pathlib import Path
 
 from engine.aggregates.values.container.id_map import IdMap, IdRange, joined, table
 from engine.config.daemon import ConfigError
+from engine.drivers.linux import libc
 from engine.drivers.linux.supervisor import kernel
 
 DEFAULT_USER = "dockremap"
@@ -31,7 +31,6 @@ SUBORDINATE_SIZE = 65536
 SLEEP_S = 5
 KERNEL_MIN = (5, 19)
 """The first kernel whose overlays accept id-mapped layers."""
-_STACK_BYTES = 64 << 10
 
 
 def id_map_of(remap: str, etc: Path = Path("/etc")) -> IdMap:
@@ -167,15 +166,7 @@ def reverse(id_map: IdMap) -> IdMap:
 
 
 def _with_sleeper(flags: int, id_map: IdMap, kind: str) -> int:
-    libc = ctypes.CDLL(None, use_errno=True)
-    stack = ctypes.create_string_buffer(_STACK_BYTES)
-    top = (ctypes.addressof(stack) + _STACK_BYTES) & ~15
-    sleep = ctypes.cast(libc.sleep, ctypes.c_void_p)
-    libc.clone.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p]
-    pid = libc.clone(sleep, top, flags | signal.SIGCHLD, SLEEP_S)
-    if pid < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), "clone")
+    pid = libc.clone_sleeper(flags, SLEEP_S)
     try:
         for name, ranges in (("uid_map", id_map.uids), ("gid_map", id_map.gids)):
             with open(f"/proc/{pid}/{name}", "w") as file:

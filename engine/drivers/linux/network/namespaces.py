@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import ctypes
 import os
 import queue
 import socket
@@ -24,13 +23,12 @@ import trio
 
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.container.sysctls import sysctl_path
+from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_namespaces
 from engine.drivers.linux.network.netlink import links, transport
 
 T = TypeVar("T")
 
-_LIBC = ctypes.CDLL(None, use_errno=True)  # a handle; looking it up for every call would double the cost of setns
-_CLONE_NEWNET = 0x40000000
 _LOOPBACK_INDEX = 1
 _REFILL_DELAY_S = 0.03
 _FIRST_FILL_DELAY_S = 0.25
@@ -133,15 +131,11 @@ def open_current() -> int:
 
 
 def _set_namespace(netns_fd: int) -> None:
-    if _LIBC.setns(netns_fd, _CLONE_NEWNET) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"setns: {os.strerror(number)}")
+    libc.enter_network_namespace(netns_fd)
 
 
 def _unshare() -> None:
-    if _LIBC.unshare(_CLONE_NEWNET) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"unshare: {os.strerror(number)}")
+    libc.unshare_network_namespace()
 
 
 class ReadySandbox:

@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
+from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime.device_program import DeviceRule, compile_rules
-from engine.drivers.linux.runtime.host import HostFacts
 
 if TYPE_CHECKING:
     from engine.drivers.linux.supervisor.protocol.plans import GroupPlan, Tree

@@ -13,8 +13,8 @@ from typing import Any
 
 import trio
 
+from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime import cgroup_plan, limits, scope_plan, systemd
-from engine.drivers.linux.runtime.host import HostFacts
 from engine.errors import DriverError, ErrorKind
 
 FREEZE_DEADLINE_S = 10.0

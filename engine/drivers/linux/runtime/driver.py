@@ -36,14 +36,13 @@ from engine.drivers.interfaces.runtime import (
     StreamEnd,
 )
 from engine.drivers.linux.host.apparmor import AppArmor
+from engine.drivers.linux.host.cgroups import HostFacts, discover
 from engine.drivers.linux.logging.connect import NoLogServer, connect_to_log
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.table import LOG_DRIVERS
 from engine.drivers.linux.runtime import cgroup_plan, gate, plan, scope_plan, systemd
 from engine.drivers.linux.runtime.connection import Connection, Refusal
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
-from engine.drivers.linux.runtime.host import HostFacts, discover
-from engine.drivers.linux.runtime.seccomp import Filter, filter_of
 from engine.drivers.linux.runtime.start_errors import (
     EXEC_PREFIX,
     FOREIGN_PREFIX,
@@ -51,6 +50,7 @@ from engine.drivers.linux.runtime.start_errors import (
     last_complaint,
     start_error,
 )
+from engine.drivers.linux.seccomp.compiler import Filter, filter_of
 from engine.errors import DriverError, ErrorKind
 
 _logger = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from collections.abc import Mapping
 import trio
 
 from engine.drivers.interfaces.runtime import Sample
+from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime.driver import LinuxRuntime
-from engine.drivers.linux.runtime.host import HostFacts
 from engine.drivers.linux.runtime.survivors import describe_survivors
 from engine.drivers.linux.supervisor import cgroups
 from engine.drivers.linux.supervisor.kernel import status_fields

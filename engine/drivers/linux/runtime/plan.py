@@ -18,13 +18,13 @@ from engine.aggregates.values.container import capabilities
 from engine.aggregates.values.container.id_map import IdRange, outside
 from engine.aggregates.values.container.sysctls import sysctl_path
 from engine.drivers.interfaces.runtime import ExecLaunch, Launch, LogSpec, RootFilesystem, Stdio
+from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.table import log_plan
 from engine.drivers.linux.runtime import cgroup_plan
-from engine.drivers.linux.runtime.host import HostFacts
 from engine.drivers.linux.runtime.mount_options import ATTRIBUTES, PROPAGATION, mount_entry
 from engine.drivers.linux.runtime.scope_plan import rounded, scope_of
-from engine.drivers.linux.runtime.seccomp import Filter
+from engine.drivers.linux.seccomp.compiler import Filter
 from engine.errors import DriverError, ErrorKind
 
 if TYPE_CHECKING:

@@ -5,12 +5,12 @@ Source: Linux Documentation/userspace-api/landlock.rst.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import stat
 import struct
 from collections.abc import Sequence
 
+from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.protocol import Mount
 
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
@@ -23,9 +23,6 @@ _RIGHTS_BY_VERSION = {2: (1 << 14) - 1, 3: (1 << 15) - 1, 4: (1 << 15) - 1, 5: (
 """Version 1 is not used, because it refuses every link or rename into another directory."""
 _BIND_TCP, _CONNECT_TCP = 1, 2
 _ABSTRACT_SOCKETS_AND_SIGNALS = 3
-
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.syscall.restype = ctypes.c_long
 
 
 def version() -> int:
@@ -70,8 +67,8 @@ def _allow(ruleset: int, path: str, rights: int) -> None:
         os.close(fd)
 
 
-def _syscall(*arguments: int | bytes | None) -> int:
-    result = int(_libc.syscall(*(ctypes.c_long(value) if isinstance(value, int) else value for value in arguments)))
-    if result < 0:
-        raise OSError(ctypes.get_errno(), f"landlock: {os.strerror(ctypes.get_errno())}")
-    return result
+def _syscall(number: int, *arguments: int | bytes | None) -> int:
+    try:
+        return libc.syscall(number, *arguments)
+    except OSError as error:
+        raise OSError(error.errno, f"landlock: {error.strerror}") from None

@@ -22,7 +22,7 @@ import trio
 from trio.lowlevel import FdStream
 
 import engine
-from engine.drivers.linux.runtime.host import discover
+from engine.drivers.linux.host.cgroups import discover
 from engine.drivers.linux.sandbox.cgroups import Hierarchies
 from engine.drivers.linux.sandbox.policy import Policy
 from engine.drivers.linux.sandbox.protocol import PACKET_BYTES_MAX, SCRATCH, Exit, Launch, Limit, Request

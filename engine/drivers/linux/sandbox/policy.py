@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from engine.drivers.linux.runtime.seccomp import compile_filter
 from engine.drivers.linux.sandbox.protocol import Confinement
+from engine.drivers.linux.seccomp.compiler import compile_filter
 
 
 class Capability(enum.IntFlag):

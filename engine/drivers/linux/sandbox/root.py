@@ -12,8 +12,8 @@ import os
 import stat
 from collections.abc import Iterator, Sequence
 
+from engine.drivers.linux.libc import mount_overlay
 from engine.drivers.linux.sandbox.protocol import IdMaps, Mount
-from engine.drivers.linux.storage.kernel import mount_overlay
 from engine.drivers.linux.supervisor import kernel
 
 NO_SETUID, NO_DEVICES, NO_PROGRAMS, NO_LINKS = 0x2, 0x4, 0x8, 0x200000

@@ -13,7 +13,7 @@ import secrets
 import msgspec
 
 from engine.aggregates.values.ids import SHA256_DIGEST, ChainID, ContainerID, Digest
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from engine.errors import DriverError, ErrorKind
 
 DIRECTORY_MODE = 0o710
@@ -127,7 +127,7 @@ def sync_directory(path: str) -> None:
 def mark_durable(parent: str, directories: list[str], mark: str) -> None:
     """Flush the file system of `parent`, then create the file `mark` in each of the directories that still exists."""
     if directories:
-        kernel.syncfs(parent)
+        libc.syncfs(parent)
     for directory in directories:
         with contextlib.suppress(FileNotFoundError):
             os.close(os.open(f"{directory}/{mark}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
@@ -137,7 +137,7 @@ def _spread(path: str) -> str:
     """Create a directory whose children ext4 spreads over the disk, if it does not exist."""
     if not os.path.isdir(path):
         os.makedirs(path, DIRECTORY_MODE, exist_ok=True)
-        kernel.mark_top_directory(path)
+        libc.mark_top_directory(path)
     return path
 
 

@@ -24,9 +24,9 @@ from engine.aggregates.values.ids import Digest, short
 from engine.aggregates.values.image.descriptor import DOCKER_LAYER_GZIP, Descriptor
 from engine.aggregates.values.plugins import CONFIG_BYTES_MAX
 from engine.drivers.interfaces.plugins import PIPES, SOCKETS, Plugin, PluginFolders
+from engine.drivers.linux import libc
 from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.sandbox.trees import Bind
-from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places, hex_of
 from engine.drivers.linux.storage.workers import Workers, new_output_file
@@ -65,7 +65,7 @@ class LinuxPluginFiles:
             layer = await trio.to_thread.run_sync(_compressed, plain, limiter=self._limiter)
             for used in (upload, unpacked, plain):
                 self._places.discard(str(used))
-            await trio.to_thread.run_sync(kernel.syncfs, folder, limiter=self._limiter)
+            await trio.to_thread.run_sync(libc.syncfs, folder, limiter=self._limiter)
             return config, layer, made["digest"]
 
     async def unpack(self, tree: str, layers: Sequence[tuple[Descriptor, AsyncIterator[bytes]]]) -> None:
@@ -80,7 +80,7 @@ class LinuxPluginFiles:
                 await self._unpack(blob, folder / "next", str(rootfs) if rootfs.exists() else "")
                 self._places.discard(str(rootfs))
                 (folder / "next").rename(rootfs)
-            await trio.to_thread.run_sync(kernel.syncfs, folder, limiter=self._limiter)
+            await trio.to_thread.run_sync(libc.syncfs, folder, limiter=self._limiter)
 
     def _made(self, name: str) -> Path:
         self._root.mkdir(0o700, exist_ok=True)
@@ -117,16 +117,16 @@ class LinuxPluginFiles:
             for path in (folders.sockets, folders.pipes, folders.propagated):
                 os.makedirs(path, exist_ok=True)
             if propagates and os.path.realpath(folders.propagated) not in mount_points():
-                kernel.mount(folders.propagated, folders.propagated, "", kernel.MS_BIND)
+                libc.mount(folders.propagated, folders.propagated, "", libc.MS_BIND)
                 # A peer group of its own; otherwise each mount would also appear below this one.
-                kernel.mount("", folders.propagated, "", kernel.MS_PRIVATE)
+                libc.mount("", folders.propagated, "", libc.MS_PRIVATE)
             if propagates:
-                kernel.mount("", folders.propagated, "", MS_SHARED)
+                libc.mount("", folders.propagated, "", MS_SHARED)
 
     async def release(self, folders: PluginFolders) -> None:
         with as_port_error("disable plugin"):
             while (mounted := os.path.realpath(folders.propagated)) in mount_points():
-                kernel.umount(mounted, kernel.MNT_DETACH)
+                libc.umount(mounted, libc.MNT_DETACH)
             await self._delete(os.path.dirname(folders.sockets))
 
     async def _delete(self, directory: str) -> None:

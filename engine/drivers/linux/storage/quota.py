@@ -9,12 +9,13 @@ daemon/internal/quota/projectquota.go.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import fcntl
 import os
 import struct
 from collections.abc import Iterator
+
+from engine.drivers.linux import libc
 
 _HOMES = ("rootfs", "volumes", "tmp", "trash")
 """The folders with limited directories. A deleted tree counts for its project until it is really deleted, so the trash
@@ -28,9 +29,6 @@ _BLOCK_BYTES = 512
 _GET_ATTRIBUTES, _SET_ATTRIBUTES = 0x801C581F, 0x401C5820
 _ATTRIBUTES = struct.Struct("=5I8s")
 _INHERITED = 0x200
-
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.syscall.restype = ctypes.c_long
 
 
 def supported(data_root: str) -> bool:
@@ -100,8 +98,6 @@ def _set_limit(directory: str, project: int, limit_bytes: int) -> None:
     )  # fmt: skip
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        if _libc.syscall(_SYS_QUOTACTL_FD, fd, _SET_LIMIT, project, quota) < 0:
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number), directory)
+        libc.syscall(_SYS_QUOTACTL_FD, fd, _SET_LIMIT, project, quota, filename=directory)
     finally:
         os.close(fd)

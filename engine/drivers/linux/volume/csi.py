@@ -21,8 +21,8 @@ from engine.aggregates.values.swarm.cluster import CsiNode
 from engine.aggregates.values.swarm.cluster_volume import CsiVolume, Topology, VolumeInfo
 from engine.drivers.interfaces.csi import MountedVolume
 from engine.drivers.interfaces.plugins import Plugin, Plugins
+from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
-from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.volume.plugged import opened_on_host
 from engine.errors import DriverError, ErrorKind
@@ -241,9 +241,7 @@ def _mounted(plugin: Plugin, target: str) -> MountedVolume:
 
 def _has_mount(directory: int, name: str) -> bool:
     try:
-        os.close(
-            kernel.openat2(directory, os.fsencode(name), os.O_PATH | os.O_NOFOLLOW, resolve=kernel.RESOLVE_NO_XDEV)
-        )
+        os.close(libc.openat2(directory, os.fsencode(name), os.O_PATH | os.O_NOFOLLOW, resolve=libc.RESOLVE_NO_XDEV))
     except OSError as error:
         return error.errno == errno.EXDEV
     return False

@@ -20,9 +20,10 @@ import trio
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
 from engine.drivers.interfaces.volume import Fill
+from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.sandbox.trees import Bind, Overlay, encode_id_map
-from engine.drivers.linux.storage import kernel, quota
+from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import Places
@@ -240,8 +241,8 @@ def _is_empty(data: str, subpath: str) -> bool:
     """Whether a directory of a volume exists and has no entries."""
     root = os.open(data, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        directory = kernel.openat2(
-            root, os.fsencode(subpath) or b".", os.O_RDONLY | os.O_DIRECTORY, resolve=kernel.RESOLVE_BENEATH
+        directory = libc.openat2(
+            root, os.fsencode(subpath) or b".", os.O_RDONLY | os.O_DIRECTORY, resolve=libc.RESOLVE_BENEATH
         )
     except OSError:
         return False
@@ -277,14 +278,14 @@ def mount_once(request: MountRequest, target: str) -> None:
     try:
         request = with_addresses(request)
         # Propagation needs a separate call, and a bind takes other flags only with a remount.
-        kernel.mount(request.device, target, request.kind, request.flags & ~PROPAGATION, request.data)
-        if request.flags & kernel.MS_BIND and request.flags & BIND_CHANGES:
-            kernel.mount("", target, "", request.flags & ~PROPAGATION | kernel.MS_REMOUNT)
+        libc.mount(request.device, target, request.kind, request.flags & ~PROPAGATION, request.data)
+        if request.flags & libc.MS_BIND and request.flags & BIND_CHANGES:
+            libc.mount("", target, "", request.flags & ~PROPAGATION | libc.MS_REMOUNT)
         if request.flags & PROPAGATION:
-            kernel.mount("", target, "", request.flags & (PROPAGATION | kernel.MS_REC))
+            libc.mount("", target, "", request.flags & (PROPAGATION | libc.MS_REC))
     except OSError as error:
         with contextlib.suppress(OSError):
-            kernel.umount(target)
+            libc.umount(target)
         words = (error.strerror or str(error)).lower()
         device = without_password(request.device)  # the message enters the log
         message = f"failed to mount local volume: mount {device}:{target}, flags: {request.flags:#x}: {words}"
@@ -313,4 +314,4 @@ def with_addresses(request: MountRequest) -> MountRequest:
 
 def _unmount(target: str) -> None:
     while is_mount_point(target):
-        kernel.umount(target, kernel.MNT_DETACH)
+        libc.umount(target, libc.MNT_DETACH)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import msgspec
 
 from engine.aggregates.values.volume.drivers import PLUGIN
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from engine.errors import DriverError, ErrorKind
 from engine.gocompat import strconv
 
@@ -21,34 +21,34 @@ _TOGETHER = {"device": ("type",), "type": ("device",), "o": ("device", "type")}
 
 _FLAGS: dict[str, tuple[bool, int]] = {
     "defaults": (True, 0),
-    "ro": (True, kernel.MS_RDONLY),
-    "rw": (False, kernel.MS_RDONLY),
-    "suid": (False, kernel.MS_NOSUID),
-    "nosuid": (True, kernel.MS_NOSUID),
-    "dev": (False, kernel.MS_NODEV),
-    "nodev": (True, kernel.MS_NODEV),
-    "exec": (False, kernel.MS_NOEXEC),
-    "noexec": (True, kernel.MS_NOEXEC),
-    "sync": (True, kernel.MS_SYNCHRONOUS),
-    "async": (False, kernel.MS_SYNCHRONOUS),
-    "dirsync": (True, kernel.MS_DIRSYNC),
-    "mand": (True, kernel.MS_MANDLOCK),
-    "nomand": (False, kernel.MS_MANDLOCK),
-    "atime": (False, kernel.MS_NOATIME),
-    "noatime": (True, kernel.MS_NOATIME),
-    "diratime": (False, kernel.MS_NODIRATIME),
-    "nodiratime": (True, kernel.MS_NODIRATIME),
-    "bind": (True, kernel.MS_BIND),
-    "rbind": (True, kernel.MS_BIND | kernel.MS_REC),
-    "relatime": (True, kernel.MS_RELATIME),
-    "norelatime": (False, kernel.MS_RELATIME),
-    "strictatime": (True, kernel.MS_STRICTATIME),
-    "nostrictatime": (False, kernel.MS_STRICTATIME),
-    "private": (True, kernel.MS_PRIVATE),
-    "rprivate": (True, kernel.MS_PRIVATE | kernel.MS_REC),
+    "ro": (True, libc.MS_RDONLY),
+    "rw": (False, libc.MS_RDONLY),
+    "suid": (False, libc.MS_NOSUID),
+    "nosuid": (True, libc.MS_NOSUID),
+    "dev": (False, libc.MS_NODEV),
+    "nodev": (True, libc.MS_NODEV),
+    "exec": (False, libc.MS_NOEXEC),
+    "noexec": (True, libc.MS_NOEXEC),
+    "sync": (True, libc.MS_SYNCHRONOUS),
+    "async": (False, libc.MS_SYNCHRONOUS),
+    "dirsync": (True, libc.MS_DIRSYNC),
+    "mand": (True, libc.MS_MANDLOCK),
+    "nomand": (False, libc.MS_MANDLOCK),
+    "atime": (False, libc.MS_NOATIME),
+    "noatime": (True, libc.MS_NOATIME),
+    "diratime": (False, libc.MS_NODIRATIME),
+    "nodiratime": (True, libc.MS_NODIRATIME),
+    "bind": (True, libc.MS_BIND),
+    "rbind": (True, libc.MS_BIND | libc.MS_REC),
+    "relatime": (True, libc.MS_RELATIME),
+    "norelatime": (False, libc.MS_RELATIME),
+    "strictatime": (True, libc.MS_STRICTATIME),
+    "nostrictatime": (False, libc.MS_STRICTATIME),
+    "private": (True, libc.MS_PRIVATE),
+    "rprivate": (True, libc.MS_PRIVATE | libc.MS_REC),
 }
-PROPAGATION = kernel.MS_PRIVATE
-BIND_CHANGES = kernel.MS_RDONLY | kernel.MS_NOSUID | kernel.MS_NODEV | kernel.MS_NOEXEC | kernel.MS_NOATIME
+PROPAGATION = libc.MS_PRIVATE
+BIND_CHANGES = libc.MS_RDONLY | libc.MS_NOSUID | libc.MS_NODEV | libc.MS_NOEXEC | libc.MS_NOATIME
 
 
 class MountRequest(msgspec.Struct, frozen=True, kw_only=True):

@@ -20,8 +20,8 @@ from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.drivers.interfaces.plugins import VOLUME, Answer, Plugin, PluginRefused, Plugins
+from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
-from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.storage.errors import as_port_error
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
@@ -142,7 +142,7 @@ def _open_in_folders(plugin: Plugin, path: str) -> int:
             folder = os.open(outside, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
                 relative = os.fsencode(Path(path).relative_to(inside))
-                return kernel.openat2(folder, relative, os.O_PATH, resolve=kernel.RESOLVE_BENEATH)
+                return libc.openat2(folder, relative, os.O_PATH, resolve=libc.RESOLVE_BENEATH)
             finally:
                 os.close(folder)
     raise OSError(errno.ENOENT, "not in a folder of the plugin")

@@ -6,13 +6,13 @@ Owns: the order and the deadlines. Source: moby daemon/libnetwork/resolver.go (f
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import socket
 import struct
 from collections.abc import AsyncIterator, Sequence
 
 import trio
 
+from engine.drivers.linux import libc
 from engine.drivers.linux.network.dns.questions import failure
 
 TIMEOUT_S = 4.0
@@ -21,8 +21,6 @@ _LENGTH = struct.Struct(">H")
 _ANSWER_BYTES_MAX = 65535
 _SERVFAIL, _REFUSED = 2, 5
 """RFC 1035, 4.1.1."""
-_LIBC = ctypes.CDLL(None, use_errno=True)
-_UNSPECIFIED_ADDRESS = struct.pack("H14x", socket.AF_UNSPEC)
 
 
 class SocketPool:
@@ -145,11 +143,8 @@ async def _receive_exactly(stream: trio.SocketStream, size: int) -> bytes:
 
 
 def _disconnect(sock: socket.socket) -> None:
-    """Make a socket like a new one: its next `connect` picks another random port, which hinders forged replies.
-
-    See AF_UNSPEC in connect(2). Python's socket module cannot express that address.
-    """
-    _LIBC.connect(sock.fileno(), _UNSPECIFIED_ADDRESS, len(_UNSPECIFIED_ADDRESS))
+    """Make a socket like a new one: its next `connect` picks another random port, which hinders forged replies."""
+    libc.disconnect(sock.fileno())
     with contextlib.suppress(OSError):
         sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # Reading the pending error clears it.
         while sock.type == socket.SOCK_DGRAM:

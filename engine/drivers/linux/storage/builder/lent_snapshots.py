@@ -10,7 +10,7 @@ import contextlib
 import os
 
 from engine.aggregates.values.ids import ChainID
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, hex_of
 
 _BORROWER = "borrower"
@@ -36,7 +36,7 @@ def discard_part(places: Places, part: str) -> None:
     borrowed = f"{directory}/{_BORROWER}/diff"
     with contextlib.suppress(FileNotFoundError):
         if os.path.islink(borrowed) and os.readlink(borrowed) == _link_to(part):
-            kernel.exchange(f"{directory}/diff", borrowed)
+            libc.exchange(f"{directory}/diff", borrowed)
     places.discard(directory)
 
 

@@ -8,7 +8,7 @@ import os
 import stat
 from collections.abc import Iterator, Sequence
 
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from engine.drivers.linux.storage.tree.copying import copy_xattrs
 
 _PATH_DIR = os.O_PATH | os.O_DIRECTORY
@@ -21,7 +21,7 @@ def inherit(diff: str, path: bytes, lowers: Sequence[str]) -> None:
             try:
                 source, target = (stack.enter_context(_directory_in(root, path)) for root in (lower, diff))
             except OSError as error:
-                if error.errno not in kernel.NO_DIRECTORY:
+                if error.errno not in libc.NO_DIRECTORY:
                     raise
                 continue
             found = os.stat(source)
@@ -37,7 +37,7 @@ def _directory_in(root: str, path: bytes) -> Iterator[str]:
     """Yield a name for a directory of a layer. No link is followed: a later entry of the archive may have replaced the
     directory by a link to the host. Raises OSError."""
     with _opened(root) as root_fd:
-        fd = kernel.openat2(root_fd, path, _PATH_DIR, resolve=kernel.RESOLVE_BENEATH | kernel.RESOLVE_NO_SYMLINKS)
+        fd = libc.openat2(root_fd, path, _PATH_DIR, resolve=libc.RESOLVE_BENEATH | libc.RESOLVE_NO_SYMLINKS)
     try:
         yield f"/proc/self/fd/{fd}"
     finally:

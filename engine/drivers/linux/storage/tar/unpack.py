@@ -18,7 +18,7 @@ from collections.abc import Callable
 from itertools import islice
 from posixpath import normpath
 
-from engine.drivers.linux.storage.kernel import RESOLVE_IN_ROOT, RESOLVE_NO_XDEV, openat2
+from engine.drivers.linux.libc import RESOLVE_IN_ROOT, RESOLVE_NO_XDEV, openat2
 from engine.drivers.linux.storage.tar.reader import (
     BLOCK_DEVICE,
     CHARACTER,

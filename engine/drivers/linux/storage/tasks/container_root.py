@@ -13,9 +13,9 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from engine.drivers.linux.libc import openat2
 from engine.drivers.linux.sandbox.protocol import Mount, TaskError
 from engine.drivers.linux.sandbox.root import NO_DEVICES, NO_PROGRAMS, cover, enter_empty_root, unshare_mounts
-from engine.drivers.linux.storage.kernel import openat2
 from engine.drivers.linux.supervisor import kernel
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from engine.drivers.linux.storage.tree.copying import Copy, copy_over, copy_tree
 
 
@@ -16,11 +16,11 @@ def copy_root(fields: dict[str, Any]) -> None:
     copy_tree(first, fields["target"])
     for other in others:
         copy_tree(other, fields["target"], missing=True)
-    kernel.syncfs(fields["target"])
+    libc.syncfs(fields["target"])
 
 
 def import_tree(fields: dict[str, Any]) -> None:
     """Copy a volume or a read-write layer with its whiteouts, and sync it. fields: source, target (exists)."""
     source, target = (os.open(fields[name], os.O_RDONLY | os.O_DIRECTORY) for name in ("source", "target"))
     copy_over(source, target, Copy(is_layer=True))
-    kernel.syncfs(fields["target"])
+    libc.syncfs(fields["target"])

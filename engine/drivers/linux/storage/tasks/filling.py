@@ -13,7 +13,7 @@ import contextlib
 import os
 from typing import Any
 
-from engine.drivers.linux.storage import kernel
+from engine.drivers.linux import libc
 from engine.drivers.linux.storage.tar.unpack import remove_tree
 from engine.drivers.linux.storage.tree.copying import Copy, copy_directory_attributes, copy_entries
 
@@ -31,7 +31,7 @@ def fill(fields: dict[str, Any]) -> None:
     image = os.open(fields["image"], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     for volume, path in fields["fills"]:
         try:
-            source = kernel.openat2(image, os.fsencode(path.strip("/")) or b".", os.O_RDONLY | os.O_DIRECTORY)
+            source = libc.openat2(image, os.fsencode(path.strip("/")) or b".", os.O_RDONLY | os.O_DIRECTORY)
         except (FileNotFoundError, NotADirectoryError):
             continue
         target = os.open(volume, _DIRECTORY)
@@ -52,7 +52,7 @@ def _fill_one(source: int, target: int, copy: Copy) -> None:
     staging = os.open(STAGING, _DIRECTORY, dir_fd=target)
     copy_entries(source, staging, copy)
     for name in os.listdir(staging):
-        kernel.move_if_missing(staging, target, os.fsencode(name))
+        libc.move_if_missing(staging, target, os.fsencode(name))
     os.close(staging)
     _remove_staging(target)
     copy_directory_attributes(source, target, copy)

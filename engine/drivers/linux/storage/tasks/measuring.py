@@ -9,7 +9,7 @@ import stat
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from engine.drivers.linux.storage.kernel import NO_DIRECTORY
+from engine.drivers.linux.libc import NO_DIRECTORY
 from engine.drivers.linux.storage.tree.comparison import changed_size
 from engine.drivers.linux.storage.tree.rooted import Root, joined
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of

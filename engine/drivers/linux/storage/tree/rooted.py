@@ -13,7 +13,7 @@ import os
 import stat
 from collections.abc import Iterator
 
-from engine.drivers.linux.storage.kernel import RESOLVE_IN_ROOT, RESOLVE_NO_SYMLINKS, openat2
+from engine.drivers.linux.libc import RESOLVE_IN_ROOT, RESOLVE_NO_SYMLINKS, openat2
 from engine.drivers.linux.storage.tree.spilling import sorted_names
 
 LINKS_MAX = 255

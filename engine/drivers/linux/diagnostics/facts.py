@@ -18,8 +18,8 @@ from engine.aggregates.values.container.cpusets import numbers
 from engine.config import rootless
 from engine.drivers.interfaces.host import HostFacts
 from engine.drivers.linux.host import apparmor
+from engine.drivers.linux.host.cgroups import delegated_cgroup
 from engine.drivers.linux.runtime.features import native_features
-from engine.drivers.linux.runtime.host import delegated_cgroup
 from engine.gocompat import regexp
 
 FEATURES_S = 10.0

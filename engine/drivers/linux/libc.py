@@ -1,6 +1,7 @@
-"""System calls that the standard library lacks: openat2, renameat2, mount, unshare, setns, syncfs.
+"""System calls that the standard library lacks, called through ctypes. The functions raise OSError.
 
-Standard library only, because workers import it. All functions raise OSError.
+This module loads nothing but the standard library, because workers import it. It releases the interpreter lock during
+calls. The supervisor must keep that lock when it clones, so it has its own bindings (supervisor/kernel.py).
 """
 
 from __future__ import annotations
@@ -10,12 +11,14 @@ import ctypes
 import errno
 import fcntl
 import os
+import signal
+import struct
 
-from engine.drivers.linux.storage.tree.xattrs import UNPRIVILEGED
-from engine.drivers.linux.supervisor.kernel import mount_overlay_by_descriptors
+from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED, mount_overlay_by_descriptors
 
 CLONE_NEWNS = 0x00020000
 CLONE_NEWUSER = 0x10000000
+CLONE_NEWNET = 0x40000000
 
 MS_RDONLY = 1
 MS_NOSUID = 2
@@ -59,20 +62,31 @@ _RENAME_EXCHANGE = 2
 NO_DIRECTORY = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """The errors of opening a directory with RESOLVE_NO_SYMLINKS where there is nothing, a file or a link."""
 _OPENAT2_TRIES = 64
+_SLEEPER_STACK_BYTES = 64 << 10
+_UNSPECIFIED_ADDRESS = struct.pack("H14x", 0)
+"""A struct sockaddr of the family AF_UNSPEC."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syscall.restype = ctypes.c_long
+_libc.clone.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p]
 
 
 class _OpenHow(ctypes.Structure):
     _fields_ = [("flags", ctypes.c_uint64), ("mode", ctypes.c_uint64), ("resolve", ctypes.c_uint64)]
 
 
-def _check(result: int, what: str) -> int:
+def _check(result: int, filename: str | None) -> int:
     if result < 0:
         number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), what)
+        raise OSError(number, os.strerror(number), filename)
     return result
+
+
+def syscall(number: int, *arguments: int | bytes | None, filename: str | None = None) -> int:
+    """Make a system call by its number. An error names `filename`."""
+    # ctypes passes an int as a C int, which would cut addresses and 64-bit flags.
+    converted = [ctypes.c_long(value) if isinstance(value, int) else value for value in (number, *arguments)]
+    return _check(int(_libc.syscall(*converted)), filename)
 
 
 def openat2(dir_fd: int, path: bytes, flags: int, *, mode: int = 0, resolve: int = RESOLVE_IN_ROOT) -> int:
@@ -90,9 +104,9 @@ def openat2(dir_fd: int, path: bytes, flags: int, *, mode: int = 0, resolve: int
     return _check(-1, os.fsdecode(path))
 
 
-def exchange(one: str, other: str) -> None:
+def exchange(first: str, second: str) -> None:
     """Swap two entries of one file system atomically."""
-    _check(_libc.renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE), one)
+    _check(_libc.renameat2(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE), first)
 
 
 def move_if_missing(source: int, target: int, name: bytes) -> None:
@@ -128,6 +142,54 @@ def setns(fd: int, kind: int) -> None:
     _check(_libc.setns(fd, kind), "setns")
 
 
+def enter_network_namespace(fd: int) -> None:
+    """Move this thread into a network namespace."""
+    _check_call(_libc.setns(fd, CLONE_NEWNET), "setns")
+
+
+def unshare_network_namespace() -> None:
+    """Move this thread into a new network namespace."""
+    _check_call(_libc.unshare(CLONE_NEWNET), "unshare")
+
+
+def _check_call(result: int, function: str) -> None:
+    """Like `_check`, but the function's name is part of the message, as in Go."""
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"{function}: {os.strerror(number)}")
+
+
+def clone_sleeper(flags: int, seconds: int) -> int:
+    """Clone a child that runs only the C library's sleep, and return its pid. Safe in a process with threads."""
+    stack = ctypes.create_string_buffer(_SLEEPER_STACK_BYTES)
+    stack_top = (ctypes.addressof(stack) + _SLEEPER_STACK_BYTES) & ~15
+    sleep = ctypes.cast(_libc.sleep, ctypes.c_void_p)
+    return _check(_libc.clone(sleep, stack_top, flags | signal.SIGCHLD, seconds), "clone")
+
+
+def disconnect(socket_fd: int) -> None:
+    """Dissolve a socket's association with its peer, ignoring errors.
+
+    See AF_UNSPEC in connect(2). Python's socket module cannot express that address.
+    """
+    _libc.connect(socket_fd, _UNSPECIFIED_ADDRESS, len(_UNSPECIFIED_ADDRESS))
+
+
+def inotify_init() -> int:
+    """Return a new, non-blocking inotify instance."""
+    return _check(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC), "inotify_init1")
+
+
+def inotify_add_watch(fd: int, path: str, mask: int) -> int:
+    """Watch a path, and return the watch descriptor."""
+    return _check(_libc.inotify_add_watch(fd, os.fsencode(path), mask), path)
+
+
+def inotify_rm_watch(fd: int, watch: int) -> None:
+    """Remove a watch. It is no error if the kernel has removed it with its file."""
+    _libc.inotify_rm_watch(fd, watch)
+
+
 def syncfs(directory: str | os.PathLike[str]) -> None:
     """Flush the file system that holds a directory. Raises OSError."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -138,9 +200,11 @@ def syncfs(directory: str | os.PathLike[str]) -> None:
 
 
 def mark_top_directory(path: str) -> None:
-    """Mark a directory for ext4 as the parent of unrelated trees (`chattr +T`), so that they are spread over the disk's
-    block groups. Creating a layer near recently deleted inodes can take twenty times as long (inode_placement.py). No
-    error on file systems without this flag."""
+    """Mark a directory as the parent of unrelated trees (`chattr +T`), if its file system has this flag.
+
+    ext4 then spreads the trees over the disk's block groups. Creating a layer near recently deleted inodes can take
+    twenty times as long (storage/inode_placement.py).
+    """
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         flags = array.array("l", [0])
@@ -154,7 +218,7 @@ def mark_top_directory(path: str) -> None:
 
 
 def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *, volatile: bool) -> None:
-    """Mount an overlay. lowers: topmost first. An empty `upper` makes it read-only.
+    """Mount an overlay of `lowers`, topmost first. An empty `upper` makes it read-only.
 
     Uses fsopen with one `lowerdir+` per layer (Linux 6.8), because the option string of mount(2) has space for about
     thirty layers. Older kernels refuse the option, either at once or when the file system is created.
@@ -170,12 +234,12 @@ def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *
         options += [("redirect_dir", "off"), ("metacopy", "off")]
     if volatile:
         options.append(("volatile", ""))
-    fs = _check(int(_libc.syscall(_SYS_FSOPEN, b"overlay", 1)), "fsopen overlay")
+    fs = syscall(_SYS_FSOPEN, b"overlay", 1, filename="fsopen overlay")
     try:
         for name, value in options:
             _fsconfig(fs, name, value)
-        _check(int(_libc.syscall(_SYS_FSCONFIG, fs, _FSCONFIG_CMD_CREATE, None, None, 0)), target)
-        tree = _check(int(_libc.syscall(_SYS_FSMOUNT, fs, 1, 0)), target)
+        syscall(_SYS_FSCONFIG, fs, _FSCONFIG_CMD_CREATE, None, None, 0, filename=target)
+        tree = syscall(_SYS_FSMOUNT, fs, 1, 0, filename=target)
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
@@ -185,13 +249,11 @@ def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *
     finally:
         os.close(fs)
     try:
-        move = _libc.syscall(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH)
-        _check(int(move), target)
+        syscall(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH, filename=target)
     finally:
         os.close(tree)
 
 
 def _fsconfig(fs: int, name: str, value: str) -> None:
     kind = _FSCONFIG_SET_STRING if value else _FSCONFIG_SET_FLAG
-    result = _libc.syscall(_SYS_FSCONFIG, fs, kind, name.encode(), os.fsencode(value) or None, 0)
-    _check(int(result), name)
+    syscall(_SYS_FSCONFIG, fs, kind, name.encode(), os.fsencode(value) or None, 0, filename=name)

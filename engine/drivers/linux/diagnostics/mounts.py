@@ -17,9 +17,9 @@ from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import VolumeName
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.volume import Volumes
+from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.user_paths import mount_points
-from engine.drivers.linux.storage import kernel
 from engine.drivers.linux.volume.options import is_mounted_at_use
 from engine.errors import DriverError
 
@@ -64,7 +64,7 @@ class LinuxMountInspector:
             name = VolumeName(difference.owner)
             await self._driver.mount(name, ledger.volumes[name])
             return
-        undo = partial(kernel.umount, difference.subject, kernel.MNT_DETACH)
+        undo = partial(libc.umount, difference.subject, libc.MNT_DETACH)
         try:
             await user_paths.run_apart(difference.subject, undo, user_paths.TIMEOUT_S)
         except OSError as error:

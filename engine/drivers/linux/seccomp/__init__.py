@@ -1,0 +1,1 @@
+"""Seccomp filters, for containers and for the engine's own workers."""
