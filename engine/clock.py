@@ -9,6 +9,8 @@ from __future__ import annotations
 import time
 from typing import Protocol
 
+SECOND_NS = 1_000_000_000
+
 
 class Clock(Protocol):
     """Wall time."""

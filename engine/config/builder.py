@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from engine.gocompat import strconv
+from engine.gocompat.units import binary_bytes
 
 _KNOWN = frozenset({"gc", "entitlements", "history"})
 _SIZES = {"reserved": ("reservedspace", "keepstorage"), "max_used": ("maxusedspace",), "min_free": ("minfreespace",)}
@@ -63,7 +63,7 @@ def _rule(given: Mapping[str, Any]) -> CacheRule:
     if isinstance(filters, Mapping):  # the form of API requests, which older files use
         filters = tuple(f"{name}={value}" for name, values in filters.items() for value in values)
     sizes = {
-        field: strconv.binary_bytes(next((str(given[name]) for name in names if given.get(name)), "0"))
+        field: binary_bytes(next((str(given[name]) for name in names if given.get(name)), "0"))
         for field, names in _SIZES.items()
     }
     return CacheRule(all=_boolean(given.get("all"), default=False), filters=tuple(map(str, filters)), **sizes)

@@ -22,7 +22,8 @@ from engine.aggregates.values.container.config import LogConfig, Ulimit
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
 from engine.errors import Rejected
-from engine.gocompat import regexp, strconv
+from engine.gocompat import regexp
+from engine.gocompat.units import binary_bytes
 from engine.printable import without_password
 
 DEFAULT_HOST = "unix:///var/run/docker.sock"
@@ -416,6 +417,6 @@ def _is_address(text: str) -> bool:
 def size_bytes(text: str) -> int:
     """Parse `64M`, `1.5g`, `1048576` in binary units. Raises ConfigError."""
     try:
-        return strconv.binary_bytes(text)
+        return binary_bytes(text)
     except ValueError as error:
         raise ConfigError(str(error)) from error

@@ -44,6 +44,7 @@ from engine.dockerfile.syntax.instructions import Command as CommandLine
 from engine.dockerfile.transfer import apply_transfer
 from engine.errors import Rejected
 from engine.gocompat import regexp
+from engine.gocompat.duration import format_duration
 from engine.gocompat.slash_paths import join
 from engine.gocompat.text import quoted, quoted_all
 from engine.llb.ignore import Matcher
@@ -206,20 +207,8 @@ def _healthcheck(context: Applying, instruction: Healthcheck) -> None:
 def _as_go_prints(health: HealthConfig) -> str:
     names = ("Interval", "Timeout", "StartPeriod", "StartInterval")
     times = (health.interval, health.timeout, health.start_period, health.start_interval)
-    shown = " ".join(f"{name}:{_duration(time)}" for name, time in zip(names, times, strict=True))
+    shown = " ".join(f"{name}:{format_duration(time)}" for name, time in zip(names, times, strict=True))
     return f"{{Test:[{' '.join(health.test or ())}] {shown} Retries:{health.retries}}}"
-
-
-def _duration(time_ns: int) -> str:
-    """Return the duration in Go's format: `1m30s`, `1.5s`, `250ms`."""
-    if time_ns < 1_000_000_000:
-        return f"{time_ns / 1_000_000:.6f}".rstrip("0").rstrip(".") + "ms" if time_ns else "0s"
-    seconds, rest = divmod(time_ns, 1_000_000_000)
-    minutes, seconds = divmod(seconds, 60)
-    hours, minutes = divmod(minutes, 60)
-    fraction = f".{rest:09d}".rstrip("0") if rest else ""
-    shown = f"{hours}h{minutes}m" if hours else f"{minutes}m" if minutes else ""
-    return f"{shown}{seconds}{fraction}s"
 
 
 def _expose(context: Applying, instruction: Expose) -> None:

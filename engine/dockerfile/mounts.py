@@ -8,8 +8,9 @@ import msgspec
 
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.gocompat import regexp
-from engine.gocompat.strconv import binary_bytes, boolean
+from engine.gocompat.strconv import boolean
 from engine.gocompat.text import csv_fields, quoted, suggestion
+from engine.gocompat.units import binary_bytes
 
 _TYPES = ("bind", "cache", "tmpfs", "secret", "ssh")
 _SHARING = ("shared", "private", "locked")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-NS = 1_000_000_000
+from engine.clock import SECOND_NS
 
 
 def fixed_time(text: str) -> str:
@@ -17,5 +17,5 @@ def fixed_time(text: str) -> str:
 
 def fixed_time_of(time_ns: int) -> str:
     """Format UTC nanoseconds since 1970 in the same form."""
-    seconds, fraction = divmod(time_ns, NS)
+    seconds, fraction = divmod(time_ns, SECOND_NS)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{fraction:09d}Z"

@@ -6,36 +6,20 @@ time.ParseDuration.
 
 from __future__ import annotations
 
+import contextlib
 from datetime import UTC, datetime
 
+from engine.clock import SECOND_NS
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
+from engine.gocompat.duration import parse_duration
 
-NS = 1_000_000_000
-
-_UNITS_NS = {"ns": 1, "us": 1_000, "µs": 1_000, "μs": 1_000, "ms": 1_000_000, "s": NS, "m": 60 * NS, "h": 3600 * NS}
-_UNIT = r"(?P<number>[0-9]{1,19}(?:\.[0-9]{0,19})?|\.[0-9]{1,19})(?P<unit>ns|us|µs|μs|ms|s|m|h)"
-_DURATION = regexp.compile(
-    rf"(?P<sign>[-+]?)(?P<parts>(?:{_UNIT.replace('?P<number>', '?:').replace('?P<unit>', '?:')})+)"
-)
-_PART = regexp.compile(_UNIT)
 _UNIX = regexp.compile(r"(?P<seconds>-?[0-9]{1,19})(?:\.(?P<fraction>[0-9]*))?")
 _CALENDAR = regexp.compile(
     r"(?P<date>\d{4}-\d{2}-\d{2})"
     r"(?:T(?P<hour>\d{2})(?::(?P<minute>\d{2})(?::(?P<second>\d{2})(?:[.,](?P<fraction>\d{1,9}))?)?)?)?"
     r"(?P<zone>[zZ]|[+-]\d{2}:\d{2})?"
 )
-
-
-def duration_ns(text: str) -> int | None:
-    """Parse `1h30m`, `1.5h`, `300ms` to nanoseconds; None for anything else. `0` is a duration too."""
-    if text in ("0", "+0", "-0"):
-        return 0
-    match = _DURATION.fullmatch(text)
-    if match is None:
-        return None
-    total = sum(_scaled(part["number"], _UNITS_NS[part["unit"]]) for part in _PART.finditer(match["parts"]))
-    return -total if match["sign"] == "-" else total
 
 
 def timestamp_ns(text: str, *, now_ns: int) -> int:
@@ -48,12 +32,13 @@ def timestamp_ns(text: str, *, now_ns: int) -> int:
 
 
 def _moment_ns(text: str, now_ns: int) -> int:
-    if text != "0" and (ago := duration_ns(text)) is not None:
-        return now_ns - ago
+    if text != "0":
+        with contextlib.suppress(ValueError):
+            return now_ns - parse_duration(text)
     if unix := _UNIX.fullmatch(text):
         fraction = int((unix["fraction"] or "0")[:9].ljust(9, "0"))
         seconds = int(unix["seconds"])
-        return seconds * NS + (-fraction if seconds < 0 else fraction)
+        return seconds * SECOND_NS + (-fraction if seconds < 0 else fraction)
     if calendar := _CALENDAR.fullmatch(text):
         return _calendar_ns(text, calendar)
     raise Rejected(Reason.INVALID, f'failed to parse value as time or duration: "{text}"')
@@ -67,10 +52,4 @@ def _calendar_ns(text: str, match: regexp.Match) -> int:
     except ValueError as error:
         raise Rejected(Reason.INVALID, f'failed to parse value as time or duration: "{text}"') from error
     whole = int((moment - datetime(1970, 1, 1, tzinfo=UTC)).total_seconds())
-    return whole * NS + int((match["fraction"] or "0").ljust(9, "0"))
-
-
-def _scaled(number: str, unit_ns: int) -> int:
-    """Exact, without floats: `0.1h` has no exact one."""
-    whole, _, fraction = number.partition(".")
-    return int(whole or "0") * unit_ns + (int(fraction or "0") * unit_ns // 10 ** len(fraction) if fraction else 0)
+    return whole * SECOND_NS + int((match["fraction"] or "0").ljust(9, "0"))

@@ -13,7 +13,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from engine.gocompat.rfc3339 import NS
+from engine.clock import SECOND_NS
 
 M = TypeVar("M", bound=Message)
 S = TypeVar("S", bound=msgspec.Struct)
@@ -92,7 +92,7 @@ def valid_text(text: str) -> str:
 
 def timestamp(time_ns: int) -> Timestamp | None:
     """Return None for 0, which means not yet."""
-    return Timestamp(seconds=time_ns // NS, nanos=time_ns % NS) if time_ns else None
+    return Timestamp(seconds=time_ns // SECOND_NS, nanos=time_ns % SECOND_NS) if time_ns else None
 
 
 def _fields(message: Message, budget: Budget) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image import transfer
 from engine.aggregates.system import daemon
+from engine.gocompat.units import human_size
 from replay.explain.endings import Wording
 from replay.explain.host_events import Log, news_among
 from replay.explain.refusals import KINDS, refused
@@ -24,7 +25,7 @@ from replay.explain.verdicts import Verdict, earlier_restarts, verdict
 from replay.log.reader import LogReader
 from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, person
-from replay.output.to_plain import human_size, with_short_ids
+from replay.output.to_plain import with_short_ids
 
 FAILURES_MAX = 50
 """The newest failures are reported."""

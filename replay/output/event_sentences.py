@@ -19,11 +19,12 @@ from engine.aggregates.system import conditions, daemon, drift, names, segment
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
+from engine.gocompat.duration import human_duration
 from replay.explain.refusals import attempt, reason
 from replay.log.reader import name_of
 from replay.log.world import familiar
 from replay.output.people import PEER, process_of
-from replay.output.to_plain import clock_time, human_duration, payload, plain
+from replay.output.to_plain import clock_time, payload, plain
 from replay.swarm.event_sentences import of_swarm
 
 VALUE_LENGTH_MAX = 60

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, tzinfo
 
-from replay.output.to_plain import SECOND_NS, human_duration
+from engine.gocompat.duration import human_duration
+from replay.output.to_plain import SECOND_NS
 
 
 class LocalTime:

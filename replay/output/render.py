@@ -16,6 +16,7 @@ from rich.text import Text
 from rich.tree import Tree
 
 from engine.aggregates.decider import Recorded
+from engine.gocompat.units import human_size
 from engine.printable import printable, printable_json
 from replay.cli.diff import Change
 from replay.cli.stats import Stats
@@ -28,7 +29,7 @@ from replay.output import brief, event_sentences
 from replay.output.local_time import LocalTime
 from replay.output.people import is_person, person
 from replay.output.tables import Table
-from replay.output.to_plain import clock_time, human_size, with_short_ids, without_defaults
+from replay.output.to_plain import clock_time, with_short_ids, without_defaults
 from replay.swarm.event_sentences import with_node_names
 from replay.verify.signed_heads import Head
 

@@ -95,40 +95,6 @@ def clock_time(time_ns: int) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC).astimezone():%Y-%m-%d %H:%M:%S}.{fraction // 1_000_000:03d}"
 
 
-_UNITS = (
-    (1, "Less than a second"),
-    (2, "1 second"),
-    (60, "{0} seconds"),
-    (120, "About a minute"),
-    (46 * 60, "{1} minutes"),
-    (90 * 60, "About an hour"),
-    (48 * 3600, "{2} hours"),
-    (14 * 86400, "{3} days"),
-    (60 * 86400, "{4} weeks"),
-    (730 * 86400, "{5} months"),
-)
-
-
-def human_duration(duration_ns: int) -> str:
-    """Return a duration in Docker's format (docker/go-units HumanDuration)."""
-    seconds = max(0, duration_ns // SECOND_NS)
-    hours = (seconds + 1800) // 3600  # go-units rounds hours, and derives larger units from them
-    amounts = (seconds, seconds // 60, hours, hours // 24, hours // 24 // 7, hours // 24 // 30)
-    for bound, words in _UNITS:
-        if seconds < bound:
-            return words.format(*amounts)
-    return f"{int(seconds / 86400 / 365)} years"
-
-
-def human_size(size: int) -> str:
-    """Return a size in Docker's decimal format: `7.66MB` (docker/go-units HumanSize)."""
-    amount, units = float(size), ("B", "kB", "MB", "GB", "TB", "PB")
-    index = 0
-    while amount >= 1000 and index < len(units) - 1:
-        amount, index = amount / 1000, index + 1
-    return f"{amount:.3g}{units[index]}"
-
-
 def with_short_ids(text: str) -> str:
     """Shorten each id of 64 digits to its first twelve."""
     return _ID.sub(lambda found: short(found[0]), text)

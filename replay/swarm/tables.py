@@ -10,9 +10,9 @@ from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.ids import short
+from engine.gocompat.duration import human_duration
 from replay.log.world import World
 from replay.output.tables import Table
-from replay.output.to_plain import human_duration
 from replay.swarm.event_sentences import image_of
 
 

@@ -17,13 +17,13 @@ from engine.aggregates.swarm.task import Phase, TaskState
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.swarm.cluster import Availability
 from engine.aggregates.values.swarm.service import Amounts
+from engine.gocompat.units import human_size
 from engine.planning.swarm.orchestration.restarts import is_in_crash_loop
 from replay.explain.container import Story, why
 from replay.explain.failures import FAILURES_MAX, Failure
 from replay.log.log_end import end_of
 from replay.log.probe_output import with_probe_output
 from replay.log.world import living_at
-from replay.output.to_plain import human_size
 from replay.swarm.objects import state_of, tasks_made
 from replay.swarm.why import SwarmStories
 

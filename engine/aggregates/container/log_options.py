@@ -21,9 +21,11 @@ from engine.aggregates.values.logging.servers import (
 )
 from engine.aggregates.values.logging.services import check_awslogs, check_splunk
 from engine.errors import Reason, Rejected
-from engine.gocompat import regexp
-from engine.gocompat import strconv as go
+from engine.gocompat import regexp, strconv
+from engine.gocompat.duration import parse_duration
 from engine.gocompat.regexp_limits import compiled
+from engine.gocompat.text import quoted
+from engine.gocompat.units import binary_bytes, decimal_bytes
 
 Options = Mapping[str, str]
 
@@ -73,7 +75,7 @@ def reads_from_cache(log: LogConfig) -> bool:
     """Whether the engine keeps a copy of the output for `docker logs`: for drivers that cannot be read (LOG-06)."""
     if log.type in ("none", "json-file", "local"):
         return False
-    return not go.boolean((log.config or {}).get("cache-disabled") or "false")
+    return not strconv.boolean((log.config or {}).get("cache-disabled") or "false")
 
 
 def with_daemon_defaults(log: LogConfig, default: LogConfig) -> LogConfig:
@@ -92,10 +94,10 @@ def _check_built_in(options: Options) -> None:
     if "max-buffer-size" in options:
         if options.get("mode") != "non-blocking":
             raise ValueError("logger: max-buffer-size option is only supported with 'mode=non-blocking'")
-        _named("error parsing option max-buffer-size", go.binary_bytes, options["max-buffer-size"])
+        _named("error parsing option max-buffer-size", binary_bytes, options["max-buffer-size"])
     if options.get("cache-disabled"):
         try:
-            go.boolean(options["cache-disabled"])
+            strconv.boolean(options["cache-disabled"])
         except ValueError as error:
             raise ValueError(f"invalid value for option cache-disabled: {options['cache-disabled']}") from error
     _check_local({name.removeprefix("cache-"): value for name, value in options.items() if name.startswith("cache-")})
@@ -103,24 +105,24 @@ def _check_built_in(options: Options) -> None:
 
 def _check_json_file(options: Options) -> None:
     limited = options.get("max-size", "-1") != "-1"
-    if limited and go.decimal_bytes(options["max-size"]) <= 0:
+    if limited and decimal_bytes(options["max-size"]) <= 0:
         raise ValueError("max-size must be a positive number")
-    files = go.integer(options.get("max-file", "1"))
+    files = strconv.integer(options.get("max-file", "1"))
     if files < 1:
         raise ValueError("max-file cannot be less than 1")
-    if go.boolean(options.get("compress", "false")) and (files == 1 or not limited):
+    if strconv.boolean(options.get("compress", "false")) and (files == 1 or not limited):
         raise ValueError("compress cannot be true when max-file is less than 2 or max-size is not set")
 
 
 def _check_local(options: Options) -> None:
     if "max-size" in options:
-        _named(f"invalid value for max-size: {options['max-size']}", go.decimal_bytes, options["max-size"])
+        _named(f"invalid value for max-size: {options['max-size']}", decimal_bytes, options["max-size"])
     files = 5
     if "max-file" in options:
-        files = _named(f"invalid value for max-file: {options['max-file']}", go.integer, options["max-file"])
+        files = _named(f"invalid value for max-file: {options['max-file']}", strconv.integer, options["max-file"])
     if files < 0:
         raise ValueError("max-file must not be negative")
-    compress = _named("invalid boolean value for compress", go.boolean, options.get("compress", "true"))
+    compress = _named("invalid boolean value for compress", strconv.boolean, options.get("compress", "true"))
     if compress and files <= 1:
         raise ValueError("compression cannot be enabled when max file count is 1")
 
@@ -140,7 +142,7 @@ def _check_gelf(options: Options) -> None:
                 raise ValueError("compression is only supported on UDP")
             level = name.endswith("level")
             if not (regexp.fullmatch(r"-1|\d", value) if level else value in ("gzip", "zlib", "none")):
-                raise ValueError(f'unknown value {go.quoted(value)} for log opt "{name}" for gelf log driver')
+                raise ValueError(f'unknown value {quoted(value)} for log opt "{name}" for gelf log driver')
         elif name in ("gelf-tcp-max-reconnect", "gelf-tcp-reconnect-delay"):
             if network != "tcp":
                 raise ValueError(f'"{name}" is only valid for TCP')
@@ -151,30 +153,28 @@ def _check_gelf(options: Options) -> None:
 def _check_fluentd(options: Options) -> None:
     fluentd_server(options.get("fluentd-address", ""))
     if options.get("fluentd-buffer-limit"):
-        go.binary_bytes(options["fluentd-buffer-limit"])
+        binary_bytes(options["fluentd-buffer-limit"])
     if options.get("fluentd-retry-wait"):
-        go.duration_ns(options["fluentd-retry-wait"])
+        parse_duration(options["fluentd-retry-wait"])
     retries = options.get("fluentd-max-retries")
     if retries:
         if not retries.isdecimal():
-            raise ValueError(f"strconv.ParseUint: parsing {go.quoted(retries)}: invalid syntax")
+            raise ValueError(f"strconv.ParseUint: parsing {quoted(retries)}: invalid syntax")
         if int(retries) >= 1 << 31:
             raise ValueError("invalid fluentd-max-retries: value out of range")
     for name in ("fluentd-async", "fluentd-sub-second-precision", "fluentd-request-ack"):
         if options.get(name):
-            go.boolean(options[name])
+            strconv.boolean(options[name])
     for name in ("fluentd-write-timeout", "fluentd-read-timeout"):
         if options.get(name):
             words = f"invalid value for {name}: value must be a duration"
-            if _named(words, go.duration_ns, options[name]) < 0:
+            if _named(words, parse_duration, options[name]) < 0:
                 raise ValueError(f"{words} that is non-negative")
     name = "fluentd-async-reconnect-interval"
     if options.get(name):
-        interval = _named(f"invalid value for {name}", go.duration_ns, options[name])
+        interval = _named(f"invalid value for {name}", parse_duration, options[name])
         if interval and not 100_000_000 <= interval <= 10_000_000_000:
-            raise ValueError(
-                f"invalid value for {name}: value ({go.quoted(options[name])}) must be between 100ms and 10s"
-            )
+            raise ValueError(f"invalid value for {name}: value ({quoted(options[name])}) must be between 100ms and 10s")
 
 
 def _named(words: str, read: Callable[[str], int], text: str) -> int:

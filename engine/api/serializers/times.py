@@ -7,8 +7,11 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+from engine.gocompat.duration import human_duration
+
 ZERO_TIME = "0001-01-01T00:00:00Z"
 """Go's zero time, which Docker uses for "never"."""
+
 
 NS = 1_000_000_000
 
@@ -20,27 +23,6 @@ def rfc3339_nano(time_ns: int) -> str:
     seconds, fraction = divmod(time_ns, NS)
     text = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
     return f"{text}.{fraction:09d}".rstrip("0") + "Z" if fraction else text + "Z"
-
-
-def human_duration(duration_ns: int) -> str:
-    """`Less than a second`, `About a minute`, `3 weeks`."""
-    seconds = max(duration_ns, 0) // NS
-    if seconds < 60:
-        return "Less than a second" if seconds < 1 else "1 second" if seconds == 1 else f"{seconds} seconds"
-    minutes = seconds // 60
-    if minutes < 60:
-        return "About a minute" if minutes == 1 else f"{minutes} minutes"
-    hours = (seconds * 2 + 3600) // 7200  # rounded from one hour on
-    if hours < 48:
-        return "About an hour" if hours == 1 else f"{hours} hours"
-    days = hours // 24
-    if hours < 24 * 14:
-        return f"{days} days"
-    if hours < 24 * 60:
-        return f"{days // 7} weeks"
-    if hours < 24 * 730:
-        return f"{days // 30} months"
-    return f"{seconds // 3600 // 24 // 365} years"
 
 
 def status_words(

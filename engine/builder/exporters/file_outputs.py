@@ -14,8 +14,8 @@ from engine.builder.documents.outputs import Output, invalid
 from engine.builder.exporters.image_outputs import Built
 from engine.builder.results import Build
 from engine.builder.service import Builds
+from engine.clock import SECOND_NS
 from engine.drivers.interfaces.build_trees import Tree
-from engine.gocompat.rfc3339 import NS
 from engine.llb.operations import NONE, Copy, FileAction
 
 
@@ -46,7 +46,7 @@ async def _arranged(builds: Builds, build: Build, output: Output, built: Built) 
         attestations = [one for one in built.attestations[number] if not one.is_default]
         if not (is_split or is_mixed or attestations) and epoch_s is None:
             return product.tree
-        time = NONE if epoch_s is None else epoch_s * NS
+        time = NONE if epoch_s is None else epoch_s * SECOND_NS
         copy = Copy(src="/", dest=folder, mode=NONE, timestamp=time, dir_contents=True, create_dest=True)
         actions.append(FileAction(input=NONE, secondary_input=number, copy=copy))
         if attestations:

@@ -26,16 +26,16 @@ from engine.builder.cache.stores import Content
 from engine.builder.documents.cache_format import FIELD, CachedStep
 from engine.builder.exporters.image_document import Made, with_layers
 from engine.builder.results import Build, together
+from engine.clock import SECOND_NS
 from engine.dockerfile.interface import BuiltImage
 from engine.drivers.interfaces.build_trees import Part, Tree, is_layer
 from engine.drivers.interfaces.storage import ImportedLayer
 from engine.errors import DriverError, ErrorKind
-from engine.gocompat.rfc3339 import NS
 from engine.operations.context import EngineContext
 from engine.operations.image.additions import Additions
 from engine.operations.image.pull import add_image, check_config
 
-QUICK_STEP_NS = NS // 5
+QUICK_STEP_NS = SECOND_NS // 5
 """A step that took less time has written so little that starting a worker would be much of the cost of packing it."""
 BATCH_MAX = 16
 """Parts of quick steps in one task."""
@@ -171,7 +171,7 @@ class Exporters:
         if product.cache == "layers":
             steps = tuple(replace(step, readings={}) for step in steps if step.layers)
         if image.epoch_s is not None:
-            steps = tuple(replace(step, made_at=min(step.made_at, image.epoch_s * NS) or 1) for step in steps)
+            steps = tuple(replace(step, made_at=min(step.made_at, image.epoch_s * SECOND_NS) or 1) for step in steps)
         body = with_layers(image.config, made, image.epoch_s, image.base_config, {FIELD: steps} if steps else {})
         parsed = parse_image_config(body)
         config = await self._content.add(body, DOCKER_CONFIG, build.hold)

@@ -15,8 +15,9 @@ import msgspec
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID
 from engine.builder.documents.cache_format import FIELD
+from engine.clock import SECOND_NS
 from engine.errors import Reason, Rejected
-from engine.gocompat.rfc3339 import NS, fixed_time_of
+from engine.gocompat.rfc3339 import fixed_time_of
 
 COMMENT = "buildkit.exporter.image.v0"
 
@@ -57,7 +58,7 @@ def with_layers(
     if not document.get("created"):
         document["created"] = times[-1] if times else None
     elif epoch_s is not None:
-        document["created"] = min(document["created"], fixed_time_of(epoch_s * NS))
+        document["created"] = min(document["created"], fixed_time_of(epoch_s * SECOND_NS))
     return msgspec.json.encode(document)
 
 
@@ -103,7 +104,7 @@ def _base_history(base_config: bytes) -> Sequence[Any]:
 
 def _limit(history: Sequence[dict[str, Any]], base: Sequence[Any], epoch_s: int) -> None:
     """Times of the base image's own layers are not changed."""
-    latest, same = fixed_time_of(epoch_s * NS), True
+    latest, same = fixed_time_of(epoch_s * SECOND_NS), True
     for number, entry in enumerate(history):
         same = same and number < len(base) and entry == base[number]
         if not same:

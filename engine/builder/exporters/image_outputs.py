@@ -22,9 +22,10 @@ from engine.builder.documents.outputs import STORED, Output
 from engine.builder.exporters.image import Packed, Product
 from engine.builder.results import Build, Shown, together
 from engine.builder.service import Builds
+from engine.clock import SECOND_NS
 from engine.drivers.interfaces.build_trees import is_layer
 from engine.drivers.interfaces.storage import LoadedLayer, SavedImage, SavedIndex
-from engine.gocompat.rfc3339 import NS, fixed_time_of
+from engine.gocompat.rfc3339 import fixed_time_of
 from engine.operations.image.additions import Belonging
 from engine.operations.image.push_targets import Target
 from engine.planning.image.requests import PushRequest
@@ -150,7 +151,7 @@ class ImageOutput:
 
     async def _send(self, layout: Layout, packed: Sequence[Packed]) -> None:
         builds, epoch_s = self._builds, packed[0].product.image.epoch_s
-        created_at = builds.clock.now_ns() if epoch_s is None else epoch_s * NS
+        created_at = builds.clock.now_ns() if epoch_s is None else epoch_s * SECOND_NS
         layout.annotations.setdefault("org.opencontainers.image.created", f"{fixed_time_of(created_at)[:19]}Z")
         if not self._output.as_tar:
             store = ClientStore(await builds.sessions.get(self._build.session), "export")

@@ -18,7 +18,7 @@ from engine.builder.progress import Warned
 from engine.builder.results import Build, Pin, together
 from engine.builder.solver.solver import Failed, Solver
 from engine.builder.sources.sources import Sources
-from engine.clock import Clock
+from engine.clock import SECOND_NS, Clock
 from engine.dockerfile.frontend import build as begin
 from engine.dockerfile.interface import (
     Asking,
@@ -37,7 +37,6 @@ from engine.dockerfile.interface import (
 from engine.dockerfile.steps import Output, Step, assemble, named
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
-from engine.gocompat.rfc3339 import NS
 from engine.llb.graph import Graph
 from engine.llb.operations import Source
 from engine.llb.source_policy import NotAnImageError
@@ -92,7 +91,7 @@ class Frontend:
             case ResolveImages():
                 return await together(partial(self.resolve, build), question.images)
             case ReadTime():
-                return (await self.pin(build, question.source, question.name)).changed_at // NS or None
+                return (await self.pin(build, question.source, question.name)).changed_at // SECOND_NS or None
             case Warn():
                 for warning in question.warnings:
                     build.progress.show(Warned(vertex=Digest(question.vertex), warning=warning))

@@ -19,12 +19,12 @@ from msgspec.structs import replace
 from engine.builder.results import Build, Pin, Result
 from engine.builder.session.sessions import Sessions
 from engine.builder.sources.source_cache import KeptSource
+from engine.clock import SECOND_NS
 from engine.drivers.interfaces.build_trees import BuildTrees, NewFile, Permissions
 from engine.drivers.interfaces.registry import Registry, WebContent, WebRequest, WebStatusError
 from engine.drivers.interfaces.repositories import Checkout, Repositories, Repository
 from engine.entropy import Entropy
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
-from engine.gocompat.rfc3339 import NS
 from engine.llb.graph import Vertex, digest_of
 from engine.llb.keys import Key
 from engine.llb.operations import NONE, Copy, FileAction, Source
@@ -163,7 +163,7 @@ class RemoteSources:
             async with self._trees.filling(part) as directory:
                 commit = await self._repositories.check_out(repository, wanted, directory)
         digest = f"{'sha1' if len(commit.id) == 40 else 'sha256'}:{commit.id}"
-        pin = Pin(vertex=vertex, digest=digest, changed_at=commit.time_s * NS, commit=commit)
+        pin = Pin(vertex=vertex, digest=digest, changed_at=commit.time_s * SECOND_NS, commit=commit)
         if folder.strip("/"):
             return await self._folder(build, part, folder), pin
         if not wanted.keep_git:

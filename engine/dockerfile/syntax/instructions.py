@@ -17,7 +17,7 @@ from engine.dockerfile.mounts import DeviceOptions, mounted_stage, parse_device
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.dockerfile.syntax.lines import Heredoc, Line, Parsed, parse_heredoc
 from engine.gocompat import regexp
-from engine.gocompat.strconv import duration_ns
+from engine.gocompat.duration import parse_duration
 from engine.gocompat.text import SPACES, quoted, suggestion
 
 MILLISECOND_NS = 1_000_000
@@ -434,7 +434,7 @@ def _duration(flags: _Flags, name: str) -> int:
     """Return nanoseconds; 0 for the default."""
     text = flags.text(name)
     try:
-        duration = duration_ns(text) if text else 0
+        duration = parse_duration(text) if text else 0
     except ValueError as error:
         raise DockerfileSyntaxError(str(error)) from error
     if duration and duration < MILLISECOND_NS:

@@ -6,8 +6,9 @@ Source: moby api/pkg/progress, daemon/internal/streamformatter, api/types/jsonst
 
 from __future__ import annotations
 
+from engine.gocompat.units import human_size
+
 BAR_WIDTH = 50
-_UNITS = ("B", "kB", "MB", "GB", "TB", "PB", "EB", "ZB", "YB")
 
 Message = dict[str, object]
 
@@ -47,15 +48,11 @@ def bar(current: int, total: int) -> str:
     if current <= 0 and total <= 0:
         return ""
     if total <= 0:
-        return f"{human_size(current):>8}"
+        return f"{human_size(current, digits=4):>8}"
     filled = min(int(current / total * 100) // 2, BAR_WIDTH)
-    numbers = f"{human_size(current):>8}" if current > total else f"{human_size(current):>8}/{human_size(total)}"
+    numbers = (
+        f"{human_size(current, digits=4):>8}"
+        if current > total
+        else f"{human_size(current, digits=4):>8}/{human_size(total, digits=4)}"
+    )
     return f"[{'=' * filled}>{' ' * (BAR_WIDTH - filled)}] {numbers}"
-
-
-def human_size(size: float) -> str:
-    """Return four significant digits with decimal units: `3.402MB`."""
-    unit = 0
-    while size >= 1000 and unit < len(_UNITS) - 1:
-        size, unit = size / 1000, unit + 1
-    return f"{size:.4g}{_UNITS[unit]}"

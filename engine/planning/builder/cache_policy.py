@@ -13,7 +13,7 @@ from engine.config.builder import BuilderConfig, CacheRule
 from engine.drivers.interfaces.build_trees import Disk
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp, regexp_limits
-from engine.gocompat.strconv import duration_ns
+from engine.gocompat.duration import parse_duration
 
 HOUR_NS = 3_600 * 1_000_000_000
 NO_BOUNDS = CacheRule()
@@ -67,7 +67,7 @@ def policy_of(config: BuilderConfig, disk: Disk) -> tuple[Prune, ...]:
     return tuple(
         Prune(
             all=rule.all,
-            unused_ns=next((duration_ns(text) for name, text in _pairs(rule.filters) if name in AGES), 0),
+            unused_ns=next((parse_duration(text) for name, text in _pairs(rule.filters) if name in AGES), 0),
             filters=(terms_of((name, value) for name, value in _pairs(rule.filters) if name not in AGES),),
             reserved=rule.reserved,
             max_used=rule.max_used,

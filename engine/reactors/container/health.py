@@ -36,7 +36,7 @@ from engine.concurrency.bulkhead import Bulkhead
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Stdio
 from engine.errors import DriverError
-from engine.gocompat.strconv import duration_text
+from engine.gocompat.duration import format_duration
 from engine.operations.attached_output import run_attached
 from engine.operations.container.oci_process import Processes
 from engine.operations.context import EngineContext, follow_log
@@ -268,7 +268,7 @@ class HealthReactor:
             if limit.cancelled_caught:
                 await self._kill(state.container_id, exec_id)
                 code = TIMED_OUT
-                words = f"Health check exceeded timeout ({duration_text(round(timeout_s * NS))})".encode()
+                words = f"Health check exceeded timeout ({format_duration(round(timeout_s * NS))})".encode()
                 output[:0] = words + (b": " if output else b"")
         except DriverError as error:
             code, output[:] = error.exit_code or TIMED_OUT, error.message.encode()

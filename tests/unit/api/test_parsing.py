@@ -22,10 +22,11 @@ from engine.api.http.responses import json_response
 from engine.api.http.streaming import frame
 from engine.api.params import Query, decode_credentials
 from engine.api.serializers.container_filters import ContainerFilter
-from engine.api.serializers.times import ZERO_TIME, human_duration, rfc3339_nano, status_words
+from engine.api.serializers.times import ZERO_TIME, rfc3339_nano, status_words
 from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
 from engine.gocompat import timestamps
+from engine.gocompat.duration import human_duration
 from tests.unit.api.harness import served
 
 NS = 1_000_000_000

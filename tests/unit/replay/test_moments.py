@@ -6,8 +6,9 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
+from engine.gocompat.duration import human_duration
+from engine.gocompat.units import human_size
 from replay.log.moments import MomentError, parse_time
-from replay.output.to_plain import human_duration, human_size
 
 NOW = 1_700_000_000_000_000_000
 SECOND = 1_000_000_000

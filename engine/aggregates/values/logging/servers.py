@@ -9,7 +9,7 @@ import urllib.parse
 
 import msgspec
 
-from engine.gocompat.strconv import quoted
+from engine.gocompat.text import quoted
 
 FACILITIES = {
     name: number

@@ -5,8 +5,7 @@ from __future__ import annotations
 import urllib.parse
 from collections.abc import Mapping
 
-from engine.gocompat import regexp
-from engine.gocompat import strconv as go
+from engine.gocompat import regexp, strconv
 from engine.gocompat.regexp import Pattern
 from engine.gocompat.regexp_limits import PATTERNS_LENGTH_MAX, compiled
 
@@ -25,7 +24,7 @@ _STRFTIME = {
 
 def flag(options: Options, name: str, *, default: bool = False) -> bool:
     try:
-        return go.boolean(options[name]) if options.get(name) else default
+        return strconv.boolean(options[name]) if options.get(name) else default
     except ValueError as error:
         raise ValueError(f"must specify valid value for log opt '{name}': {error}") from error
 
@@ -67,7 +66,7 @@ def check_splunk(options: Options) -> None:
         raise ValueError("splunk: splunk-token must be one word of ASCII")
     for name in ("insecureskipverify", "gzip", "index-acknowledgment", "verify-connection"):
         flag(options, f"splunk-{name}")
-    if not -1 <= (level := go.integer(options.get("splunk-gzip-level", "-1"))) <= 9:
+    if not -1 <= (level := strconv.integer(options.get("splunk-gzip-level", "-1"))) <= 9:
         raise ValueError(f"not supported level '{level}' for splunk-gzip-level (supported values between -1 and 9)")
     if (kind := options.get("splunk-format", "inline")) not in ("inline", "json", "raw"):
         raise ValueError(f"unknown format specified {kind}, supported formats are inline, json and raw")

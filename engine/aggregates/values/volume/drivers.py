@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from engine.gocompat import strconv
+from engine.gocompat.units import binary_bytes
 
 Options = Mapping[str, str]
 
@@ -41,7 +41,7 @@ def _check_local(options: Options, quotas: bool) -> None:
     for option in options:
         if option not in LOCAL_OPTIONS:
             raise ValueError(f'invalid option: "{option}"')
-    if options.get("size") and strconv.binary_bytes(options["size"]) and not quotas:
+    if options.get("size") and binary_bytes(options["size"]) and not quotas:
         raise ValueError("quota size requested but no quota support")
     if (options.get("o") or options.get("device")) and not options.get("type"):
         raise ValueError('missing required option: "type"')

@@ -10,7 +10,9 @@ from engine.aggregates.values.logging.subject import attributes, tag
 from engine.drivers.interfaces.runtime import LogSpec
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.servers import queue, server
-from engine.gocompat import strconv as go
+from engine.gocompat import strconv
+from engine.gocompat.duration import parse_duration
+from engine.gocompat.units import binary_bytes
 
 ASYNC_LIMIT = "1m"
 """In bytes; moby counts entries."""
@@ -20,13 +22,13 @@ def plan(log: LogSpec) -> dict[str, Any]:
     subject, options = log.subject, log.subject.config
 
     def flag(name: str) -> bool:
-        return go.boolean(options.get(name) or "false")
+        return strconv.boolean(options.get(name) or "false")
 
     def seconds(name: str, default_s: float = 0.0) -> float:
-        return go.duration_ns(options[name]) / 1e9 if options.get(name) else default_s
+        return parse_duration(options[name]) / 1e9 if options.get(name) else default_s
 
     behind = flag("fluentd-async")
-    limit = go.binary_bytes(options.get("fluentd-buffer-limit") or ASYNC_LIMIT)
+    limit = binary_bytes(options.get("fluentd-buffer-limit") or ASYNC_LIMIT)
     rules = queue(
         options,
         # moby's default is 2^31 - 1 attempts

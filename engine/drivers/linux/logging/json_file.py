@@ -16,7 +16,8 @@ from engine.aggregates.values.logging.subject import file_attributes
 from engine.drivers.interfaces.logs import LogEntry
 from engine.drivers.interfaces.runtime import LogSpec
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
-from engine.gocompat import strconv as go
+from engine.gocompat import strconv
+from engine.gocompat.units import decimal_bytes
 
 BLOCK_BYTES = 1 << 16
 FIRST_LINE_BYTES_MAX = 1 << 18
@@ -30,9 +31,9 @@ def plan(log: LogSpec) -> dict[str, Any]:
     return {
         "driver": "json-file",
         "path": log.path,
-        "max_size": -1 if options.get("max-size", "-1") == "-1" else go.decimal_bytes(options["max-size"]),
+        "max_size": -1 if options.get("max-size", "-1") == "-1" else decimal_bytes(options["max-size"]),
         "max_files": int(options.get("max-file") or 1),
-        "compress": go.boolean(options.get("compress") or "false"),
+        "compress": strconv.boolean(options.get("compress") or "false"),
         "attrs": go_json(attributes) if attributes else b"",
     }
 

@@ -19,8 +19,9 @@ from engine.drivers.interfaces.runtime import LogSpec
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.supervisor.logs import local as writer
 from engine.errors import DriverError
-from engine.gocompat import strconv as go
+from engine.gocompat import strconv
 from engine.gocompat.rfc3339 import fixed_time_of
+from engine.gocompat.units import decimal_bytes
 
 MAX_SIZE_BYTES = 20 << 20
 MAX_FILES = 5
@@ -53,9 +54,9 @@ def _plan(path: str, options: Mapping[str, str], subject: LogSubject) -> dict[st
     return {
         "driver": "local",
         "path": path,
-        "max_size": go.decimal_bytes(options["max-size"]) if "max-size" in options else MAX_SIZE_BYTES,
+        "max_size": decimal_bytes(options["max-size"]) if "max-size" in options else MAX_SIZE_BYTES,
         "max_files": int(options.get("max-file", MAX_FILES)),
-        "compress": go.boolean(options.get("compress", "true")),
+        "compress": strconv.boolean(options.get("compress", "true")),
         "attrs": b"".join(_attribute(name, value) for name, value in attributes.items()),
     }
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from engine.aggregates.values.logging.servers import LogServer
-from engine.gocompat import strconv as go
+from engine.gocompat.units import binary_bytes
 
 LIMIT_BYTES = 256 << 10
 """In mode blocking, the container's output is not read while more than this is waiting."""
@@ -48,7 +48,7 @@ def queue(
     acks: bool = False,
 ) -> dict[str, Any]:
     lossy = options.get("mode") == "non-blocking"
-    ring = go.binary_bytes(options["max-buffer-size"]) if "max-buffer-size" in options else RING_BYTES
+    ring = binary_bytes(options["max-buffer-size"]) if "max-buffer-size" in options else RING_BYTES
     return {
         "limit": ring if lossy else LIMIT_BYTES,
         "lossy": lossy,

@@ -13,7 +13,7 @@ import msgspec
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.drivers.linux import libc
 from engine.errors import DriverError, ErrorKind
-from engine.gocompat import strconv
+from engine.gocompat.units import binary_bytes
 
 _VALID = ("type", "o", "device", "size")
 NO_QUOTAS = "quota size requested but no quota support"
@@ -78,7 +78,7 @@ def size_of(options: Mapping[str, str]) -> int:
     """Return the size limit of a volume in bytes; 0 for none. Raises DriverError(INVALID)."""
     text = options.get("size", "")
     try:
-        return strconv.binary_bytes(text) if text else 0
+        return binary_bytes(text) if text else 0
     except ValueError as error:
         raise _invalid(str(error)) from error
 

@@ -14,7 +14,8 @@ from engine.aggregates.values.logging.services import flag
 from engine.aggregates.values.logging.subject import LogSubject, attributes, tag
 from engine.drivers.linux.logging.shipper.bounded_http import BoundedHttp
 from engine.drivers.linux.logging.shipper.destination import Destination, DestinationError, LogRecord
-from engine.gocompat import strconv as go
+from engine.gocompat import strconv
+from engine.gocompat.duration import parse_duration
 
 _VARIABLE = "SPLUNK_LOGGING_DRIVER_POST_MESSAGES_"
 
@@ -32,8 +33,8 @@ class Splunk(Destination):
         label, extra = "" if options.get("tag") == "" else tag(subject), attributes(subject)
         self._fields = {name: value for name, value in (("tag", label), ("attrs", extra)) if value}
         self._prefix = "".join(f"{word} " for word in (label, *map("=".join, extra.items())) if word)
-        self.linger_s = go.duration_ns(os.environ.get(f"{_VARIABLE}FREQUENCY") or "1s") / 1e9
-        self.batch_records = max(go.integer(os.environ.get(f"{_VARIABLE}BATCH_SIZE") or "1000"), 1)
+        self.linger_s = parse_duration(os.environ.get(f"{_VARIABLE}FREQUENCY") or "1s") / 1e9
+        self.batch_records = max(strconv.integer(os.environ.get(f"{_VARIABLE}BATCH_SIZE") or "1000"), 1)
         verifies = not flag(options, "splunk-insecureskipverify")
         self._http = BoundedHttp(options.get("splunk-capath"), options.get("splunk-caname"), verifies=verifies)
 
