@@ -85,6 +85,8 @@ from engine.version import ENGINE_VERSION
 
 if TYPE_CHECKING:
     from engine.drivers.interfaces.swarm import SwarmDrivers
+    from engine.monitoring.metrics import Metrics
+    from engine.monitoring.traces import Tracer
 
 logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
@@ -146,7 +148,7 @@ async def _serve(
         answer_s = ANSWER_S if any(host.startswith("fd://") for host in config.hosts) else 0.0
         await nursery.start(partial(serve_api, grace_s=GRACE_S, answer_s=answer_s, tls=tls), engine.app, sockets)
         if metrics:
-            await nursery.start(_serve_readers, engine.metrics_app(), metrics)
+            await nursery.start(_serve_readers, engine.metrics_app(_load_metrics()), metrics)
         run_forever(nursery, "metrics for plugins", partial(_serve_collectors, engine))
         run_forever(nursery, "network diagnostics", partial(_serve_diagnostics, engine))
         trio.lowlevel.add_instrument(StallReporter())
@@ -164,7 +166,7 @@ async def _serve(
 
 async def _serve_collectors(engine: Engine) -> None:
     listener = await engine.until_plugin_collects()
-    await _serve_readers(engine.metrics_app(), [listener])
+    await _serve_readers(engine.metrics_app(_load_metrics()), [listener])
 
 
 async def _serve_diagnostics(engine: Engine) -> None:
@@ -176,14 +178,14 @@ async def _serve_diagnostics(engine: Engine) -> None:
         except ConfigError as error:
             logger.warning("no network diagnostics: %s", error)
         if not sockets:
-            await engine.next_reload.wait()
+            await engine.reloads.next.wait()
             continue
         logger.warning("network diagnostics listen on 127.0.0.1:%d, for every user of this host", port)
         with sockets[0]:
             async with trio.open_nursery() as nursery:
                 await nursery.start(_serve_readers, engine.diagnostic_app(), sockets)
                 while engine.config.network_diagnostic_port == port:
-                    await engine.next_reload.wait()
+                    await engine.reloads.next.wait()
                 nursery.cancel_scope.cancel()
 
 
@@ -247,7 +249,7 @@ async def _open_engine(config: DaemonConfig, id_map: IdMap | None, *, read_only:
     async with watches() as watching:
         logs = FileLogs(watching, clock=clock, limiter=trio.CapacityLimiter(4))
         drivers = _drivers(config, host, logs, id_map, read_only=read_only)
-        yield Engine(config, drivers, _host_profile(config, host, id_map), clock, entropy)
+        yield Engine(config, drivers, _host_profile(config, host, id_map), clock, entropy, load_tracer=_load_tracer)
 
 
 def _check_requirements(config: DaemonConfig) -> None:
@@ -367,6 +369,18 @@ def _swarm_drivers(
     return SwarmDrivers(networking.overlays(), LinuxMemoryFiles(config.exec_root, id_map), CsiStorage(plugins))
 
 
+def _load_metrics() -> type[Metrics]:
+    from engine.monitoring.metrics import Metrics
+
+    return Metrics
+
+
+def _load_tracer() -> type[Tracer]:
+    from engine.monitoring.traces import Tracer
+
+    return Tracer
+
+
 def _network_plugins(plugins: HostPlugins) -> NetworkPlugins:
     return RemoteNetworks(plugins)
 
@@ -437,10 +451,12 @@ def remapped(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
 
 @contextmanager
 def _roots_held(config: DaemonConfig, id_map: IdMap | None) -> Iterator[None]:
-    """See roots.held. Raises ConfigError."""
+    """See roots.locked. Raises ConfigError."""
     group = id_map.root[1] if id_map is not None else 0
     others = (config.pidfile, *(split_host(host)[1] for host in config.hosts))
-    with roots.held(config.data_root, config.exec_root, remapped_group=group, rootless=config.rootless, others=others):
+    with roots.locked(
+        config.data_root, config.exec_root, remapped_group=group, rootless=config.rootless, others=others
+    ):
         if id_map is not None:
             major, minor = os.uname().release.split(".")[:2]
             user_namespaces.check_host(config.data_root, id_map, (int(major), int(minor)))

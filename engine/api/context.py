@@ -261,7 +261,7 @@ class Drift(Protocol):
 class VolumeMounts(Protocol):
     """Mounts volumes with a device while they are in use."""
 
-    def looking(self, state: ContainerState) -> AbstractAsyncContextManager[None]:
+    def mounted(self, state: ContainerState) -> AbstractAsyncContextManager[None]:
         """Mount the volumes of a stopped container for the length of the block. Raises DriverError."""
         ...
 

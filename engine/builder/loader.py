@@ -19,7 +19,7 @@ from engine.concurrency.keyed_tasks import KeyedTasks, log_failure, retry_until_
 from engine.drivers.interfaces.build_trees import is_layer
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.context import EngineContext
-from engine.operations.image.facade import Images
+from engine.operations.image.manager import ImageManager
 
 if TYPE_CHECKING:
     from engine.builder.service import Builds
@@ -33,7 +33,9 @@ class Builder:
     """Call `recover` at the start, then start `run` in the root nursery. `processes.ended` must be called with the
     exits of steps."""
 
-    def __init__(self, context: EngineContext, images: Images, network: ContainerNetwork, guests: FindGuests) -> None:
+    def __init__(
+        self, context: EngineContext, images: ImageManager, network: ContainerNetwork, guests: FindGuests
+    ) -> None:
         self._context = context
         self._images = images
         self._trees = context.drivers.build_trees

@@ -30,7 +30,7 @@ from engine.llb.keys import Key, Selection
 from engine.llb.operations import Input, Platform
 from engine.llb.source_policy import PolicyRule
 from engine.operations.image.content.holds import Hold
-from engine.operations.image.transfers import first_failure
+from engine.operations.image.content.transfers import first_failure
 
 T = TypeVar("T")
 U = TypeVar("U")

@@ -34,8 +34,8 @@ from engine.dockerfile.interface import DOCKERFILE_VERSION
 from engine.errors import DriverError
 from engine.llb.operations import Platform as WirePlatform
 from engine.operations.context import EngineContext
-from engine.operations.image.facade import Images
-from engine.operations.image.transfers import first_failure
+from engine.operations.image.content.transfers import first_failure
+from engine.operations.image.manager import ImageManager
 from engine.planning.builder.cache_policy import Prune, Record
 from engine.planning.builder.requests import ArchiveBuild
 from engine.rpc.http2 import ByteStream, Stream
@@ -56,7 +56,12 @@ class Builds:
     """nursery: for the steps that several builds share. later: see StepProcesses."""
 
     def __init__(
-        self, context: EngineContext, images: Images, processes: StepProcesses, nursery: trio.Nursery, later: Later
+        self,
+        context: EngineContext,
+        images: ImageManager,
+        processes: StepProcesses,
+        nursery: trio.Nursery,
+        later: Later,
     ) -> None:
         trees, host_platform = context.drivers.build_trees, context.host_profile.platform
         self._context = context
@@ -76,7 +81,7 @@ class Builds:
             trees, self.sessions, context.drivers.registry, context.drivers.repositories, context.entropy
         )
         self.sources = Sources(context, images, self.content, self.sessions, remote)
-        self.exporters = Exporters(context, self.content, images.additions)
+        self.exporters = Exporters(context, self.content, images.registrar)
         self._steps = Steps(trees, self.processes, self.sessions)
         self.solver = Solver(context, trees, self.sources, self._steps, processes, nursery, parallel)
         self.frontend = Frontend(self.solver, self.sources, trees, context.clock)
@@ -206,7 +211,7 @@ class Builds:
             names=tuple(names),
             reference=reference or client_id,
         )
-        async with self.images.arrivals.held() as hold:
+        async with self.images.staging.hold() as hold:
             build = Build(begin.build_id, cause, settings, hold, progress)
             build.options, build.reference = options, begin.reference or begin.build_id
             await self._record(build, begin, is_recorded=is_recorded)

@@ -33,9 +33,8 @@ WELL, ILL, UNKNOWN = 0, 1, 2
 ANSWER_S = 120.0
 
 
-def main(arguments: Sequence[str]) -> int:
+def run(given: argparse.Namespace) -> int:
     """The exit status."""
-    given = _parser().parse_args(arguments)
     try:
         config = options.load(given)
         outcomes, conditions = _findings(config, given)
@@ -45,21 +44,6 @@ def main(arguments: Sequence[str]) -> int:
     print(report(outcomes, conditions, given))
     has_errors = any(condition.severity is Severity.ERROR for condition in conditions)
     return ILL if has_errors or any(outcome.error != "" for outcome in outcomes) else WELL
-
-
-def _parser() -> argparse.ArgumentParser:
-    """The doctor's own options first, then those that say which engine it is about."""
-    command = argparse.ArgumentParser(
-        prog=f"ishmaeld {COMMAND}",
-        usage=f"ishmaeld {COMMAND} [--repair] [--json] [OPTION OF THE ENGINE]...",
-        description="List what is wrong with the engine, and every difference between its log and the host.",
-        epilog="Name a running engine with DOCKER_HOST or -H, and a stopped one with its own options.",
-        allow_abbrev=False,
-    )
-    command.add_argument("--repair", action="store_true", help="make the host as the log says")
-    command.add_argument("--json", action="store_true", help="one JSON array instead of sentences")
-    options.add_engine_options(command, listed=("config-file", "host", "data-root", "exec-root", "rootless"))
-    return command
 
 
 class _Condition(msgspec.Struct, frozen=True, rename="pascal"):
@@ -86,7 +70,7 @@ def _findings(config: DaemonConfig, given: argparse.Namespace) -> Findings:
     if is_named_by_socket or (not config.userns_remap and _runs(config.data_root)):
         return _ask(unix_socket(config, given), repair=given.repair)
     reexec_if_rootless(config)
-    import trio  # Imported late: asking a running engine needs neither trio nor the engine.
+    import trio
 
     from engine import bootstrap
 

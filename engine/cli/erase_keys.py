@@ -14,20 +14,16 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from engine.config.daemon import DaemonConfig
+import trio
+
+from engine.entropy import SystemEntropy
 from engine.errors import DriverError
+from engine.eventlog.vault import Vault
 from engine.printable import printable
 
 
-def main(arguments: Sequence[str]) -> int:
+def run(given: argparse.Namespace) -> int:
     """Return the exit status: 0, 1 if a container has no key, 2 on failure."""
-    command = argparse.ArgumentParser(
-        prog="ishmaeld erase",
-        description="Destroy the keys of encrypted values (environment, exec arguments). Stop the engine first.",
-    )
-    command.add_argument("containers", nargs="+", metavar="CONTAINER", help="full container id")
-    command.add_argument("--data-root", default=DaemonConfig().data_root)
-    given = command.parse_args(arguments)
     root = Path(given.data_root)
     try:
         lock = _locked(root)
@@ -59,18 +55,13 @@ def _locked(root: Path) -> int:
 
 def _erase(root: Path, owners: Sequence[str]) -> list[str]:
     """Return the owners that had no key."""
-    import trio
-
-    from engine.entropy import SystemEntropy
-    from engine.eventlog.vault import Vault
-
     if not (root / "keys.db").exists():
         raise FileNotFoundError(f"there is no keys.db in {root}")
 
-    async def run() -> list[str]:
+    async def erase() -> list[str]:
         async with Vault(root / "keys.db", SystemEntropy()).running() as vault:
             known = set(vault.owners())
             await vault.erase(*known.intersection(owners))
             return [owner for owner in owners if owner not in known]
 
-    return trio.run(run)
+    return trio.run(erase)

@@ -5,11 +5,13 @@ bootstrap.py runs the engine. This module prints the reason if the start fails.
 
 from __future__ import annotations
 
+import argparse
 import gc
 import logging
 import sys
 from collections.abc import Callable, Sequence
 
+from engine.cli import subcommands
 from engine.cli.reexec import reexec_if_rootless
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
@@ -24,17 +26,12 @@ logger = logging.getLogger("ishmael")
 def main(arguments: Sequence[str] | None = None) -> int:
     """Return the exit status: 0, or 1 with the reason on standard error."""
     arguments = sys.argv[1:] if arguments is None else arguments
-    if arguments and arguments[0] == "doctor":
-        from engine.cli import doctor  # imported late: the engine's start does not need it
+    if arguments and not arguments[0].startswith("-"):
+        return _run_subcommand(subcommands.parser().parse_args(arguments))
+    return _run_engine(options.parser().parse_args(arguments))
 
-        return doctor.main(arguments[1:])
-    if arguments and arguments[0] == "erase":
-        from engine.cli import erase_keys  # imported late: the engine's start does not need it
 
-        return erase_keys.main(arguments[1:])
-    if arguments and arguments[0] in ("dry-run", "teardown", "import-docker", "restore", "restore-swarm"):
-        return _maintain(arguments[0], list(arguments[1:]))
-    given = options.parser().parse_args(arguments)
+def _run_engine(given: argparse.Namespace) -> int:
     if given.version:
         print(f"Ishmael version {ENGINE_VERSION}")
         return 0
@@ -61,17 +58,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
 
 
-def _maintain(command: str, arguments: list[str]) -> int:
-    from engine.cli import maintenance_options  # imported late: the engine's start does not need it
+def _run_subcommand(given: argparse.Namespace) -> int:
+    """Import the module of a subcommand, and run it. The engine's start needs none of these modules."""
+    if given.command == "doctor":
+        from engine.cli import doctor
 
-    given = maintenance_options.parser(command).parse_args(arguments)
+        return doctor.run(given)
+    if given.command == "erase":
+        from engine.cli import erase_keys
+
+        return erase_keys.run(given)
     try:
-        reexec_if_rootless(config := options.load(given))
+        config = options.load(given)
+        reexec_if_rootless(config)
         from engine.cli import maintenance
 
-        if command == "dry-run":
+        if given.command == "dry-run":
             _check_rules(config)
-        maintenance.run(command, given, config)
+        maintenance.run(given, config)
     except (ConfigError, OSError) as error:
         print(printable(str(error)), file=sys.stderr)
         return 1

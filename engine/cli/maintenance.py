@@ -28,19 +28,19 @@ from engine.projections.views import Views
 from engine.version import ENGINE_VERSION
 
 
-def run(name: str, given: argparse.Namespace, config: DaemonConfig) -> None:
+def run(given: argparse.Namespace, config: DaemonConfig) -> None:
     """Raises ConfigError."""
-    if name == "import-docker":
+    if given.command == "import-docker":
         import_docker(
             Path(given.root), unix_socket(config, given), Path(given.containerd_root) if given.containerd_root else None
         )
-    elif name == "restore":
+    elif given.command == "restore":
         config, id_map = bootstrap.remapped(config)
-        with roots.held(config.data_root, config.exec_root, remapped_group=id_map.root[1] if id_map else 0):
+        with roots.locked(config.data_root, config.exec_root, remapped_group=id_map.root[1] if id_map else 0):
             print("\n".join(restore(Path(given.backup), Path(config.data_root), force=given.force)))
-    elif name == "restore-swarm":
+    elif given.command == "restore-swarm":
         print("\n".join(map(printable, trio.run(_restore_swarm, given, config))))
-    elif name == "teardown":
+    elif given.command == "teardown":
         trio.run(bootstrap.teardown, config)
     else:
         print("\n".join(_dry_run(bootstrap.remapped(config)[0])))

@@ -298,29 +298,31 @@ OPTIONS: tuple[Option, ...] = (
 def parser() -> argparse.ArgumentParser:
     """Return the parser of the command line. Flags that were not given are missing in its result, so that `merge` can
     distinguish them from defaults."""
-    command = argparse.ArgumentParser(
+    return argparse.ArgumentParser(
         prog="ishmaeld",
         usage="ishmaeld [OPTION]...",
         allow_abbrev=False,
         description="Run the engine. It takes dockerd's options, and the same keys in daemon.json.",
         epilog=COMMANDS,
         formatter_class=argparse.RawDescriptionHelpFormatter,
+        parents=[engine_options()],
     )
-    add_engine_options(command)
-    return command
 
 
-def add_engine_options(command: argparse.ArgumentParser, listed: Collection[str] | None = None) -> None:
-    """Add the engine's options to a parser.
+def engine_options(listed: Collection[str] | None = None) -> argparse.ArgumentParser:
+    """Return a parent parser with the engine's options.
 
     Args:
-        listed: The flags, without dashes, that `--help` lists. None for all that are implemented.
+        listed: The flags, without dashes, that a subcommand's `--help` lists after its own options. None for all that
+            are implemented.
     """
+    parent = argparse.ArgumentParser(add_help=False)
+    group = parent if listed is None else parent.add_argument_group("options of the engine")
 
     def add(*names: str, about: str, **settings: Any) -> None:
         is_listed = listed is None or names[-1].removeprefix("--") in listed
         settings.setdefault("default", argparse.SUPPRESS)
-        command.add_argument(*names, help=about if is_listed else argparse.SUPPRESS, **settings)
+        group.add_argument(*names, help=about if is_listed else argparse.SUPPRESS, **settings)
 
     add("--config-file", default=DEFAULT_CONFIG_FILE, about="daemon.json")
     add("--validate", action="store_true", default=False, about="check the configuration and exit")
@@ -337,6 +339,7 @@ def add_engine_options(command: argparse.ArgumentParser, listed: Collection[str]
             add(*names, dest=option.flag, metavar=option.kind.name, about=shown)
         else:
             add(*names, dest=option.flag, action="append", metavar=option.kind.name, about=shown)
+    return parent
 
 
 def load(arguments: argparse.Namespace) -> DaemonConfig:

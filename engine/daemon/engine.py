@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import trio
 from msgspec.structs import replace
@@ -27,17 +27,18 @@ from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.api.app import authorization, create_app
 from engine.api.context import ApiContext
-from engine.api.http.app import EngineApp
+from engine.api.http.app import EngineApp, Middleware
 from engine.api.operations.create_container import NewContainer, erased_on_failure
 from engine.api.operations.disk_usage import Sizes
 from engine.api.operations.stats_sampler import Sampling
 from engine.clock import Clock
 from engine.concurrency.bulkhead import Bulkhead, run_forever
+from engine.concurrency.waiting import Notifier
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
 from engine.daemon.daemon_events import DaemonEventRecorder
 from engine.daemon.disk_watch import watch_disk
-from engine.daemon.nri import NriService
+from engine.daemon.nri import NriManager
 from engine.daemon.reactors import Reactors
 from engine.daemon.roots import engine_id
 from engine.drivers.interfaces.drivers import Drivers
@@ -49,10 +50,11 @@ from engine.eventlog.disk_space import require_room
 from engine.eventlog.salvage import ReadOnlyLog, salvage
 from engine.eventlog.vault import Vault
 from engine.eventlog.write.application import Application
-from engine.monitoring.service import start_tracing, start_webhooks
-from engine.operations.container.networking.joins import spec_of
+from engine.monitoring.network_diagnostics import diagnostic_app
+from engine.monitoring.startup import start_tracing, start_webhooks
 from engine.operations.context import EngineContext
 from engine.operations.host_profile import HostProfile
+from engine.operations.network.joins import spec_of
 from engine.planning.container.create import Request
 from engine.planning.swarm.membership import AddressRequest
 from engine.projections.containers import Containers
@@ -70,6 +72,10 @@ from engine.reactors.container.reactor import SURVIVORS_S
 from engine.reactors.container.shutdown import stop_containers
 from engine.version import ENGINE_VERSION
 
+if TYPE_CHECKING:
+    from engine.monitoring.metrics import Metrics
+    from engine.monitoring.traces import Tracer
+
 logger = logging.getLogger("ishmael")
 BOOT_S_MAX = 10.0
 """After this time the API answers, although containers are still being started by their restart policies."""
@@ -81,8 +87,8 @@ class Engine:
     """Everything except listening. `async with Engine(config, drivers, ...).running() as engine:`"""
 
     app: EngineApp
-    metrics_app: Callable[[], EngineApp]
-    """Counting begins with the first call."""
+    metrics_app: Callable[[type[Metrics]], EngineApp]
+    """Takes the collector's class, which bootstrap.py imports at first use. Counting begins with the first call."""
     reactor_context: EngineContext
     conditions: ConditionMonitor
     config: DaemonConfig
@@ -93,15 +99,24 @@ class Engine:
     """Keeps attached clients connected to their containers when the API ends."""
 
     def __init__(
-        self, config: DaemonConfig, drivers: Drivers, host_profile: HostProfile, clock: Clock, entropy: Entropy
+        self,
+        config: DaemonConfig,
+        drivers: Drivers,
+        host_profile: HostProfile,
+        clock: Clock,
+        entropy: Entropy,
+        *,
+        load_tracer: Callable[[], type[Tracer]] | None = None,
     ) -> None:
         self.config = config
         self._drivers = drivers
         self._host_profile = host_profile
         self._clock = clock
         self._entropy = entropy
-        self.next_reload = trio.Event()
-        """Set and replaced by each reload that succeeds."""
+        self._load_tracer = load_tracer
+        self._tracing: tuple[Middleware, ...] = ()
+        self.reloads = Notifier()
+        """Notified by each reload that succeeds."""
         self.leave_clients_attached = drivers.leave_clients_attached
 
     @asynccontextmanager
@@ -160,21 +175,18 @@ class Engine:
         self._context = self._make_context(nursery)
         await self._configure_nri()
         self.app = create_app(self._context)
-        self._tracing = start_tracing(self.reactor_context, nursery, os.environ)
+        if self._load_tracer is not None:
+            self._tracing = start_tracing(self.reactor_context, nursery, os.environ, self._load_tracer)
         self.app.middleware = self._tracing + await authorization(self._context, self.config)
         self.metrics_app = cache(partial(self._begin_metrics, nursery, trio.current_time() - self._began))
 
-    def _begin_metrics(self, nursery: trio.Nursery, recovery_s: float) -> EngineApp:
-        from engine.monitoring.metrics import Metrics
-
+    def _begin_metrics(self, nursery: trio.Nursery, recovery_s: float, metrics_class: type[Metrics]) -> EngineApp:
         probes = self._reactors.containers.health
         after = self._first_position if self.config.metrics_addr else self.reactor_context.application.position
-        return Metrics(self._context, self.reactor_context, probes, recovery_s).observe(self.app, nursery, after)
+        return metrics_class(self._context, self.reactor_context, probes, recovery_s).observe(self.app, nursery, after)
 
     def diagnostic_app(self) -> EngineApp:
         """Return the application for `--network-diagnostic-port`."""
-        from engine.monitoring.network_diagnostics import diagnostic_app
-
         swarm = self._reactors.swarm
         return diagnostic_app(lambda: swarm.router.in_force if swarm.router is not None else None)
 
@@ -331,12 +343,11 @@ class Engine:
             if isinstance(error, Exception):  # a cancellation ends the engine, and the plugins with it
                 await self._configure_nri()
             raise
-        self.next_reload.set()
-        self.next_reload = trio.Event()
+        self.reloads.notify()
 
     async def _configure_nri(self) -> None:
         if self._context.nri is None and self.config.nri_opts.enable and self._drivers.nri and not self.damage:
-            self._context.nri = NriService(self._context, self._drivers.nri())
+            self._context.nri = NriManager(self._context, self._drivers.nri())
         if self._context.nri is not None:
             await self._context.nri.configure(self.config.nri_opts)
 

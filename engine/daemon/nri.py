@@ -36,7 +36,7 @@ class _Task:
             pass
 
 
-class NriService:
+class NriManager:
     """See `ContainerAdjuster`."""
 
     def __init__(self, context: ApiContext, plugins: NriPlugins) -> None:

@@ -20,10 +20,10 @@ from engine.drivers.interfaces.runtime import Exit
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext
-from engine.operations.image.facade import Images
-from engine.operations.plugin.manager import PluginService
-from engine.reactors.container.group import ContainerService
-from engine.reactors.network.group import NetworkService
+from engine.operations.image.manager import ImageManager
+from engine.operations.plugin.manager import PluginManager
+from engine.reactors.container.group import ContainerReactorGroup
+from engine.reactors.network.group import NetworkReactorGroup
 from engine.reactors.recovery.drift import Drift
 from engine.reactors.recovery.inspectors import LeaseInspector, ProcessInspector, StorageInspector
 from engine.reactors.recovery.reconcile import Reconcile
@@ -50,15 +50,15 @@ class Reactors:
         """describe_node, create: see `TaskSupport`."""
         self._context = context
         self.mounts = VolumeMounts(context)
-        self.images = Images(context)
+        self.images = ImageManager(context)
         network = ContainerNetwork(context)
         self.builds = Builder(context, self.images, network, lambda: self.swarm.guests)
-        self.plugins = PluginService(context, self.images.host_platform)
+        self.plugins = PluginManager(context, self.images.host_platform)
         self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), self._other_processes)
         self.reconcile = Reconcile(context, network, self.drift)
-        self.networks = NetworkService(context, network, self.reconcile.unrestored)
+        self.networks = NetworkReactorGroup(context, network, self.reconcile.unrestored)
         self.volumes = VolumeReactor(context, self.mounts)
-        self.containers = ContainerService(context, network, self.mounts, self._other_ended)
+        self.containers = ContainerReactorGroup(context, network, self.mounts, self._other_ended)
         support = TaskSupport(
             create=create, images=self.images, network=network, plugins=self.plugins, describe=describe_node
         )

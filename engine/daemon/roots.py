@@ -61,7 +61,7 @@ _ENGINE_ID = regexp.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 @contextlib.contextmanager
-def held(
+def locked(
     data_root: str, exec_root: str, *, remapped_group: int = 0, rootless: bool = False, others: Sequence[str] = ()
 ) -> Iterator[None]:
     """Create both roots if necessary, check that they are the engine's, restrict their permissions, and lock them until

@@ -39,11 +39,11 @@ from engine.eventlog.vault import Vault
 from engine.eventlog.write.application import Application
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext
-from engine.operations.image.facade import Images
+from engine.operations.image.manager import ImageManager
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
-from engine.projections.images import Images as ImagesView
+from engine.projections.images import Images
 from engine.projections.networks import Networks as NetworksView
 from engine.projections.views import Views
 from engine.projections.volumes import Volumes as VolumesView
@@ -261,7 +261,12 @@ class TestEngine:
     __test__ = False
 
     def __init__(
-        self, data_root: Path, reactor_context: EngineContext, storage: LinuxStorage, service: Images, drivers: Any
+        self,
+        data_root: Path,
+        reactor_context: EngineContext,
+        storage: LinuxStorage,
+        service: ImageManager,
+        drivers: Any,
     ) -> None:
         self.data_root = data_root
         self.reactor_context = reactor_context
@@ -302,7 +307,7 @@ class TestEngine:
 def empty_views() -> Views:
     return Views(
         containers=Containers(),
-        images=ImagesView(),
+        images=Images(),
         networks=NetworksView(),
         volumes=VolumesView(),
         execs=Execs(),
@@ -350,7 +355,7 @@ async def running_engine(
             config=config,
             engine_id="host",
         )
-        service = Images(reactor_context, retry_step_s=0.0)
+        service = ImageManager(reactor_context, retry_step_s=0.0)
         engine = TestEngine(data_root, reactor_context, storage, service, drivers)
         if prepare is not None:
             await prepare(engine)

@@ -32,8 +32,8 @@ from engine.drivers.interfaces.build_trees import Part, Tree, is_layer
 from engine.drivers.interfaces.storage import ImportedLayer
 from engine.errors import DriverError, ErrorKind
 from engine.operations.context import EngineContext
-from engine.operations.image.additions import Additions
 from engine.operations.image.pull import add_image, check_config
+from engine.operations.image.registrar import ImageRegistrar
 
 QUICK_STEP_NS = SECOND_NS // 5
 """A step that took less time has written so little that starting a worker would be much of the cost of packing it."""
@@ -66,11 +66,11 @@ class Packed(msgspec.Struct, frozen=True, kw_only=True):
 class Exporters:
     """All methods raise DriverError or Rejected."""
 
-    def __init__(self, context: EngineContext, content: Content, additions: Additions) -> None:
+    def __init__(self, context: EngineContext, content: Content, registrar: ImageRegistrar) -> None:
         self._context = context
         self._trees = context.drivers.build_trees
         self._content = content
-        self._additions = additions
+        self._registrar = registrar
 
     async def to_image(
         self,
@@ -95,7 +95,7 @@ class Exporters:
             with shown.action(f"writing image {add.image_id}"):
                 build.images.append(add.image_id)
                 done = ReportBuildFinished(build_id=build.build_id, at=add.at, images=tuple(build.images))
-                await self._additions.add(add, cause=build.cause, names=names, also=(done,) if is_last else ())
+                await self._registrar.add(add, cause=build.cause, names=names, also=(done,) if is_last else ())
             shown.done(f"naming to {name}" for name in names)
         return add.image_id
 

@@ -26,8 +26,8 @@ from engine.clock import SECOND_NS
 from engine.drivers.interfaces.build_trees import is_layer
 from engine.drivers.interfaces.storage import LoadedLayer, SavedImage, SavedIndex
 from engine.gocompat.rfc3339 import fixed_time_of
-from engine.operations.image.additions import Belonging
 from engine.operations.image.push_targets import Target
+from engine.operations.image.registrar import SourceIndex
 from engine.planning.image.requests import PushRequest
 
 DIGEST, CONFIG_DIGEST = "containerimage.digest", "containerimage.config.digest"
@@ -107,14 +107,16 @@ class ImageOutput:
 
     async def _store(self, layout: Layout, packed: Sequence[Packed], shown: Shown) -> None:
         """All platforms are added in one transaction. The names belong to the one that fits the host best."""
-        build, additions = self._build, self._builds.images.additions
+        build, registrar = self._build, self._builds.images.registrar
         adds = [await self._builds.exporters.stacked(build, one) for one in packed]
         if layout.index is None and self._is_special:
             adds = [replace(adds[0], manifest=layout.top, layers=with_blobs(adds[0].layers, layout.images[0].layers))]
-        best = min(range(len(adds)), key=lambda number: additions.rank(adds[number].platform))
-        belonging = Belonging(index=layout.top, manifest=layout.manifests[best], manifests={}) if layout.index else None
+        best = min(range(len(adds)), key=lambda number: registrar.rank(adds[number].platform))
+        source_index = (
+            SourceIndex(index=layout.top, manifest=layout.manifests[best], manifests={}) if layout.index else None
+        )
         first = [command for number, add in enumerate(adds) for command in self._commands(layout, number, add)]
-        await additions.add(adds[best], cause=build.cause, names=self._names, first=first, belonging=belonging)
+        await registrar.add(adds[best], cause=build.cause, names=self._names, first=first, source_index=source_index)
         build.images += [add.image_id for add in adds]
         shown.done(f"naming to {name}" for name in self._names)
         states = [

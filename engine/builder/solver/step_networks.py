@@ -25,9 +25,9 @@ from engine.aggregates.values.network.endpoints import Endpoint
 from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
 from engine.drivers.interfaces.network import Join
 from engine.errors import Reason, Rejected
-from engine.operations.container.networking.joins import joins, needs_gateway
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.context import EngineContext
+from engine.operations.network.joins import joins, needs_gateway
 
 if TYPE_CHECKING:
     from engine.reactors.swarm.agent.attachments import Guests
@@ -106,9 +106,9 @@ class StepNetworks:
     async def _connect(self, step_id: ContainerID, netns_fd: int, hostname: str, undo: AsyncExitStack) -> None:
         context, shared, container = self._context, self._shared, CONTAINER.initial(step_id)
         for endpoint in filter(shared.has_plugins, self._endpoints(step_id)):
-            await shared.plugged.attach(container, endpoint, netns_fd, f"step:{step_id}")
+            await shared.plugin_networks.attach(container, endpoint, netns_fd, f"step:{step_id}")
         if needs_gateway(self._joins(step_id, hostname)):
-            await self._allocate(step_id, await shared.plugged.gateway(), EndpointConfig(), undo)
+            await self._allocate(step_id, await shared.plugin_networks.gateway(), EndpointConfig(), undo)
         endpoints = self._endpoints(step_id)
         await shared.join(container, netns_fd, self._joins(step_id, hostname))
         await shared.balance(netns_fd, endpoints)

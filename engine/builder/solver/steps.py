@@ -49,7 +49,7 @@ from engine.llb.operations import (
     Security,
     Sharing,
 )
-from engine.operations.image.transfers import first_failure
+from engine.operations.image.content.transfers import first_failure
 
 SHM_BYTES = 64 << 20
 HOST_NETWORK, INSECURE = "network.host", "security.insecure"

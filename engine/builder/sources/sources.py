@@ -32,7 +32,7 @@ from engine.llb.operations import NONE, Copy, FileAction, Source
 from engine.llb.operations import Platform as WirePlatform
 from engine.llb.source_policy import NotAnImageError
 from engine.operations.context import EngineContext
-from engine.operations.image.facade import Images
+from engine.operations.image.manager import ImageManager
 from engine.operations.image.pull import check_config
 from engine.planning.image.requests import PullRequest
 from engine.printable import without_credentials
@@ -60,7 +60,7 @@ class Sources:
     def __init__(
         self,
         context: EngineContext,
-        images: Images,
+        images: ImageManager,
         content: Content,
         sessions: Sessions,
         remote: RemoteSources,

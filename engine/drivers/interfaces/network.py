@@ -5,6 +5,7 @@ The driver allocates nothing: addresses and ports come from the log (aggregates/
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
@@ -15,6 +16,18 @@ from engine.aggregates.values.network.drivers import NetworkDriver
 from engine.aggregates.values.network.endpoint_options import DEFAULT_PREFIX
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.network.interfaces import HostInterface
+from engine.errors import DriverError
+
+
+class PortInUseError(DriverError):
+    """Another process listens on a host port that is to be published."""
+
+    def __init__(self, port: PublishedPort, message: str) -> None:
+        super().__init__("join", message, errno=errno.EADDRINUSE, retriable=True)
+        self.port = port
+
+    def again(self) -> PortInUseError:
+        return PortInUseError(self.port, self.message)
 
 
 class NetworkSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -74,7 +74,7 @@ class VolumeMounts:
             logger.warning("volume %s stays mounted: its unmounting takes too long", volume.name)
 
     @asynccontextmanager
-    async def looking(self, state: ContainerState) -> AsyncIterator[None]:
+    async def mounted(self, state: ContainerState) -> AsyncIterator[None]:
         """Mount the volumes of a stopped container during the block. Raises DriverError."""
         names = self.with_device(state)
         self._lookers.update(names)

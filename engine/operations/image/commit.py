@@ -33,24 +33,24 @@ from engine.drivers.interfaces.storage import ImportedLayer
 from engine.errors import Reason, Rejected
 from engine.gocompat.rfc3339 import fixed_time_of
 from engine.operations.context import EngineContext
-from engine.operations.image.additions import Additions
-from engine.operations.image.content.arrivals import Arrivals
 from engine.operations.image.content.holds import Hold
+from engine.operations.image.content.staging import StagingArea
+from engine.operations.image.content.transfers import NAME, first_failure
 from engine.operations.image.pull import add_image, check_config
-from engine.operations.image.transfers import NAME, first_failure
+from engine.operations.image.registrar import ImageRegistrar
 
 EMPTY_TAR = DiffID("sha256:5f70bf18a086007016e948b04aed3b82103a36bea41755b6cddfaf10ace3c6ef")
 """1,024 zeros: a container without changes adds a step to the history, but no layer."""
 
 
 class Commits:
-    def __init__(self, context: EngineContext, additions: Additions, arrivals: Arrivals) -> None:
+    def __init__(self, context: EngineContext, registrar: ImageRegistrar, staging: StagingArea) -> None:
         self._context = context
         self._rootfs = context.drivers.rootfs
         self._blobs = context.drivers.blobs
         self._layers = context.drivers.layers
-        self._additions = additions
-        self._arrivals = arrivals
+        self._registrar = registrar
+        self._staging = staging
 
     async def recover(self) -> None:
         """At the start, report interrupted commits as failed, and thaw their containers."""
@@ -78,7 +78,7 @@ class Commits:
         reactor = Cause(actor=f"reactor:{NAME}", correlation=cause.correlation, causation=f"@{begun.position}")
         try:
             await self._frozen(state)
-            async with self._arrivals.held() as hold:
+            async with self._staging.hold() as hold:
                 image_id = await self._made(state, parent, config, request, commit_id, hold, reactor)
         except BaseException as error:
             failure = first_failure(error)
@@ -154,7 +154,7 @@ class Commits:
             comment=request.comment,
         )
         names = (request.reference,) if request.reference is not None else ()
-        await self._additions.add(add, cause=cause, names=names, also=(done,))
+        await self._registrar.add(add, cause=cause, names=names, also=(done,))
         return add.image_id
 
     async def _stacked(self, parent: ImageState, written: ImportedLayer, hold: Hold) -> tuple[ImageLayer, ...]:

@@ -26,13 +26,13 @@ from engine.drivers.interfaces.storage import LoadedImage, LoadedLayer
 from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image import progress as messages
-from engine.operations.image.additions import Additions, Belonging
-from engine.operations.image.content.arrivals import Arrivals
 from engine.operations.image.content.holds import Hold, Holds
 from engine.operations.image.content.layers import Emit, WantedLayer, progress_of, wanted_layers
 from engine.operations.image.content.leases import needless
+from engine.operations.image.content.staging import StagingArea
+from engine.operations.image.content.transfers import Transfer, recorded_transfer
 from engine.operations.image.pull import add_image, check_config
-from engine.operations.image.transfers import Transfer, recorded_transfer
+from engine.operations.image.registrar import ImageRegistrar, SourceIndex
 from engine.planning.image.requests import ImportRequest, LoadRequest
 
 Work = Callable[[Hold, Transfer], Awaitable[tuple[ImageID, ...]]]
@@ -51,14 +51,14 @@ class Arrived(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Loads:
-    def __init__(self, context: EngineContext, additions: Additions, holds: Holds, arrivals: Arrivals) -> None:
+    def __init__(self, context: EngineContext, registrar: ImageRegistrar, holds: Holds, staging: StagingArea) -> None:
         self._context = context
         self._archives = context.drivers.archives
         self._blobs = context.drivers.blobs
         self._layers = context.drivers.layers
-        self._additions = additions
+        self._registrar = registrar
         self._holds = holds
-        self._arrivals = arrivals
+        self._staging = staging
 
     async def load(
         self, archive: AsyncIterator[bytes], request: LoadRequest, emit: Emit, cause: Cause
@@ -87,7 +87,7 @@ class Loads:
             await hold.add((image.config.digest,))
             await self._blobs.ingest(_once(body), image.config.digest)
             add = await self._unpacked(image, hold, transfer, _silent, origin="import")
-            await self._additions.add(add, cause=transfer.cause, names=image.names)
+            await self._registrar.add(add, cause=transfer.cause, names=image.names)
             return (add.image_id,)
 
         return (await self._transfer("import", str(request.reference or ""), work, cause))[0]
@@ -95,7 +95,7 @@ class Loads:
     async def _transfer(self, kind: str, reference: str, work: Work, cause: Cause) -> tuple[ImageID, ...]:
         """Run `work` between its intent and its outcome in the log."""
         async with recorded_transfer(self._context, kind, reference, cause, kept=False) as transfer:
-            async with self._arrivals.held() as hold:
+            async with self._staging.hold() as hold:
                 images = await work(hold, transfer)
             with trio.CancelScope(shield=True):
                 done = ReportTransferDone(transfer_id=transfer.transfer_id, images=images)
@@ -141,19 +141,19 @@ class Loads:
                     f"The image {name.familiar} already exists, renaming the old one with ID {owner} to empty string"
                 )
                 await emit(messages.stream(moved + "\n"))
-        belonging = await self._belonging(image)
-        await self._additions.add(add, cause=cause, names=image.names, belonging=belonging)
+        source_index = await self._source_index(image)
+        await self._registrar.add(add, cause=cause, names=image.names, source_index=source_index)
         for name in fresh:
             await emit(messages.stream(f"Loaded image: {name.familiar}\n"))
         if not image.names:
             await emit(messages.stream(f"Loaded image ID: {add.image_id}\n"))
 
-    async def _belonging(self, image: Arrived) -> Belonging | None:
+    async def _source_index(self, image: Arrived) -> SourceIndex | None:
         if image.index is None or image.manifest is None:
             return None
         parsed = parse_manifest(await self._blobs.read(image.index.digest), image.index.media_type)
         assert isinstance(parsed, ImageIndex), "the archive's driver found images in it"
-        return Belonging(
+        return SourceIndex(
             index=image.index,
             manifest=image.manifest,
             manifests={entry.descriptor.digest: entry.descriptor for entry in parsed.entries},

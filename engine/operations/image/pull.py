@@ -32,12 +32,12 @@ from engine.drivers.interfaces.registry import RemoteManifest
 from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image import progress
-from engine.operations.image.additions import Additions, Belonging
 from engine.operations.image.content.downloads import Downloads
 from engine.operations.image.content.holds import Hold, Holds
 from engine.operations.image.content.layers import LayerFetch, wanted_layers
 from engine.operations.image.content.leases import superseded
-from engine.operations.image.transfers import Transfer, recorded_transfer
+from engine.operations.image.content.transfers import Transfer, recorded_transfer
+from engine.operations.image.registrar import ImageRegistrar, SourceIndex
 from engine.planning.image.requests import PullRequest
 
 Emit = Callable[[object], Awaitable[None]]
@@ -53,10 +53,10 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
     manifest: Manifest
 
     @property
-    def belonging(self) -> Belonging | None:
+    def source_index(self) -> SourceIndex | None:
         if self.index is None:
             return None
-        return Belonging(
+        return SourceIndex(
             index=replace(self.top.descriptor, media_type=self.index.media_type),
             manifest=replace(self.remote.descriptor, media_type=self.manifest.media_type),
             manifests={entry.descriptor.digest: entry.descriptor for entry in self.index.entries},
@@ -64,13 +64,13 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pulls:
-    def __init__(self, context: EngineContext, downloads: Downloads, additions: Additions, holds: Holds) -> None:
+    def __init__(self, context: EngineContext, downloads: Downloads, registrar: ImageRegistrar, holds: Holds) -> None:
         self._context = context
         self._registry = context.drivers.registry
         self._blobs = context.drivers.blobs
         self._layers = context.drivers.layers
         self._downloads = downloads
-        self._additions = additions
+        self._registrar = registrar
         self._holds = holds
         self._host = context.host_profile.platform
 
@@ -117,16 +117,16 @@ class Pulls:
                 platform = request.platform or self._host
                 base = BaseImage(reference=str(reference), platform=platform, digest=digest, fetched_at=image.at)
                 also.insert(0, RecordBaseImage(image_id=image_id, base=base))
-            await self._additions.add(
+            await self._registrar.add(
                 image,
                 cause=transfer.cause,
                 names=() if request.is_base or reference.digest else (reference,),
                 repository_digests=() if request.is_base else (replace(repository, digest=digest),),
                 also=also,
-                belonging=resolved.belonging,
+                source_index=resolved.source_index,
             )
             if ended:
-                self._holds.look_again()  # an earlier attempt may have fetched content that this one did not need
+                self._holds.request_collection()  # an earlier attempt may have fetched other content
         await emit(progress.status(f"Digest: {digest}"))
         return image_id, fresh
 

@@ -25,12 +25,12 @@ from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image import progress
-from engine.operations.image.content.arrivals import Arrivals
 from engine.operations.image.content.compression import Compression
 from engine.operations.image.content.holds import Hold
+from engine.operations.image.content.staging import StagingArea
+from engine.operations.image.content.transfers import recorded_transfer
 from engine.operations.image.content.uploads import LayerPush, Uploads
 from engine.operations.image.push_targets import Target, Targets
-from engine.operations.image.transfers import recorded_transfer
 from engine.planning.image.requests import PushRequest
 
 Emit = Callable[[object], Awaitable[None]]
@@ -47,14 +47,14 @@ class _Sending(msgspec.Struct, frozen=True, kw_only=True):
 
 class Pushes:
     def __init__(
-        self, context: EngineContext, uploads: Uploads, targets: Targets, compression: Compression, arrivals: Arrivals
+        self, context: EngineContext, uploads: Uploads, targets: Targets, compression: Compression, staging: StagingArea
     ) -> None:
         self._context = context
         self._uploads = uploads
         self._blobs = uploads.blobs
         self._targets = targets
         self._compression = compression
-        self._arrivals = arrivals
+        self._staging = staging
 
     async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Target | None = None) -> None:
         """Push a tag, or without one every tag of the repository. built: what a build holds; it is pushed instead,
@@ -67,7 +67,7 @@ class Pushes:
         repository = replace(reference, tag="", digest="")
         async with recorded_transfer(self._context, "push", str(reference), cause) as transfer:
             await emit(progress.status(f"The push refers to repository [{repository}]"))
-            async with self._arrivals.held() as hold:
+            async with self._staging.hold() as hold:
                 sending = _Sending(
                     layers=LayerPush(self._uploads, repository, request.credentials, emit),
                     credentials=request.credentials,

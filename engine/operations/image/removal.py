@@ -13,7 +13,6 @@ import trio
 
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause
-from engine.aggregates.image import content
 from engine.aggregates.image.image import ImageState, ImageStatus, ReportImageRemoved
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.concurrency.bulkhead import Bulkhead
@@ -21,8 +20,8 @@ from engine.concurrency.keyed_tasks import RETRY_S_MAX, KeyedTasks, log_failure
 from engine.operations.context import EngineContext, follow_states
 from engine.operations.image.content.discards import Discards
 from engine.operations.image.content.holds import Holds
-from engine.operations.image.content.leases import release, transfers
-from engine.operations.image.transfers import NAME
+from engine.operations.image.content.leases import release, used
+from engine.operations.image.content.transfers import NAME
 
 LEASES_LOOKED_AT_S = 600.0
 
@@ -95,7 +94,7 @@ class Collector:
         while True:
             await self._tried(partial(self.expire, self._context.clock.now_ns()), "leases are not released")
             with trio.move_on_after(LEASES_LOOKED_AT_S) as waiting:
-                await self._holds.stale()
+                await self._holds.wait_until_collection_is_due()
             if not waiting.cancelled_caught:
                 await self._tried(partial(self.collect, "the end of a transfer"), "what nothing needs stays")
 
@@ -103,7 +102,7 @@ class Collector:
         """Execute the operation. After a DriverError, look for the remaining content again."""
         if not await log_failure(verb, trouble):
             await trio.sleep(RETRY_S_MAX)
-            self._holds.look_again()
+            self._holds.request_collection()
 
     async def expire(self, now_ns: int) -> None:
         if await self._release("nobody tried again", until_ns=now_ns):
@@ -139,9 +138,3 @@ class Collector:
     async def _release(self, reason: str, until_ns: int | None = None) -> int:
         cause = Cause(actor=f"reactor:{NAME}", correlation="leases")
         return await release(self._context, reason, cause, until_ns=until_ns)
-
-
-def used(context: EngineContext, without: str = "") -> tuple[frozenset[Digest], frozenset[ChainID]]:
-    """Return the blobs and layers that images, containers and leases need. without: an image that is ignored."""
-    images = (image for image in context.views.images if image.image_id != without)
-    return content.used(images, context.views.containers, transfers(context))

@@ -30,10 +30,10 @@ from engine.concurrency.keyed_tasks import log_failure
 from engine.drivers.interfaces.network import Join
 from engine.drivers.interfaces.network_plugins import GLOBAL_SPACE, MAC_OPTION, EndpointOptions, IpamDriver
 from engine.errors import DriverError, Reason, Rejected
-from engine.operations.container.networking.joins import NO_WISH, joins, spec_of
 from engine.operations.context import EngineContext
 from engine.operations.network.grants import NAME, Grants
 from engine.operations.network.ipam_requests import IpamRequests
+from engine.operations.network.joins import DEFAULT_ATTACHMENT, joins, spec_of
 from engine.operations.network.local_networks import LocalNetworks
 from engine.planning.network.create import taken_subnets
 from engine.planning.transactions import add_gateway
@@ -182,7 +182,7 @@ class PluginNetworks:
 
 def _attachment(state: ContainerState, endpoint: Endpoint) -> NetworkAttachment:
     requests = (*state.connecting, *state.networks)
-    return next((request for request in requests if request.network_id == endpoint.network_id), NO_WISH)
+    return next((request for request in requests if request.network_id == endpoint.network_id), DEFAULT_ATTACHMENT)
 
 
 def _config(state: ContainerState, endpoint: Endpoint) -> EndpointConfig:

@@ -39,7 +39,7 @@ logger = logging.getLogger("ishmael.plugins")
 _UNSUPPORTED = frozenset({"secretprovider"})
 
 
-class PluginService:
+class PluginManager:
     """`recover` comes before the engine's recovery, which would take the processes for strays."""
 
     def __init__(self, context: EngineContext, platform: Platform) -> None:

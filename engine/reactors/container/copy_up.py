@@ -34,7 +34,7 @@ class CopyUpHandler:
         state = self._context.container(effect.container_id)
         error = ""
         try:
-            async with self._mounts.looking(state):
+            async with self._mounts.mounted(state):
                 await self._fill(state)
         except DriverError as failure:
             error = failure.message

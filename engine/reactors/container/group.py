@@ -21,7 +21,7 @@ from engine.reactors.container.start import StartHandler
 from engine.reactors.container.stop import StopHandler
 
 
-class ContainerService:
+class ContainerReactorGroup:
     """Run after reconciliation."""
 
     def __init__(

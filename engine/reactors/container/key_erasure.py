@@ -21,6 +21,7 @@ from engine.aggregates.network.network import (
 )
 from engine.aggregates.volume import VolumeCreated, VolumeRemoved
 from engine.concurrency.bulkhead import run_forever
+from engine.concurrency.waiting import Notifier
 from engine.errors import DriverError
 from engine.operations.context import EngineContext, follow_log
 
@@ -35,7 +36,7 @@ class KeyReactor:
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._doomed: set[str] = set()
-        self._more = trio.Event()
+        self._more = Notifier()
         self._volume_owners: dict[str, str] = {}
         """The owner of the key of each volume that has one."""
         self._network_owners: dict[str, str] = {}
@@ -51,8 +52,6 @@ class KeyReactor:
         }
         living |= {*self._volume_owners.values(), *self._network_owners.values()}
         self._doomed |= {owner for owner in self._context.vault.owners() if not owner.startswith("plugin:")} - living
-        if self._doomed:
-            self._more.set()
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "key erasures", self._erase_forever)
             task_status.started()
@@ -84,13 +83,13 @@ class KeyReactor:
 
     def _doom(self, owner: str) -> None:
         self._doomed.add(owner)
-        self._more.set()
+        self._more.notify()
 
     async def _erase_forever(self) -> None:
         while True:
-            await self._more.wait()
+            while not self._doomed:
+                await self._more.next.wait()
             await trio.sleep(GATHER_S)
-            self._more = trio.Event()
             doomed, self._doomed = self._doomed, set()
             try:
                 await self._context.vault.erase(*doomed)
@@ -99,7 +98,6 @@ class KeyReactor:
                 if not isinstance(error, DriverError):
                     logger.exception("an erasure failed unexpectedly")
                 self._doomed |= doomed
-                self._more.set()
                 await trio.sleep(RETRY_S)
 
 

@@ -23,9 +23,9 @@ from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment
 from engine.drivers.interfaces.network import Join
 from engine.errors import DriverError, Rejected
-from engine.operations.container.networking.joins import gateways_of, joins, joins_of
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.context import EngineContext
+from engine.operations.network.joins import gateways_of, joins, joins_of
 from engine.reactors.container import plan as effects
 from engine.reactors.container.port_mover import NAME, PortMover
 
@@ -63,7 +63,7 @@ class NetworkConnections:
             if self._network.has_plugins(endpoint):
                 made = [*joins((endpoint,), (), (), self._context.views.networks)]
                 async with self._namespace(state) as netns_fd:
-                    await self._network.plugged.attach(state, endpoint, netns_fd, correlation)
+                    await self._network.plugin_networks.attach(state, endpoint, netns_fd, correlation)
                 endpoint = self._endpoint(effect)
                 made = [replace(join, endpoint=endpoint) for join in made]
             planned = joins((*state.endpoints, endpoint), (*state.networks, request), (), self._context.views.networks)

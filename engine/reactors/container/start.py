@@ -36,14 +36,14 @@ from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.concurrency.keyed_tasks import retry_until_done
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
-from engine.drivers.interfaces.network import Join
+from engine.drivers.interfaces.network import Join, PortInUseError
 from engine.drivers.interfaces.runtime import Launch, RootFilesystem, Stdio
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.container.log_spec import log_spec
-from engine.operations.container.networking.joins import needs_gateway, started
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.oci_process import Processes, Sandboxing
 from engine.operations.context import EngineContext
+from engine.operations.network.joins import needs_gateway, started
 from engine.planning import transactions
 from engine.reactors.container import plan as effects
 from engine.reactors.container.log_plugins import LogPlugins
@@ -87,7 +87,7 @@ class StartHandler:
                 # The process was started and has ended: the start succeeded, and the exit is reported separately.
                 outcome = (self._started(state, 0, *self._held(state)),)
             else:
-                port_program = await self._port_program(state, error)
+                port_program = await self._port_program(error)
                 outcome = self._failed(state, error.message, getattr(error, "exit_code", 0), port_program)
         except Exception as error:
             logger.exception("the start of %s failed unexpectedly", state.container_id)
@@ -114,13 +114,11 @@ class StartHandler:
         )
         return (report, *transactions.release(self._with_networks(state), self._context.views.networks.lookup))
 
-    async def _port_program(self, state: ContainerState, error: DriverError | Rejected) -> str:
+    async def _port_program(self, error: DriverError | Rejected) -> str:
         """Return the program whose port made a start fail, or "". Docker's message does not name it."""
-        if isinstance(error, DriverError) and error.errno == errno.EADDRINUSE:
-            for port in self._held(state)[1]:
-                if f":{port.host_port}:" in error.message and f"/{port.protocol}:" in error.message:
-                    return await self._context.drivers.process_table.port_program(port.host_port, port.protocol)
-        return ""
+        if not isinstance(error, PortInUseError):
+            return ""
+        return await self._context.drivers.process_table.port_program(error.port.host_port, error.port.protocol)
 
     async def _has_already_run(self, state: ContainerState, error: DriverError | Rejected) -> bool:
         """Whether the process of a failed start has run and ended. If the supervisor was lost during a start, it may
@@ -303,9 +301,9 @@ class StartHandler:
     async def _attach(self, state: ContainerState, netns_fd: int, correlation: str) -> None:
         """Have plugins complete the endpoints that the intent allocated."""
         for endpoint in filter(self._network.has_plugins, self._held(state)[0]):
-            await self._network.plugged.attach(state, endpoint, netns_fd, correlation)
+            await self._network.plugin_networks.attach(state, endpoint, netns_fd, correlation)
         if needs_gateway(self._planned(state)):
-            await self._network.plugged.add_gateway(state, correlation)
+            await self._network.plugin_networks.add_gateway(state, correlation)
 
     async def _undo(self, state: ContainerState) -> None:
         """The namespace itself disappears with its last descriptor."""

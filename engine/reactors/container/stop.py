@@ -25,9 +25,9 @@ from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID, ExecID
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.drivers.interfaces.runtime import Exit, OutOfMemory
-from engine.operations.container.networking.joins import joins_of
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.context import EngineContext
+from engine.operations.network.joins import joins_of
 from engine.planning import transactions
 from engine.reactors.container import plan as effects
 from engine.reactors.container.exit_messages import Message, exit_message, out_of_memory_message

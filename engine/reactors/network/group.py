@@ -16,7 +16,7 @@ from engine.reactors.network.default_networks import ensure_default_networks
 from engine.reactors.network.reactor import NetworkReactor
 
 
-class NetworkService:
+class NetworkReactorGroup:
     """Run after reconciliation."""
 
     host_routes: tuple[str, ...] = ()
@@ -25,7 +25,7 @@ class NetworkService:
     def __init__(self, context: EngineContext, network: ContainerNetwork, unrestored: Collection[NetworkID]) -> None:
         """unrestored: see `NetworkReactor`."""
         self._context = context
-        self._reactor = NetworkReactor(context, lambda: network.plugged, unrestored)
+        self._reactor = NetworkReactor(context, lambda: network.plugin_networks, unrestored)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Follow the log from `after`. `started` is called when the default networks can be joined. Raises ConfigError

@@ -21,8 +21,8 @@ from engine.aggregates.system.names import NameKind, ReleaseName
 from engine.aggregates.values.ids import NetworkID
 from engine.concurrency.keyed_tasks import KeyedTasks, Turns, log_failure, retry_until_done
 from engine.errors import DriverError, ErrorKind, Rejected
-from engine.operations.container.networking.joins import spec_of
 from engine.operations.context import EngineContext, follow_states
+from engine.operations.network.joins import spec_of
 
 if TYPE_CHECKING:
     from engine.operations.network.plugin_networks import PluginNetworks

@@ -25,11 +25,11 @@ from engine.aggregates.volume import VolumeStatus
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.drift import Holder, Inspector, Ledger, LiveEndpoint, WatchingInspector
 from engine.errors import DriverError
-from engine.operations.container.networking.joins import joins_of, spec_of
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext
-from engine.operations.image.removal import used
+from engine.operations.image.content.leases import used
+from engine.operations.network.joins import joins_of, spec_of
 
 logger = logging.getLogger("ishmael.drift")
 NAME = "drift"

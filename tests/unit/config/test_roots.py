@@ -86,7 +86,7 @@ def test_remapped_roots_are_closed_to_all_but_the_containers_root(tmp_path: Path
     """The folder around them is the data root of an engine without userns-remap, so the same rules apply."""
     data, runtime = made(tmp_path / "data" / "7.8"), tmp_path / "run" / "7.8"
     data.parent.chmod(0o755)
-    with roots.held(str(data), str(runtime), remapped_group=8):
+    with roots.locked(str(data), str(runtime), remapped_group=8):
         for path in (data.parent, data):
             assert (mode(path), path.stat().st_uid, path.stat().st_gid) == (0o710, 0, 8)
         assert (mode(runtime.parent), mode(runtime)) == (0o710, 0o710)
@@ -96,9 +96,9 @@ def test_one_folder_may_hold_all_that_is_configured(tmp_path: Path) -> None:
     """The pidfile is written before the roots are checked."""
     root = made(tmp_path / "all", "engine.pid", "run")
     others = (f"{root}/engine.pid", f"{root}/run/docker.sock")
-    with roots.held(str(root), f"{root}/exec", others=others):
+    with roots.locked(str(root), f"{root}/exec", others=others):
         pass
-    with roots.held(str(root), f"{root}/exec", others=others):
+    with roots.locked(str(root), f"{root}/exec", others=others):
         pass
 
 
@@ -112,4 +112,4 @@ def test_each_root_has_one_engine(tmp_path: Path) -> None:
 
 
 def held(data: Path, runtime: Path) -> AbstractContextManager[None]:
-    return roots.held(str(data), str(runtime))
+    return roots.locked(str(data), str(runtime))

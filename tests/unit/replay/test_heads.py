@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from engine.aggregates.values.encrypted import EncryptedValue
-from engine.cli import erase_keys
+from engine.cli.main import main as ishmaeld
 from engine.entropy import SystemEntropy
 from engine.errors import DriverError
 from engine.eventlog import chain
@@ -151,8 +151,8 @@ def test_an_erased_key_takes_the_values_with_it_and_the_log_still_proves_itself(
         return vault.open(left)
 
     gone, left = trio.run(within, seal)
-    assert erase_keys.main([owner.removeprefix("container:"), "--data-root", str(root)]) == 0
+    assert ishmaeld(["erase", owner.removeprefix("container:"), "--data-root", str(root)]) == 0
     assert trio.run(within, read) == b"PASSWORD=y"
     assert verify(log).whole
-    assert erase_keys.main([owner, "--data-root", str(root)]) == 1
+    assert ishmaeld(["erase", owner, "--data-root", str(root)]) == 1
     assert "has no key" in capsys.readouterr().err

@@ -95,7 +95,7 @@ async def place(context: ApiContext, name: str) -> AsyncIterator[tuple[FilesRoot
     if not path:
         raise Rejected(Reason.INVALID, "bad parameter: 'path' cannot be empty")
     state = context.views.containers.find(name)
-    async with nullcontext() if state.pid else context.mounts.looking(state):
+    async with nullcontext() if state.pid else context.mounts.mounted(state):
         root = await files_root(context, state, with_mounts=True)
         generated = _generated_files(context, state, path) if request.method != "PUT" else ()
         yield replace(root, called=name, mounts=(*generated, *root.mounts)), path

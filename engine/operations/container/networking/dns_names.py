@@ -19,8 +19,8 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.network import NameRecord, OwnNames
-from engine.operations.container.networking.joins import name_records
 from engine.operations.context import EngineContext, follow_log
+from engine.operations.network.joins import name_records
 
 
 class Names:

@@ -23,8 +23,8 @@ from engine.aggregates.values.container.links import Link, variables
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.drivers.interfaces.network import Join, Opening
 from engine.errors import DriverError, Reason, Rejected
-from engine.operations.container.networking.joins import joins
 from engine.operations.context import EngineContext
+from engine.operations.network.joins import joins
 
 logger = logging.getLogger("ishmael.lifecycle")
 

@@ -22,9 +22,9 @@ from engine.drivers.interfaces.swarm import VipUpdate
 from engine.errors import DriverError
 from engine.operations.container.networking.dns_names import Names
 from engine.operations.container.networking.etc_files import EtcFiles
-from engine.operations.container.networking.joins import joins, joins_of
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.context import EngineContext
+from engine.operations.network.joins import joins, joins_of
 from engine.operations.network.plugin_networks import PluginNetworks
 
 REBALANCE_BATCH = 32
@@ -49,7 +49,7 @@ class ContainerNetwork:
         self.etc = EtcFiles(context, self.names, self.legacy_links)
 
     @cached_property
-    def plugged(self) -> PluginNetworks:
+    def plugin_networks(self) -> PluginNetworks:
         return PluginNetworks(self._context)
 
     def turn(self, container_id: ContainerID) -> trio.Lock:
@@ -65,7 +65,7 @@ class ContainerNetwork:
         await self.sandboxes.join(state.container_id, netns_fd, planned)
         for join in planned:
             if join.network.of_plugin and join.default_route:
-                await self.plugged.publish(state, join)
+                await self.plugin_networks.publish(state, join)
 
     def planned(
         self, state: ContainerState, endpoints: Sequence[Endpoint], ports: tuple[PublishedPort, ...]

@@ -13,7 +13,7 @@ from engine.aggregates.image.content import DiscardContent
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.errors import DriverError
 from engine.operations.context import EngineContext
-from engine.operations.image.transfers import NAME
+from engine.operations.image.content.transfers import NAME
 
 logger = logging.getLogger("ishmael.images")
 

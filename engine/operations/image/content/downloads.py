@@ -24,11 +24,12 @@ from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.reference import Reference
 from engine.concurrency.bulkhead import Bulkhead
+from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore
 from engine.errors import DriverError, ErrorKind
 from engine.operations.image.content.ranges import RANGED_BYTES_MIN, read_ranges
-from engine.operations.image.transfers import first_failure
+from engine.operations.image.content.transfers import first_failure
 
 logger = logging.getLogger("ishmael.images")
 
@@ -61,7 +62,7 @@ class Download:
         self.attempt = 1
         self.has_used_ranges = False
         self.scope = trio.CancelScope()
-        self._changed = trio.Event()
+        self._changed = Notifier()
 
     @property
     def ended(self) -> bool:
@@ -69,8 +70,7 @@ class Download:
 
     def enter(self, phase: Phase) -> None:
         self.phase = phase
-        self._changed.set()
-        self._changed = trio.Event()
+        self._changed.notify()
 
     def fail(self, error: DriverError) -> None:
         self.error = error
@@ -79,12 +79,12 @@ class Download:
     async def left(self, phase: Phase) -> None:
         """Wait until the phase changes."""
         while self.phase is phase:
-            await self._changed.wait()
+            await self._changed.next.wait()
 
     async def finished(self) -> None:
         """Wait for the end. Raises DriverError if the download failed."""
         while not self.ended:
-            await self._changed.wait()
+            await self._changed.next.wait()
         if self.error is not None:
             raise self.error.again()
 

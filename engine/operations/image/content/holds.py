@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from engine.aggregates.values.ids import ChainID, Digest
+from engine.concurrency.waiting import Notifier
 
 
 class Hold:
@@ -43,7 +44,8 @@ class Holds:
         """Held from the check to the last rename when content is discarded."""
         self.counts: Counter[str] = Counter()
         self._spared: set[str] = set()
-        self._stale = trio.Event()
+        self._is_collection_due = False
+        self._collection_requests = Notifier()
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[Hold]:
@@ -56,16 +58,18 @@ class Holds:
                 if self.counts[key] <= 0:
                     del self.counts[key]
                     if key in self._spared:
-                        self.look_again()
+                        self.request_collection()
 
-    def look_again(self) -> None:
+    def request_collection(self) -> None:
         """Some content may no longer be needed: that of an ended lease, or content that was kept because of a hold."""
-        self._stale.set()
+        self._is_collection_due = True
+        self._collection_requests.notify()
 
-    async def stale(self) -> None:
+    async def wait_until_collection_is_due(self) -> None:
         """Wait until there may be unused content."""
-        await self._stale.wait()
-        self._stale = trio.Event()
+        while not self._is_collection_due:
+            await self._collection_requests.next.wait()
+        self._is_collection_due = False
         self._spared.intersection_update(self.counts)
 
     def spare_blob(self, digest: Digest, besides: Hold | None = None) -> bool:

@@ -11,7 +11,9 @@ from collections.abc import Iterator
 
 from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.decider import Cause
+from engine.aggregates.image import content
 from engine.aggregates.image.transfer import ReleaseLease, TransferState, TransferStatus
+from engine.aggregates.values.ids import ChainID, Digest
 from engine.operations.context import EngineContext
 
 
@@ -54,3 +56,9 @@ async def release(context: EngineContext, reason: str, cause: Cause, *, until_ns
         commands = [ReleaseLease(transfer_id=state.transfer_id, reason=reason) for state in late]
         await context.application.execute(*commands, cause=cause)
     return len(late)
+
+
+def used(context: EngineContext, without: str = "") -> tuple[frozenset[Digest], frozenset[ChainID]]:
+    """Return the blobs and layers that images, containers and leases need. without: an image that is ignored."""
+    images = (image for image in context.views.images if image.image_id != without)
+    return content.used(images, context.views.containers, transfers(context))

@@ -10,6 +10,7 @@ from itertools import islice
 
 import trio
 
+from engine.concurrency.waiting import Notifier
 from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael.images")
@@ -61,7 +62,7 @@ class _Request:
         self.scope = trio.CancelScope()
         self._buffer = bytearray()
         self._has_ended = False
-        self._changed = trio.Event()
+        self._changed = Notifier()
 
     async def run(self, fetch: FetchRange) -> None:
         try:
@@ -70,18 +71,17 @@ class _Request:
                     async for chunk in chunks:
                         self._buffer += chunk
                         if len(self._buffer) >= _CHUNK_BYTES:
-                            self._changed.set()
+                            self._changed.notify()
         except DriverError as error:
             logger.debug("continuing a download without ranges: %s", error.message)
         finally:
             self._has_ended = True
-            self._changed.set()
+            self._changed.notify()
 
     async def take(self) -> bytes:
         """Return the next bytes, or b"" when the request has ended."""
         while len(self._buffer) < _CHUNK_BYTES and not self._has_ended:
-            self._changed = trio.Event()
-            await self._changed.wait()
+            await self._changed.next.wait()
         chunk = bytes(memoryview(self._buffer)[:_CHUNK_BYTES])
         del self._buffer[:_CHUNK_BYTES]
         return chunk

@@ -19,13 +19,13 @@ from engine.aggregates.values.swarm.service import PluginSpec
 from engine.concurrency.keyed_tasks import Turns
 from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Rejected
-from engine.operations.plugin.manager import PluginService
+from engine.operations.plugin.manager import PluginManager
 from engine.operations.plugin.process import LISTEN_S
 from engine.planning.plugin import PluginPull
 
 
 class PluginTasks:
-    def __init__(self, plugins: PluginService) -> None:
+    def __init__(self, plugins: PluginManager) -> None:
         self._plugins = plugins
         self._turns = Turns()
 

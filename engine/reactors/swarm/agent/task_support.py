@@ -10,8 +10,8 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.image.facade import Images
-from engine.operations.plugin.manager import PluginService
+from engine.operations.image.manager import ImageManager
+from engine.operations.plugin.manager import PluginManager
 from engine.planning.container.create import Request
 
 ContainerMaker = Callable[[ContainerID, str, Request, Cause], Awaitable[object]]
@@ -20,7 +20,7 @@ ContainerMaker = Callable[[ContainerID, str, Request, Cause], Awaitable[object]]
 
 class TaskSupport(msgspec.Struct, frozen=True, kw_only=True):
     create: ContainerMaker
-    images: Images
+    images: ImageManager
     network: ContainerNetwork
-    plugins: PluginService
+    plugins: PluginManager
     describe: Callable[[], NodeDescription]

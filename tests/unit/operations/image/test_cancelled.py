@@ -15,8 +15,7 @@ from engine.aggregates.image.transfer import TransferStatus
 from engine.aggregates.values.image.commit import CommitRequest
 from engine.aggregates.values.image.reference import parse
 from engine.builder.loader import Builder
-from engine.operations.image.content.leases import transfers
-from engine.operations.image.removal import used
+from engine.operations.image.content.leases import transfers, used
 from engine.planning.builder.requests import ArchiveBuild
 from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest
 from tests.support.cancelling import cancel_everywhere

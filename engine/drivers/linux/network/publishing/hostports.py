@@ -20,7 +20,8 @@ import struct
 from collections.abc import Sequence
 
 from engine.aggregates.values.network.endpoints import PublishedPort
-from engine.errors import DriverError, ErrorKind
+from engine.drivers.interfaces.network import PortInUseError
+from engine.errors import DriverError
 
 _SO_ATTACH_FILTER = 26
 _DROP_EVERYTHING = struct.pack("HBBI", 0x06, 0, 0, 0)  # BPF_RET | BPF_K, 0 bytes kept
@@ -102,11 +103,8 @@ def _bind_failed(port: PublishedPort, container_address: str, error: OSError) ->
         errno.EADDRNOTAVAIL: "cannot assign requested address",
         errno.EACCES: "permission denied",
     }.get(number, os.strerror(number).lower())
-    return DriverError(
-        "join",
-        f"failed to bind host port for {host}:{port.host_port}:{inside}:{port.container_port}/{port.protocol}"
-        f": {reason}",
-        kind=ErrorKind.SYSTEM,
-        errno=number,
-        retriable=number == errno.EADDRINUSE,
-    )
+    binding = f"{host}:{port.host_port}:{inside}:{port.container_port}/{port.protocol}"
+    message = f"failed to bind host port for {binding}: {reason}"
+    if number == errno.EADDRINUSE:
+        return PortInUseError(port, message)
+    return DriverError("join", message, errno=number)

@@ -23,7 +23,7 @@ from engine.aggregates.values.network import endpoint_options
 from engine.aggregates.values.network.drivers import OVERLAY
 from engine.aggregates.values.network.endpoint_options import DEFAULT_PREFIX
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
-from engine.drivers.interfaces.network import Join
+from engine.drivers.interfaces.network import Join, PortInUseError
 from engine.drivers.interfaces.runtime import ConfirmPid
 from engine.drivers.linux.network import bridge as networks
 from engine.drivers.linux.network import namespaces
@@ -553,13 +553,10 @@ def _explained(join: Join, error: DriverError) -> DriverError:
     if not join.endpoint_name:
         return error
     prefix = f"driver failed programming external connectivity on endpoint {join.endpoint_name}"
-    return DriverError(
-        error.operation,
-        f"{prefix} ({join.endpoint.endpoint_id}): {error.message}",
-        kind=error.kind,
-        errno=error.errno,
-        retriable=error.retriable,
-    )
+    message = f"{prefix} ({join.endpoint.endpoint_id}): {error.message}"
+    if isinstance(error, PortInUseError):
+        return PortInUseError(error.port, message)
+    return DriverError(error.operation, message, kind=error.kind, errno=error.errno, retriable=error.retriable)
 
 
 def _join_failed(error: OSError) -> DriverError:

@@ -23,29 +23,29 @@ from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
 from engine.config.daemon import DaemonConfig
 from engine.operations.context import EngineContext
-from engine.operations.image.additions import Additions
 from engine.operations.image.commit import Commits
-from engine.operations.image.content.arrivals import Arrivals
 from engine.operations.image.content.compression import Compression
 from engine.operations.image.content.discards import Discards
 from engine.operations.image.content.downloads import UNLIMITED, Downloads
 from engine.operations.image.content.holds import Holds
 from engine.operations.image.content.layers import Emit
+from engine.operations.image.content.staging import StagingArea
+from engine.operations.image.content.transfers import LEASE_KEPT_NS, NAME
 from engine.operations.image.content.uploads import Uploads
 from engine.operations.image.image_configs import ImageConfigs
 from engine.operations.image.load import Loads
 from engine.operations.image.pull import Pulls
 from engine.operations.image.push import Pushes
 from engine.operations.image.push_targets import Target, Targets
+from engine.operations.image.registrar import ImageRegistrar
 from engine.operations.image.removal import Collector, ImageReactor
 from engine.operations.image.save import Saves
-from engine.operations.image.transfers import LEASE_KEPT_NS, NAME
 from engine.operations.image.url_imports import fetched
 from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
 from engine.planning.transactions import NO_DIGEST
 
 
-class Images:
+class ImageManager:
     """Implements ImageService of engine/api/context.py. First call `recover`, then start `run` in the root nursery."""
 
     def __init__(self, context: EngineContext, retry_step_s: float = 5.0) -> None:
@@ -55,7 +55,7 @@ class Images:
         self.host_platform = context.host_profile.platform
         self.configs = ImageConfigs(blobs)
         self.holds = Holds()
-        self.additions = Additions(context)
+        self.registrar = ImageRegistrar(context)
         self.downloads = Downloads(
             context.drivers.registry,
             blobs,
@@ -68,12 +68,12 @@ class Images:
         )
         discards = Discards(context)
         targets = Targets(context.views.images, blobs, self.configs, self.host_platform)
-        self.arrivals = Arrivals(context, self.holds, discards)
-        self._pulls = Pulls(context, self.downloads, self.additions, self.holds)
+        self.staging = StagingArea(context, self.holds, discards)
+        self._pulls = Pulls(context, self.downloads, self.registrar, self.holds)
         self.compression = Compression(context)
-        self._pushes = Pushes(context, self._uploads, targets, self.compression, self.arrivals)
-        self._loads = Loads(context, self.additions, self.holds, self.arrivals)
-        self._commits = Commits(context, self.additions, self.arrivals)
+        self._pushes = Pushes(context, self._uploads, targets, self.compression, self.staging)
+        self._loads = Loads(context, self.registrar, self.holds, self.staging)
+        self._commits = Commits(context, self.registrar, self.staging)
         self._saves = Saves(context, self.holds)
         self._reactor = ImageReactor(context, self.holds)
         self._collector = Collector(context, self.holds, discards)
@@ -123,10 +123,10 @@ class Images:
         return await self.configs.entries(index)
 
     async def tag(self, image_id: ImageID, reference: Reference, cause: Cause, index: Digest = NO_DIGEST) -> None:
-        await self.additions.tag(image_id, reference, cause, index)
+        await self.registrar.tag(image_id, reference, cause, index)
 
     async def hand_over(self, image_id: ImageID, index: Digest, cause: Cause) -> None:
-        await self.additions.hand_over(image_id, index, cause)
+        await self.registrar.hand_over(image_id, index, cause)
 
     async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
         async with self._cleared_after_failure():

@@ -18,7 +18,7 @@ from engine.drivers.interfaces.network import Join, NameRecord, NetworkSpec
 from engine.planning.transactions import carrier
 from engine.projections.networks import Networks
 
-NO_WISH = NetworkAttachment(name="")
+DEFAULT_ATTACHMENT = NetworkAttachment(name="")
 
 
 def spec_of(state: NetworkState) -> NetworkSpec:
@@ -85,7 +85,7 @@ def joins(
 
 
 def _config(network: NetworkState, requests: Mapping[str, NetworkAttachment]) -> EndpointConfig:
-    return (requests.get(network.network_id) or requests.get(network.settings.name) or NO_WISH).config
+    return (requests.get(network.network_id) or requests.get(network.settings.name) or DEFAULT_ATTACHMENT).config
 
 
 def _interfaces(joined: Sequence[tuple[Endpoint, NetworkState]], asked: Sequence[str]) -> list[str]:
@@ -135,7 +135,7 @@ def carrier_of(planned: Iterable[Join]) -> str:
 def _gateway(found: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, NetworkAttachment]) -> str:
     """Return the endpoint id with the default route, or "" if every network is internal."""
     outward = [network for endpoint, network in found if endpoint.link is None or endpoint.has_gateway]
-    pairs = [(requests.get(network.network_id) or NO_WISH, network) for network in outward]
+    pairs = [(requests.get(network.network_id) or DEFAULT_ATTACHMENT, network) for network in outward]
     network = carrier(pairs)
     return next((endpoint.endpoint_id for endpoint, each in found if each is network), "")
 

@@ -14,10 +14,10 @@ import trio
 from engine.operations.context import EngineContext
 from engine.operations.image.content.discards import Discards
 from engine.operations.image.content.holds import Hold, Holds
-from engine.operations.image.removal import used
+from engine.operations.image.content.leases import used
 
 
-class Arrivals:
+class StagingArea:
     def __init__(self, context: EngineContext, holds: Holds, discards: Discards) -> None:
         self._context = context
         self._blobs = context.drivers.blobs
@@ -26,7 +26,7 @@ class Arrivals:
         self._discards = discards
 
     @asynccontextmanager
-    async def held(self) -> AsyncIterator[Hold]:
+    async def hold(self) -> AsyncIterator[Hold]:
         """Yield a hold for new content. After the block, the content that no image uses is discarded."""
         async with self._holds.hold() as hold:
             try:

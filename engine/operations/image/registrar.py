@@ -32,7 +32,7 @@ from engine.planning import transactions
 from engine.planning.transactions import NO_DIGEST
 
 
-class Belonging(msgspec.Struct, frozen=True, kw_only=True):
+class SourceIndex(msgspec.Struct, frozen=True, kw_only=True):
     """The index from which an image was pulled or loaded; it is in the store. manifest: the image's; manifests: all in
     the index. layers, attestations: see `Membership`."""
 
@@ -43,7 +43,7 @@ class Belonging(msgspec.Struct, frozen=True, kw_only=True):
     attestations: tuple[Descriptor, ...] = ()
 
 
-class Additions:
+class ImageRegistrar:
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._ranks = {platform: rank for rank, platform in enumerate(fallbacks(context.host_profile.platform))}
@@ -58,7 +58,7 @@ class Additions:
         repository_digests: Sequence[Reference] = (),
         first: Sequence[Command] = (),
         also: Sequence[Command] = (),
-        belonging: Belonging | None = None,
+        source_index: SourceIndex | None = None,
     ) -> None:
         """Add an image with its names in one transaction, after `first` and before `also`. Waits for a removal of the
         same image to end."""
@@ -66,8 +66,8 @@ class Additions:
             await self._until_not_removing(image.image_id)
             try:
                 async with self._moving:
-                    commands = (*first, image, *self._memberships(image, belonging))
-                    moves = self._moves(image, (*names, *repository_digests), belonging)
+                    commands = (*first, image, *self._memberships(image, source_index))
+                    moves = self._moves(image, (*names, *repository_digests), source_index)
                     await self._append((*commands, *moves, *also), cause)
             except Rejected as error:
                 if error.reason is not Reason.CONFLICT:
@@ -113,31 +113,33 @@ class Additions:
         with trio.CancelScope(shield=True):  # the next move must see this commit
             await self._context.application.execute(*commands, cause=cause)
 
-    def _memberships(self, image: AddImage, belonging: Belonging | None) -> Iterator[Command]:
+    def _memberships(self, image: AddImage, source_index: SourceIndex | None) -> Iterator[Command]:
         """Record that the image belongs to the index, and the same for images that existed before the index was
         known."""
-        if belonging is None:
+        if source_index is None:
             return
         yield RecordIndex(
             image_id=image.image_id,
-            index=belonging.index,
-            manifest=belonging.manifest,
-            layers=belonging.layers,
-            attestations=belonging.attestations,
+            index=source_index.index,
+            manifest=source_index.manifest,
+            layers=source_index.layers,
+            attestations=source_index.attestations,
         )
         for other in self._context.views.images:
-            manifest = belonging.manifests.get(other.manifest.digest) if other.manifest else None
+            manifest = source_index.manifests.get(other.manifest.digest) if other.manifest else None
             if manifest is not None and other.status is ImageStatus.READY and other.image_id != image.image_id:
-                yield RecordIndex(image_id=other.image_id, index=belonging.index, manifest=manifest)
+                yield RecordIndex(image_id=other.image_id, index=source_index.index, manifest=manifest)
 
-    def _moves(self, image: AddImage, names: Sequence[Reference], belonging: Belonging | None) -> Iterator[Command]:
+    def _moves(
+        self, image: AddImage, names: Sequence[Reference], source_index: SourceIndex | None
+    ) -> Iterator[Command]:
         """Return the commands that give names (and digests) to the image, or keep them at an image of the same index
         that fits better."""
         images, now = self._context.views.images, self._context.clock.now_ns()
-        index = belonging.index.digest if belonging is not None else NO_DIGEST
+        index = source_index.index.digest if source_index is not None else NO_DIGEST
         for reference in dict.fromkeys(map(str, names)):
             owner = images.get(images.owner(reference))
-            mine = owner is None or belonging is None or not self._fits_better(owner, image, belonging)
+            mine = owner is None or source_index is None or not self._fits_better(owner, image, source_index)
             image_id = image.image_id if owner is None or mine else owner.image_id
             if "@" not in reference:
                 yield from transactions.tag(image_id, reference, owner.image_id if owner else "", now, index)
@@ -146,9 +148,9 @@ class Additions:
                 yield UntagImage(image_id=owner.image_id, reference=reference)
             yield RecordRepositoryDigest(image_id=image_id, reference=reference)
 
-    def _fits_better(self, owner: ImageState, image: AddImage, belonging: Belonging) -> bool:
-        here = belonging.index.digest in owner.indexes or (
-            owner.manifest is not None and owner.manifest.digest in belonging.manifests
+    def _fits_better(self, owner: ImageState, image: AddImage, source_index: SourceIndex) -> bool:
+        here = source_index.index.digest in owner.indexes or (
+            owner.manifest is not None and owner.manifest.digest in source_index.manifests
         )
         ready = owner.status is ImageStatus.READY and owner.image_id != image.image_id
         return here and ready and self.rank(owner.platform) < self.rank(image.platform)
