@@ -39,7 +39,7 @@ class Stopwatch:
 async def life(world: World, spec: NetworkSpec, watch: Stopwatch, number: int, ports: int) -> None:
     sandboxes, resolver = world.networking.sandboxes, world.networking.resolver
     container_id = ContainerID(secrets.token_hex(32))
-    netns_fd = await watch.lap("open", lambda: sandboxes.open(container_id, {}))
+    netns_fd = await watch.lap("open", lambda: sandboxes.create_netns(container_id, {}))
     assert isinstance(netns_fd, int)
     wanted = [PublishedPort(host_ip="0.0.0.0", host_port=8000 + number, container_port=80)] * ports
     join = world.plan_join(spec, container_id, 2 + number, *wanted)

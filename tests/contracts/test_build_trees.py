@@ -117,7 +117,7 @@ async def test_links_lead_nowhere_but_into_the_tree(
     assert (where(storage, STEP) / "g").read_bytes() == b"f"
     with pytest.raises(DriverError, match="lstat /.*: no such file or directory"):
         await trees.edit(NEXT, (), [copy("secret", "/s", follow_symlink=True, wildcard=False)], [(CONTEXT,)])
-    assert NEXT not in await trees.parts()
+    assert NEXT not in await trees.snapshots()
 
 
 async def test_files_directories_links_and_removals(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
@@ -181,9 +181,9 @@ async def test_a_process_has_a_part_to_write_in(storage: LinuxStorage, trees: Li
     await trees.receive(BASE, archive({"f": b"text"}))
     rootfs = await trees.begin(STEP, (BASE,))
     Path(rootfs.upper, "new").write_text("by a process")
-    await trees.seal(STEP)
+    await trees.commit(STEP)
     assert await trees.read((BASE, STEP), ["new", "f"]) == {"new": b"by a process", "f": b"text"}
-    assert await trees.parts() == (BASE, STEP)
+    assert await trees.snapshots() == (BASE, STEP)
     assert (await trees.usages([STEP, NEXT]))[NEXT] == 0
     for _ in range(2):
         await trees.discard(BASE)
@@ -235,7 +235,7 @@ async def test_layers_outlive_their_part(storage: LinuxStorage, trees: LinuxBuil
     else:
         shutil.rmtree(storage.places.builds)
         await storage.layers.repair()
-    assert await trees.parts() == ()
+    assert await trees.snapshots() == ()
     for lower in storage.layers.lowers((first.chain_id, second.chain_id)):
         assert (Path(lower, "f").read_bytes(), Path(lower, "f").stat().st_nlink) == (b"text", 1)
 

@@ -38,12 +38,12 @@ async def test_a_part_is_there_until_it_is_discarded(trees: BuildTrees) -> None:
     assert await trees.recover() == ()
     await trees.write(BASE, {"f": b"text"})
     await trees.begin(STEP, (BASE,))
-    await trees.seal(STEP)
-    assert await trees.parts() == (BASE, STEP)
+    await trees.commit(STEP)
+    assert await trees.snapshots() == (BASE, STEP)
     assert await trees.has((BASE, STEP)) and len(trees.directories((BASE, STEP))) == 2
     for _ in range(2):
         await trees.discard(BASE)
-    assert await trees.parts() == (STEP,) and not await trees.has((BASE, STEP))
+    assert await trees.snapshots() == (STEP,) and not await trees.has((BASE, STEP))
     with pytest.raises(DriverError) as refused:
         await trees.begin(NEXT, (BASE,))
     assert refused.value.kind is ErrorKind.NOT_FOUND
@@ -63,7 +63,7 @@ async def test_a_missing_source_leaves_no_part(trees: BuildTrees) -> None:
     await trees.write(CONTEXT, {"f": b""})
     with pytest.raises(DriverError, match="lstat /none: no such file or directory"):
         await trees.edit(STEP, (), [copy("/none", "/", wildcard=False)], [(CONTEXT,)])
-    assert await trees.parts() == (CONTEXT,)
+    assert await trees.snapshots() == (CONTEXT,)
 
 
 async def test_equal_parts_are_equal_layers(trees: BuildTrees) -> None:

@@ -130,7 +130,7 @@ class BuildCache:
         """Discard the parts that belong to no result and that no build uses. First append the event. Then, without a
         checkpoint in between, determine the parts in use and discard the others, so that no build can start to use a
         part that is about to be removed."""
-        there = await self._trees.parts()
+        there = await self._trees.snapshots()
         outdated = self._context.views.steps.outdated(lambda part: is_layer(part) or part in self._sources.used_at)
         if outdated:
             why = "the step below it was run again"

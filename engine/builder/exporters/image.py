@@ -28,7 +28,7 @@ from engine.builder.exporters.image_document import Made, with_layers
 from engine.builder.results import Build, together
 from engine.clock import SECOND_NS
 from engine.dockerfile.interface import BuiltImage
-from engine.drivers.interfaces.build_trees import Part, Tree, is_layer
+from engine.drivers.interfaces.build_trees import SnapshotID, Tree, is_layer
 from engine.drivers.interfaces.storage import ImportedLayer
 from engine.errors import DriverError, ErrorKind
 from engine.operations.context import EngineContext
@@ -105,7 +105,9 @@ class Exporters:
         is_parent = base is not None and base.image_id != image_id and (base.references or base.repository_digests)
         return base.image_id if base is not None and is_parent else ImageID("")
 
-    async def pack(self, build: Build, parts: Iterable[Part], latest_s: int | None = None) -> dict[Part, ImportedLayer]:
+    async def pack(
+        self, build: Build, parts: Iterable[SnapshotID], latest_s: int | None = None
+    ) -> dict[SnapshotID, ImportedLayer]:
         """Write the blobs of those parts that steps wrote."""
         own = [part for part in dict.fromkeys(parts) if not is_layer(part)]
         new = [part for part in own if (part, latest_s) not in build.packed]
@@ -113,14 +115,14 @@ class Exporters:
         batches = [[part] for part in new if part not in small]
         batches += [small[start : start + BATCH_MAX] for start in range(0, len(small), BATCH_MAX)]
 
-        async def pack_batch(batch: list[Part]) -> None:
+        async def pack_batch(batch: list[SnapshotID]) -> None:
             blobs = await self._trees.pack(batch, build.hold.add, latest_s)
             build.packed.update(((part, latest_s), blob) for part, blob in zip(batch, blobs, strict=True))
 
         await together(pack_batch, batches)
         return {part: build.packed[part, latest_s] for part in own}
 
-    def _is_small(self, part: Part) -> bool:
+    def _is_small(self, part: SnapshotID) -> bool:
         result = self._context.views.steps.of_part(part)
         return result is not None and result.step.duration_ns < QUICK_STEP_NS
 
@@ -154,7 +156,9 @@ class Exporters:
 
         return prepare
 
-    async def _stored(self, build: Build, part: Part, packed: ImportedLayer, parent: ChainID | None) -> ImageLayer:
+    async def _stored(
+        self, build: Build, part: SnapshotID, packed: ImportedLayer, parent: ChainID | None
+    ) -> ImageLayer:
         own = chain_id(parent, packed.diff_id)
         await build.hold.add(layers=(own,))
         stored = await self._trees.store(part, packed, parent)
@@ -198,7 +202,7 @@ class Exporters:
         self,
         build: Build,
         vertices: Iterable[Digest],
-        packed: Mapping[Part, ImportedLayer],
+        packed: Mapping[SnapshotID, ImportedLayer],
         also: Collection[DiffID] = (),
     ) -> tuple[CachedStep, ...]:
         """Describe the steps among vertices for another engine, sorted by key. packed, also: the layers that go with
@@ -218,7 +222,7 @@ class Exporters:
             found[step.key] = one
         return tuple(found[key] for key in sorted(found))
 
-    def _made(self, part: Part, diff_id: DiffID) -> Made:
+    def _made(self, part: SnapshotID, diff_id: DiffID) -> Made:
         kept = self._context.views.steps.of_part(part)
         if kept is None:
             return Made(diff_id=diff_id, created_at=0 if is_layer(part) else self._context.clock.now_ns())

@@ -88,7 +88,7 @@ class StepNetworks:
                 for name, config in admitted.items():
                     await self._allocate(step_id, self._networks.find(name), config, undo)
             joined = bool(self._endpoints(step_id))
-            netns_fd = await sandboxes.open(step_id, {}, joined=joined, remapped=remapped)
+            netns_fd = await sandboxes.create_netns(step_id, {}, pooled=joined, remapped=remapped)
             try:
                 if joined:
                     await self._connect(step_id, netns_fd, hostname, undo)

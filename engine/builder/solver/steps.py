@@ -126,7 +126,7 @@ class Steps:
         only what its own tree had.
         """
         parts = list(tree[start:])
-        opaque = await self._trees.opaque_parts(parts) if parts else frozenset()
+        opaque = await self._trees.opaque_snapshots(parts) if parts else frozenset()
         for index in range(start, len(tree)):
             if tree[index] in opaque:
                 parts[index - start] = task.new_part()
@@ -168,10 +168,10 @@ class Steps:
             raise StepFailed(process.args, exited.exit_code, out_of_memory=exited.oom_killed)
         below, part = outputs[root.output][:-1], outputs[root.output][-1]
         stubs = [mount.dest for mount in operation.mounts if mount is not root]
-        await self._trees.seal(part, stubs, below=below, with_parents=process.remove_mount_stubs)
+        await self._trees.commit(part, stubs, below=below, with_parents=process.remove_mount_stubs)
         for tree in outputs.values():
             if tree and tree[-1] != part and not is_layer(tree[-1]):
-                await self._trees.seal(tree[-1])
+                await self._trees.commit(tree[-1])
         return tuple(outputs.get(number, ()) for number in range(max(outputs) + 1))
 
     async def _run(

@@ -160,7 +160,7 @@ class RemoteSources:
         authorization = await self._authorization(build, url, attributes)
         async with self._agent(build, attributes.get("git.mountsshsock", "")) as agent:
             repository = Repository(url=url, authorization=authorization, agent=agent)
-            async with self._trees.filling(part) as directory:
+            async with self._trees.populate(part) as directory:
                 commit = await self._repositories.check_out(repository, wanted, directory)
         digest = f"{'sha1' if len(commit.id) == 40 else 'sha256'}:{commit.id}"
         pin = Pin(vertex=vertex, digest=digest, changed_at=commit.time_s * SECOND_NS, commit=commit)

@@ -13,7 +13,7 @@ import msgspec
 
 from engine.builder.results import Build
 from engine.clock import Clock
-from engine.drivers.interfaces.build_trees import BuildTrees, Part
+from engine.drivers.interfaces.build_trees import BuildTrees, SnapshotID
 
 SOURCES_KEPT = 128
 """A build has one for each of its contexts and downloads."""
@@ -22,7 +22,7 @@ SOURCES_KEPT = 128
 class KeptSource(msgspec.Struct, frozen=True, kw_only=True):
     """The other fields are those of a download. changed_at: ns."""
 
-    part: Part
+    part: SnapshotID
     etag: str = ""
     digest: str = ""
     changed_at: int = 0
@@ -34,8 +34,8 @@ class KeptSources:
         self._trees = trees
         self._clock = clock
         self._latest: OrderedDict[str, KeptSource] = OrderedDict()
-        self._users: Counter[Part] = Counter()
-        self.used_at: dict[Part, int] = {}
+        self._users: Counter[SnapshotID] = Counter()
+        self.used_at: dict[SnapshotID, int] = {}
         """The last use of each part that is not discarded yet, ns."""
 
     def take(self, build: Build, key: str) -> KeptSource | None:
@@ -59,7 +59,7 @@ class KeptSources:
         self._users -= Counter(build.contexts_used)
         await self.forget(())
 
-    async def forget(self, parts: Iterable[Part]) -> None:
+    async def forget(self, parts: Iterable[SnapshotID]) -> None:
         """Discard these parts and the replaced ones, as soon as no build uses them. Raises DriverError."""
         unwanted = set(parts)
         self._latest = OrderedDict(one for one in self._latest.items() if one[1].part not in unwanted)

@@ -1,8 +1,8 @@
-"""Port: the file trees of builds. A tree is a stack of parts. A part is what one step wrote.
+"""Port: the file trees of builds. A tree is a stack of snapshots. A snapshot is what one step wrote.
 
-Results stay where they were written. A step creates a part on top of a tree; when the part is sealed, the tree with the
-new part is the step's result. Nothing is packed or copied between steps. Sealed parts never change. The log's events
-decide which parts are kept (engine/aggregates/builder/build.py).
+Results stay where they were written. A step creates a snapshot on top of a tree; when the snapshot is committed, the
+tree with the new snapshot is the step's result. Nothing is packed or copied between steps. Committed snapshots never
+change. The log's events decide which snapshots are kept (engine/aggregates/builder/build.py).
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ if TYPE_CHECKING:
     from engine.llb.keys import Selection
     from engine.llb.operations import FileAction, Stat
 
-Part = str
+SnapshotID = str
 """An image layer's ChainID, or the id (64 hex digits) of what a step wrote."""
-Tree = tuple[Part, ...]
-"""Lowest part first. A tree without parts is empty."""
+Tree = tuple[SnapshotID, ...]
+"""Lowest snapshot first. A tree without snapshots is empty."""
 
 
-def is_layer(part: Part) -> bool:
-    """Whether a part belongs to an image, and not to the step that wrote it."""
-    return part.startswith("sha256:")
+def is_layer(snapshot: SnapshotID) -> bool:
+    """Whether a snapshot belongs to an image, and not to the step that wrote it."""
+    return snapshot.startswith("sha256:")
 
 
 class Disk(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,8 +62,8 @@ class Peer(Protocol):
 
 
 class Received(msgspec.Struct, frozen=True, kw_only=True):
-    """What a client sent. is_new: False when everything was there already; then no part was made. changed: how many
-    files are not as in the earlier part, 0 without one; names: of the first of them. size: bytes that were sent."""
+    """What a client sent. is_new: False when everything was there already; then no snapshot was made. changed: how many
+    files are not as in the earlier snapshot, 0 without one; names: of the first of them. size: bytes that were sent."""
 
     is_new: bool
     size: int = 0
@@ -111,22 +111,24 @@ class SecretDirectory(Protocol):
 
 
 class BuildTrees(Protocol):
-    """A method that fails or is cancelled while making a part leaves nothing of it."""
+    """A method that fails or is cancelled while making a snapshot leaves nothing of it."""
 
-    async def begin(self, part: Part, below: Tree, *, bare: bool = False, dockerenv: bool = False) -> RootFilesystem:
-        """Create an empty part on top of a tree, for a process to write to. bare: without the mount points of a
+    async def begin(
+        self, snapshot: SnapshotID, below: Tree, *, bare: bool = False, dockerenv: bool = False
+    ) -> RootFilesystem:
+        """Create an empty snapshot on top of a tree, for a process to write to. bare: without the mount points of a
         container's root. dockerenv: with /.dockerenv. Raises DriverError(NOT_FOUND) if the tree no longer exists."""
         ...
 
     def directories(self, tree: Tree) -> tuple[str, ...]:
-        """Return the directories of the parts, topmost first, to be mounted. Raises DriverError(NOT_FOUND)."""
+        """Return the directories of the snapshots, topmost first, to be mounted. Raises DriverError(NOT_FOUND)."""
         ...
 
-    async def seal(
-        self, part: Part, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
+    async def commit(
+        self, snapshot: SnapshotID, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
     ) -> None:
-        """Finish a part; it must not be written to any more. stubs: mount points that were used. Those that are empty
-        and not in the tree `below` it are removed; with_parents: also such parents."""
+        """Finish a snapshot; it must not be written to any more. stubs: mount points that were used. Those that are
+        empty and not in the tree `below` it are removed; with_parents: also such parents."""
         ...
 
     async def cache_directory(self, name: str, tree: Tree, selector: str) -> str:
@@ -150,15 +152,21 @@ class BuildTrees(Protocol):
         """Create a directory for the secrets of one process, which exists during the block."""
         ...
 
-    async def edit(self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]) -> None:
-        """Make a sealed part by file operations on a tree, in order. Their inputs are indexes: -1 for the tree itself,
-        otherwise into `sources`. Raises DriverError in BuildKit's words."""
+    async def edit(
+        self, snapshot: SnapshotID, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]
+    ) -> None:
+        """Make a committed snapshot by file operations on a tree, in order. Their inputs are indexes: -1 for the tree
+        itself, otherwise into `sources`. Raises DriverError in BuildKit's words."""
         ...
 
     async def receive(
-        self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None, preload: Sequence[str] = ()
+        self,
+        snapshot: SnapshotID,
+        archive: AsyncIterator[bytes],
+        progress: Progress | None = None,
+        preload: Sequence[str] = (),
     ) -> None:
-        """Make a sealed part from a tar, compressed or not. All files belong to root.
+        """Make a committed snapshot from a tar, compressed or not. All files belong to root.
 
         Args:
             preload: Paths that the caller is going to `read`. This only makes reading them faster.
@@ -167,14 +175,14 @@ class BuildTrees(Protocol):
 
     async def synchronize(
         self,
-        part: Part,
-        previous: Part | None,
+        snapshot: SnapshotID,
+        previous: SnapshotID | None,
         peer: Peer,
         progress: Progress | None = None,
         preload: Sequence[str] = (),
     ) -> Received:
-        """A part out of what a client sends by BuildKit's file protocol; sealed. What is the same in an earlier part is
-        not asked for again. Raises DriverError, also when the client goes. preload: as in `receive`."""
+        """A snapshot out of what a client sends by BuildKit's file protocol; committed. What is the same in an earlier
+        snapshot is not asked for again. Raises DriverError, also when the client goes. preload: as in `receive`."""
         ...
 
     async def send(self, tree: Tree, peer: Peer) -> None:
@@ -185,17 +193,19 @@ class BuildTrees(Protocol):
         """Yield a tar of a tree."""
         ...
 
-    async def save(self, part: Part, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
-        """A part with one file; sealed. Returns the digest of its content."""
+    async def save(self, snapshot: SnapshotID, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
+        """A snapshot with one file; committed. Returns the digest of its content."""
         ...
 
-    def filling(self, part: Part) -> AbstractAsyncContextManager[str]:
-        """A part that another driver fills, for the length of the block: the path of an empty directory. It is sealed
-        behind the block."""
+    def populate(self, snapshot: SnapshotID) -> AbstractAsyncContextManager[str]:
+        """A snapshot that another driver fills, for the length of the block: the path of an empty directory. It is
+        committed behind the block."""
         ...
 
-    async def write(self, part: Part, files: Mapping[str, bytes], mode: int = 0o644, mtime_ns: int = 0) -> None:
-        """Make a sealed part with a few files at its top level, for content that is not an archive."""
+    async def write(
+        self, snapshot: SnapshotID, files: Mapping[str, bytes], mode: int = 0o644, mtime_ns: int = 0
+    ) -> None:
+        """Make a committed snapshot with a few files at its top level, for content that is not an archive."""
         ...
 
     async def digests(self, tree: Tree, selections: Sequence[Selection]) -> tuple[str, ...]:
@@ -212,61 +222,64 @@ class BuildTrees(Protocol):
         pattern: for these names. Raises DriverError(NOT_FOUND)."""
         ...
 
-    async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
-        """Make a sealed part with a file for each in-toto statement, named by its index. statements: the text before
-        and after the subjects. Those are the tree's regular files, without a leading slash."""
+    async def attest(self, snapshot: SnapshotID, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
+        """Make a committed snapshot with a file for each in-toto statement, named by its index. statements: the text
+        before and after the subjects. Those are the tree's regular files, without a leading slash."""
         ...
 
-    async def opaque_parts(self, parts: Sequence[Part]) -> frozenset[Part]:
-        """Return the parts with a directory that hides everything below it, as after `rm -r d; mkdir d`."""
+    async def opaque_snapshots(self, snapshots: Sequence[SnapshotID]) -> frozenset[SnapshotID]:
+        """Return the snapshots with a directory that hides everything below it, as after `rm -r d; mkdir d`."""
         ...
 
     async def common_file(self, first: Tree, second: Tree) -> str:
         """Return the first path that is a regular file in both trees, without a leading slash; "" if there is none."""
         ...
 
-    async def archive_time(self, part: Part) -> int:
+    async def archive_time(self, snapshot: SnapshotID) -> int:
         """Return the time of the newest file in an archive from `save`, ns; 0 if it is no archive."""
         ...
 
-    async def subtract(self, part: Part, lower: Tree, upper: Tree) -> None:
-        """Make a sealed part with the changes from one tree to another."""
+    async def subtract(self, snapshot: SnapshotID, lower: Tree, upper: Tree) -> None:
+        """Make a committed snapshot with the changes from one tree to another."""
         ...
 
-    async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
-        """Make a sealed part with the files of a layer. imported: its blob, which the caller holds. `pack` returns it
-        as long as it exists."""
+    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: ImportedLayer) -> None:
+        """Make a committed snapshot with the files of a layer. imported: its blob, which the caller holds. `pack`
+        returns it as long as it exists."""
         ...
 
-    async def pack(self, parts: Sequence[Part], claim: Claim, latest_s: int | None = None) -> list[ImportedLayer]:
-        """Return the blob of each part, which is made only once.
+    async def pack(
+        self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
+    ) -> list[ImportedLayer]:
+        """Return the blob of each snapshot, which is made only once.
 
-        One call writes its blobs one after the other, which is cheapest for small parts. Calls may be concurrent.
+        One call writes its blobs one after the other, which is cheapest for small snapshots. Calls may be concurrent.
 
         Args:
             latest_s: Replaces later times of files.
         """
         ...
 
-    async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
-        """Store a part in the layer store, on top of `parent`. imported: from `pack`. The caller holds the layer
-        first, because it may exist although this call is cancelled. The part is unchanged."""
+    async def store(self, snapshot: SnapshotID, imported: ImportedLayer, parent: ChainID | None) -> Layer:
+        """Store a snapshot in the layer store, on top of `parent`. imported: from `pack`. The caller holds the layer
+        first, because it may exist although this call is cancelled. The snapshot is unchanged."""
         ...
 
     async def has(self, tree: Tree) -> bool: ...
 
-    async def discard(self, part: Part) -> None:
+    async def discard(self, snapshot: SnapshotID) -> None:
         """Renamed at once, deleted in the background. No error if it does not exist."""
         ...
 
-    async def recover(self) -> tuple[Part, ...]:
-        """Call first after a start: discard parts that a power failure may have damaged. Returns the remaining ones."""
+    async def recover(self) -> tuple[SnapshotID, ...]:
+        """Call first after a start: discard snapshots that a power failure may have damaged. Returns the remaining
+        ones."""
         ...
 
-    async def parts(self) -> tuple[Part, ...]:
-        """Return the existing parts that steps wrote, sorted."""
+    async def snapshots(self) -> tuple[SnapshotID, ...]:
+        """Return the existing snapshots that steps wrote, sorted."""
         ...
 
-    async def usages(self, parts: Sequence[Part]) -> Mapping[Part, int]:
-        """Return the bytes of files in each part; 0 if it does not exist."""
+    async def usages(self, snapshots: Sequence[SnapshotID]) -> Mapping[SnapshotID, int]:
+        """Return the bytes of files in each snapshot; 0 if it does not exist."""
         ...

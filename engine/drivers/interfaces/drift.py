@@ -22,16 +22,16 @@ class LiveEndpoint(msgspec.Struct, frozen=True, kw_only=True):
     join: Join
 
 
-class Holder(msgspec.Struct, frozen=True, kw_only=True):
+class ExpectedContainer(msgspec.Struct, frozen=True, kw_only=True):
     """A container as the kernel should have it. lives: its process runs, or is about to. rests: no operation is in
     progress, so everything that it should have must exist. begun: it was started once, so it has a read-write layer."""
 
     container_id: ContainerID
     run: int
-    lives: bool
+    alive: bool
     starting: bool
-    rests: bool
-    begun: bool
+    settled: bool
+    has_been_started: bool
 
 
 class Ledger(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,7 +49,7 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     ports: frozenset[PublishedPort] = frozenset()
     leases: tuple[tuple[NetworkID, ContainerID], ...] = ()
     port_leases: tuple[ContainerID, ...] = ()
-    containers: Mapping[ContainerID, Holder] = {}
+    containers: Mapping[ContainerID, ExpectedContainer] = {}
     volumes: Mapping[VolumeName, Mapping[str, str]] = {}
     mounted: frozenset[VolumeName] = frozenset()
     in_use: frozenset[VolumeName] = frozenset()
@@ -61,12 +61,12 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
 class Inspector(Protocol):
     """Compares one part of the system with the log."""
 
-    async def look(self, ledger: Ledger) -> Sequence[Difference]:
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         """Return all differences; those on which others depend come first. Changes nothing. The result may include
         changes in progress, so the caller checks twice."""
         ...
 
-    async def mend(self, difference: Difference, ledger: Ledger) -> None:
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
         """Repair the difference according to the log. Idempotent. Raises DriverError if that is impossible."""
         ...
 

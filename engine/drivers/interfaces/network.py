@@ -116,9 +116,9 @@ class NameRecord(msgspec.Struct, frozen=True, kw_only=True):
     priority: int = 0
 
 
-OwnNames = Mapping[NetworkID, Mapping[str, str]]
+LinkAliases = Mapping[NetworkID, Mapping[str, str]]
 """Names that only one container uses for others on its networks (links): lower-case name -> name in the zone."""
-NO_NAMES: OwnNames = {}
+NO_NAMES: LinkAliases = {}
 
 
 class Networks(Protocol):
@@ -164,14 +164,14 @@ class Networks(Protocol):
 class Sandboxes(Protocol):
     """A container's network namespace and its endpoints."""
 
-    async def open(
+    async def create_netns(
         self,
         container_id: ContainerID,
         sysctls: Mapping[str, str],
         *,
-        joined: bool = True,
+        pooled: bool = True,
         remapped: bool = False,
-        beside: int = 0,
+        userns_pid: int = 0,
     ) -> int:
         """Create a network namespace with lo up and return its fd, which the caller closes. The namespace exists as
         long as a process or fd holds it, so an engine that dies before the start leaves nothing. joined: endpoints
@@ -235,7 +235,7 @@ class Resolver(Protocol):
         netns_fd: int,
         networks: Sequence[NetworkID],
         upstreams: Sequence[str],
-        links: OwnNames = NO_NAMES,
+        links: LinkAliases = NO_NAMES,
         *,
         inside: bool = False,
     ) -> None:

@@ -353,8 +353,8 @@ class StartHandler:
         sysctls = {name: value for name, value in wanted.items() if name.startswith(NETWORK_SYSCTL)}
         remapped = self._processes.is_remapped(state)
         owner = (self._processes.donor(state, Kind.IPC) or self._processes.donor(state, Kind.PID)) if remapped else None
-        opened = await self._network.sandboxes.open(
-            state.container_id, sysctls, joined=joined, remapped=remapped, beside=owner.pid if owner else 0
+        opened = await self._network.sandboxes.create_netns(
+            state.container_id, sysctls, pooled=joined, remapped=remapped, userns_pid=owner.pid if owner else 0
         )
         return Sandboxing(netns_fd=opened)
 

@@ -23,7 +23,7 @@ from engine.aggregates.values.drift import Deviation, Difference, Outcome
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.volume import VolumeStatus
 from engine.concurrency.bulkhead import Bulkhead
-from engine.drivers.interfaces.drift import Holder, Inspector, Ledger, LiveEndpoint, WatchingInspector
+from engine.drivers.interfaces.drift import ExpectedContainer, Inspector, Ledger, LiveEndpoint, WatchingInspector
 from engine.errors import DriverError
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.container.volume_mounts import VolumeMounts
@@ -154,7 +154,7 @@ class Drift:
     async def _mend_one(self, found: Found, ledger: Ledger, tries: int = REPAIRS_MAX) -> Outcome:
         difference = found.difference
         try:
-            await found.inspector.mend(difference, ledger)
+            await found.inspector.repair(difference, ledger)
         except (DriverError, OSError) as error:
             if tries > 1:
                 return await self._mend_one(found, ledger, tries - 1)
@@ -195,7 +195,7 @@ class Drift:
     async def _look(self, ledger: Ledger, only: Sequence[Inspector] | None = None) -> list[Found]:
         found: list[Found] = []
         for inspector in self._inspectors if only is None else only:
-            found += [Found(each, inspector) for each in await inspector.look(ledger)]
+            found += [Found(each, inspector) for each in await inspector.inspect(ledger)]
         return found
 
     def _ledger(self, *, recovering: bool = False) -> Ledger:
@@ -212,7 +212,7 @@ class Drift:
             endpoints=tuple(
                 LiveEndpoint(container_id=state.container_id, pid=state.pid, join=join)
                 for state in views.containers
-                if holders[state.container_id].rests and state.pid
+                if holders[state.container_id].settled and state.pid
                 for join in self._legacy_links.with_open_ports(state, joins_of(state, views.networks))
             ),
             leased=frozenset(endpoint.endpoint_id for state in views.networks for endpoint in state.endpoints.values()),
@@ -228,7 +228,7 @@ class Drift:
             mounted=frozenset(
                 VolumeName(point.name)
                 for state in views.containers
-                if holders[state.container_id].rests
+                if holders[state.container_id].settled
                 for point in state.mounts
                 if point.type == "volume"
             ),
@@ -249,17 +249,19 @@ def _made_anyway(difference: Difference) -> bool:
     return difference.deviation is not Deviation.STRAY or difference.kind == "firewall rule"
 
 
-def _step(step_id: ContainerID) -> Holder:
+def _step(step_id: ContainerID) -> ExpectedContainer:
     """Return the entry of a build step's process, which has the same resources as a container and is never at rest."""
-    return Holder(container_id=step_id, run=1, lives=True, starting=True, rests=False, begun=False)
+    return ExpectedContainer(
+        container_id=step_id, run=1, alive=True, starting=True, settled=False, has_been_started=False
+    )
 
 
-def _holder(state: ContainerState) -> Holder:
-    return Holder(
+def _holder(state: ContainerState) -> ExpectedContainer:
+    return ExpectedContainer(
         container_id=state.container_id,
         run=state.run,
-        lives=state.alive or state.starting,
+        alive=state.alive or state.starting,
         starting=state.starting,
-        rests=state.status in RESTING and not state.connecting and not state.disconnecting and not state.kill_signal,
-        begun=state.has_been_started,
+        settled=state.status in RESTING and not state.connecting and not state.disconnecting and not state.kill_signal,
+        has_been_started=state.has_been_started,
     )

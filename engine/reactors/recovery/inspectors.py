@@ -13,7 +13,7 @@ from engine.aggregates.network.ports import ReleasePorts
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, NetworkID, VolumeName
-from engine.drivers.interfaces.drift import Holder, Ledger
+from engine.drivers.interfaces.drift import ExpectedContainer, Ledger
 from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.interfaces.runtime import Inventory, Runtime
 from engine.errors import DriverError, ErrorKind
@@ -27,7 +27,7 @@ LAYER, RW_LAYER, FOLDER, VOLUME = "layer", "read-write layer", "container folder
 
 def _lives(ledger: Ledger, container_id: str) -> bool:
     holder = ledger.containers.get(ContainerID(container_id))
-    return holder is not None and holder.lives
+    return holder is not None and holder.alive
 
 
 def _stray(kind: str, subject: str, owner: str = "", words: str = "") -> Difference:
@@ -45,7 +45,7 @@ class LeaseInspector:
     def __init__(self, context: EngineContext) -> None:
         self._context = context
 
-    async def look(self, ledger: Ledger) -> Sequence[Difference]:
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         return [
             *(
                 _stray(ADDRESS_LEASE, f"{network_id[:12]} {owner[:12]}", owner, f"on network {network_id}")
@@ -55,7 +55,7 @@ class LeaseInspector:
             *(_stray(PORT_LEASE, owner[:12], owner) for owner in ledger.port_leases if not _lives(ledger, owner)),
         ]
 
-    async def mend(self, difference: Difference, ledger: Ledger) -> None:
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
         owner = ContainerID(difference.owner)
         if difference.kind == PORT_LEASE:
             await self._context.report(NAME, "drift:leases", ReleasePorts(container_id=owner))
@@ -71,7 +71,7 @@ class ProcessInspector:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
 
-    async def look(self, ledger: Ledger) -> Sequence[Difference]:
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         inventory = await self._runtime.list()
         return [*self._strays(ledger, inventory), *_lost(ledger, inventory)]
 
@@ -79,7 +79,7 @@ class ProcessInspector:
         found = []
         for it in inventory.running:
             holder = ledger.containers.get(ContainerID(it.container_id))
-            if holder is None or not holder.lives or (not it.exec_id and it.run != holder.run):
+            if holder is None or not holder.alive or (not it.exec_id and it.run != holder.run):
                 found.append(_stray(PROCESS, str(it.pid), it.container_id, it.exec_id))
         for container_id in inventory.orphans:
             # During recovery this includes containers that are about to start (again): processes that an earlier
@@ -89,7 +89,7 @@ class ProcessInspector:
                 found.append(_stray(GROUP, container_id))
         return found
 
-    async def mend(self, difference: Difference, ledger: Ledger) -> None:
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
         if difference.deviation is Deviation.MISSING:
             raise DriverError("mend", "its end is told by the engine's recovery", kind=ErrorKind.UNAVAILABLE)
         if difference.kind == GROUP:
@@ -106,8 +106,8 @@ def _lost(ledger: Ledger, inventory: Inventory) -> list[Difference]:
     known = {(it.container_id, it.run) for it in inventory.running if not it.exec_id}
     known |= {(it.container_id, it.run) for it in inventory.exits if not it.exec_id}
 
-    def gone(holder: Holder) -> bool:
-        return holder.rests and (holder.container_id, holder.run) not in known
+    def gone(holder: ExpectedContainer) -> bool:
+        return holder.settled and (holder.container_id, holder.run) not in known
 
     lost = filter(gone, ledger.containers.values())
     return [_missing(PROCESS, holder.container_id[:12], holder.container_id) for holder in lost]
@@ -123,12 +123,12 @@ class StorageInspector:
         self._volumes = drivers.volumes
         self._collect = collect
 
-    async def look(self, ledger: Ledger) -> Sequence[Difference]:
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         there = await self._layers.inventory()
         folders, volumes = set(await self._folders.list_folders()), set(await self._volumes.list())
         unknown, gone = sorted(volumes - ledger.volumes.keys()), sorted(ledger.volumes.keys() - volumes)
         containers = ledger.containers
-        begun = [owner for owner, holder in containers.items() if holder.begun and holder.lives]
+        begun = [owner for owner, holder in containers.items() if holder.has_been_started and holder.alive]
         known = ledger.layers | ledger.leased_layers
         lost = "what it had written is lost"
         return [
@@ -141,7 +141,7 @@ class StorageInspector:
             *(_missing(VOLUME, name, name, "its data is lost") for name in gone),
         ]
 
-    async def mend(self, difference: Difference, ledger: Ledger) -> None:
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
         match difference.kind, difference.deviation:
             case "read-write layer", Deviation.STRAY:
                 await self._rootfs.discard_rootfs(ContainerID(difference.subject))

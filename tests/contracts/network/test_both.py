@@ -136,7 +136,7 @@ async def test_joining_is_all_or_nothing(world: World) -> None:
     first, second = await world.network(18), await world.network(19)
     await world.networking.networks.remove(second)
     container_id = ContainerID(secrets.token_hex(32))
-    netns_fd = await world.networking.sandboxes.open(container_id, {})
+    netns_fd = await world.networking.sandboxes.create_netns(container_id, {})
     joins = [
         world.plan_join(first, container_id, 2, WEB, interface="eth0"),
         world.plan_join(second, container_id, 2, interface="eth1"),
@@ -170,12 +170,12 @@ async def test_what_is_nobodys_is_found_and_mended_and_the_rest_stays(world: Wor
     inspector = world.networking.inspector
     leased = frozenset({stays.joins[0].endpoint.endpoint_id})
     ledger = Ledger(networks=(mine,), leased=leased, ports=frozenset({WEB}), recovering=True)
-    found = await inspector.look(ledger)
+    found = await inspector.inspect(ledger)
     assert {each.kind for each in found} >= {"bridge", "veth", "published port"}
     assert {each.deviation for each in found} == {Deviation.STRAY}
     for difference in found:
-        await inspector.mend(difference, ledger)
-    assert await inspector.look(ledger) == []
+        await inspector.repair(difference, ledger)
+    assert await inspector.inspect(ledger) == []
     left = await inventory(world)
     assert left.bridges == (mine.network_id[:12],)
     assert left.veths == (stays.joins[0].endpoint.endpoint_id[:7],)
@@ -185,13 +185,13 @@ async def test_what_is_nobodys_is_found_and_mended_and_the_rest_stays(world: Wor
 async def test_a_bridge_that_is_gone_is_found_and_made_again(world: World) -> None:
     spec = await world.network(18)
     ledger = Ledger(networks=(spec,), recovering=True)
-    assert await world.networking.inspector.look(ledger) == []
+    assert await world.networking.inspector.inspect(ledger) == []
     await world.networking.networks.remove(spec)
-    found = await world.networking.inspector.look(ledger)
+    found = await world.networking.inspector.inspect(ledger)
     assert {(each.kind, each.deviation) for each in found} >= {("bridge", Deviation.MISSING)}
     for difference in found:
-        await world.networking.inspector.mend(difference, ledger)
-    assert await world.networking.inspector.look(ledger) == []
+        await world.networking.inspector.repair(difference, ledger)
+    assert await world.networking.inspector.inspect(ledger) == []
 
 
 async def test_a_namespace_of_nobody_is_not_entered(world: World) -> None:

@@ -188,7 +188,7 @@ async def test_a_refused_join_opens_nothing(world: World) -> None:
     database = await world.container(spec, 2)
     missing = msgspec.structs.replace(spec, network_id=NetworkID("0" * 64))
     container_id = ContainerID(secrets.token_hex(32))
-    netns_fd = await world.networking.sandboxes.open(container_id, {})
+    netns_fd = await world.networking.sandboxes.create_netns(container_id, {})
     first = msgspec.structs.replace(world.plan_join(spec, container_id, 4), openings=(opening(database, "80/tcp"),))
     second = world.plan_join(missing, container_id, 5, interface="eth1")
     with pytest.raises(DriverError, match="has no bridge"):
@@ -266,7 +266,7 @@ async def linked(world: World, spec: NetworkSpec, last: int, *openings: Opening)
     """Return a linking container, which can reach only the openings on its network."""
     container_id = ContainerID(secrets.token_hex(32))
     join = msgspec.structs.replace(world.plan_join(spec, container_id, last), openings=openings)
-    netns_fd = await world.networking.sandboxes.open(container_id, {})
+    netns_fd = await world.networking.sandboxes.create_netns(container_id, {})
     await world.networking.sandboxes.join(container_id, netns_fd, [join])
     container = Container(container_id, netns_fd, [join])
     world.containers.append(container)

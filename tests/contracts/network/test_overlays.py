@@ -50,7 +50,7 @@ class Side:
         self.peer = DataPeer(number, address, await self.overlays.use_key(os.urandom(32)))
         key = ContainerID(str(number) * 64)
         join = world.plan_join(replace(NETWORK, subnets=("10.0.1.0/24",), gateways=("",)), key, number)
-        self.endpoint, self.fd = join.endpoint, await networking.sandboxes.open(key, {})
+        self.endpoint, self.fd = join.endpoint, await networking.sandboxes.create_netns(key, {})
         await networking.networks.create(NETWORK)
         await networking.sandboxes.join(key, self.fd, [join])
         return self

@@ -133,7 +133,7 @@ async def test_published_ports_survive_the_engine_and_are_adopted(namespace: Non
         one = await world.container(spec, 2, published(8080))
         await world.serve_tcp(one.netns_fd, 80)
         # A second driver takes over after the first has closed its sockets, as in a restart of the engine.
-        for held in list(world.networking.sandboxes._held.values()):
+        for held in list(world.networking.sandboxes._endpoints.values()):
             for reservation in held.reservations:
                 reservation.close()
         assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")

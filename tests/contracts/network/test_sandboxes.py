@@ -116,14 +116,14 @@ async def test_several_endpoints_are_joined_at_once_and_one_carries_the_default_
 async def test_sysctls_are_written_in_the_sandbox_and_a_wrong_one_is_named(world: World) -> None:
     container_id = ContainerID(secrets.token_hex(32))
     before = open("/proc/sys/net/ipv4/ip_unprivileged_port_start").read()
-    netns_fd = await world.networking.sandboxes.open(container_id, {"net.ipv4.ip_unprivileged_port_start": "0"})
+    netns_fd = await world.networking.sandboxes.create_netns(container_id, {"net.ipv4.ip_unprivileged_port_start": "0"})
     read = await world.inside(netns_fd, lambda: open("/proc/sys/net/ipv4/ip_unprivileged_port_start").read())
     assert read == "0\n"
     assert open("/proc/sys/net/ipv4/ip_unprivileged_port_start").read() == before
     os.close(netns_fd)
     await world.networking.sandboxes.leave(container_id, [], sandbox_gone=True)
     with pytest.raises(DriverError, match=r"/proc/sys/net/no/such"):
-        await world.networking.sandboxes.open(container_id, {"net.no.such": "1"})
+        await world.networking.sandboxes.create_netns(container_id, {"net.no.such": "1"})
 
 
 async def test_mac_address_and_mtu_are_as_asked(world: World) -> None:
@@ -239,7 +239,7 @@ async def test_a_failed_join_of_several_undoes_the_first(world: World) -> None:
     spec = await world.network(18)
     container_id = ContainerID(secrets.token_hex(32))
     before = link_names()
-    netns_fd = await world.networking.sandboxes.open(container_id, {})
+    netns_fd = await world.networking.sandboxes.create_netns(container_id, {})
     good = world.plan_join(spec, container_id, 2, published(8080))
     lost = msgspec.structs.replace(spec, network_id="f" * 64)
     bad = world.plan_join(lost, container_id, 3, interface="eth1")
@@ -254,7 +254,7 @@ async def test_a_failed_join_of_several_undoes_the_first(world: World) -> None:
 
 async def test_a_sandbox_without_endpoints_has_loopback_and_nothing_else(world: World) -> None:
     container_id = ContainerID(secrets.token_hex(32))
-    netns_fd = await world.networking.sandboxes.open(container_id, {})
+    netns_fd = await world.networking.sandboxes.create_netns(container_id, {})
     await world.networking.sandboxes.join(container_id, netns_fd, [])
     assert await world.inside(netns_fd, link_names) == ["lo"]
     os.close(netns_fd)
@@ -335,7 +335,7 @@ async def test_a_stopped_driver_gives_its_ports_back_and_a_new_one_keeps_the_for
     async with running(second):
         spec = await world.network(18)
         container_id = ContainerID(secrets.token_hex(32))
-        netns_fd = await second.sandboxes.open(container_id, {})
+        netns_fd = await second.sandboxes.create_netns(container_id, {})
         await second.sandboxes.join(container_id, netns_fd, [world.plan_join(spec, container_id, 2, published(8080))])
         os.close(netns_fd)
     with socket.socket() as free:

@@ -1,4 +1,4 @@
-"""The trees of builds on the simulated machine: parts with files by path, without attributes."""
+"""The trees of builds on the simulated machine: snapshots with files by path, without attributes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import trio
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
-from engine.drivers.interfaces.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, Tree
+from engine.drivers.interfaces.build_trees import CacheMount, Disk, NewFile, Peer, Received, SnapshotID, Tree
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Claim, ImportedLayer, Layer, Progress
 from engine.errors import DriverError, ErrorKind
@@ -27,21 +27,25 @@ from tests.simulation.drivers.storage import Part as Port
 
 
 class SimulatedBuildTrees(Port):
-    async def begin(self, part: Part, below: Tree, *, bare: bool = False, dockerenv: bool = False) -> RootFilesystem:
+    async def begin(
+        self, snapshot: SnapshotID, below: Tree, *, bare: bool = False, dockerenv: bool = False
+    ) -> RootFilesystem:
         self._check(below)
-        await self.perform("begin step", lambda: self.machine.parts.setdefault(part, {}), writes=True)
-        return RootFilesystem(lowers=(), upper=f"/builds/{part}/diff", work=f"/builds/{part}/work")
+        await self.perform("begin step", lambda: self.machine.parts.setdefault(snapshot, {}), writes=True)
+        return RootFilesystem(lowers=(), upper=f"/builds/{snapshot}/diff", work=f"/builds/{snapshot}/work")
 
     def directories(self, tree: Tree) -> tuple[str, ...]:
         self._check(tree)
-        return tuple(f"/builds/{part}/diff" for part in reversed(tree))
+        return tuple(f"/builds/{snapshot}/diff" for snapshot in reversed(tree))
 
-    async def seal(
-        self, part: Part, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
+    async def commit(
+        self, snapshot: SnapshotID, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
     ) -> None:
         await self.perform("seal step", lambda: None)
 
-    async def edit(self, part: Part, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]) -> None:
+    async def edit(
+        self, snapshot: SnapshotID, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]
+    ) -> None:
         self._check(below)
         files: dict[str, bytes] = {}
         for action in actions:
@@ -49,20 +53,24 @@ class SimulatedBuildTrees(Port):
                 files |= self._copied(action.copy, sources[action.secondary_input])
             elif action.mkfile is not None:
                 files[action.mkfile.path.strip("/")] = action.mkfile.data
-        await self.perform("edit tree", lambda: self.machine.parts.__setitem__(part, files), writes=True)
+        await self.perform("edit tree", lambda: self.machine.parts.__setitem__(snapshot, files), writes=True)
 
     async def receive(
-        self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None, preload: Sequence[str] = ()
+        self,
+        snapshot: SnapshotID,
+        archive: AsyncIterator[bytes],
+        progress: Progress | None = None,
+        preload: Sequence[str] = (),
     ) -> None:
         data = b"".join([chunk async for chunk in archive])
         with tarfile.open(fileobj=io.BytesIO(data)) as tar:
             files = {entry.name.strip("./"): body.read() for entry in tar if (body := tar.extractfile(entry))}
-        await self.perform("receive tree", lambda: self.machine.parts.__setitem__(part, files), writes=True)
+        await self.perform("receive tree", lambda: self.machine.parts.__setitem__(snapshot, files), writes=True)
 
     async def synchronize(
         self,
-        part: Part,
-        previous: Part | None,
+        snapshot: SnapshotID,
+        previous: SnapshotID | None,
         peer: Peer,
         progress: Progress | None = None,
         preload: Sequence[str] = (),
@@ -91,18 +99,20 @@ class SimulatedBuildTrees(Port):
     def secret_directory(self) -> NoReturn:
         raise DriverError("build", "simulated builds have no session, and so no secrets")
 
-    async def save(self, part: Part, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
+    async def save(self, snapshot: SnapshotID, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
         body = b"".join([chunk async for chunk in chunks])
-        await self.write(part, {file.name: body})
+        await self.write(snapshot, {file.name: body})
         return Digest(f"sha256:{hashlib.sha256(body).hexdigest()}")
 
     @asynccontextmanager
-    async def filling(self, part: Part) -> AsyncIterator[str]:
+    async def populate(self, snapshot: SnapshotID) -> AsyncIterator[str]:
         raise DriverError("fill", "this machine has no directories", kind=ErrorKind.NOT_IMPLEMENTED)
         yield ""
 
-    async def write(self, part: Part, files: Mapping[str, bytes], mode: int = 0o644, mtime_ns: int = 0) -> None:
-        await self.perform("write tree", lambda: self.machine.parts.__setitem__(part, dict(files)), writes=True)
+    async def write(
+        self, snapshot: SnapshotID, files: Mapping[str, bytes], mode: int = 0o644, mtime_ns: int = 0
+    ) -> None:
+        await self.perform("write tree", lambda: self.machine.parts.__setitem__(snapshot, dict(files)), writes=True)
 
     async def digests(self, tree: Tree, selections: Sequence[Selection]) -> tuple[str, ...]:
         def digest(selection: Selection) -> str:
@@ -125,67 +135,69 @@ class SimulatedBuildTrees(Port):
         found = (Stat(path=name.rpartition("/")[2], size=len(body)) for name, body in sorted(files.items()))
         return tuple(one for one in found if fnmatch.fnmatch(one.path, pattern or "*"))
 
-    async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
+    async def attest(self, snapshot: SnapshotID, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
         subjects = ",".join(
             json.dumps({"name": path, "digest": {"sha256": hashlib.sha256(body).hexdigest()}})
             for path, body in sorted(self._files(tree).items())
         ).encode()
-        await self.write(part, {str(number): subjects.join(around) for number, around in enumerate(statements)})
+        await self.write(snapshot, {str(number): subjects.join(around) for number, around in enumerate(statements)})
 
-    async def opaque_parts(self, parts: Sequence[Part]) -> frozenset[Part]:
+    async def opaque_snapshots(self, snapshots: Sequence[SnapshotID]) -> frozenset[SnapshotID]:
         return frozenset()
 
     async def common_file(self, first: Tree, second: Tree) -> str:
         return min(self._files(first).keys() & self._files(second).keys(), default="")
 
-    async def archive_time(self, part: Part) -> int:
+    async def archive_time(self, snapshot: SnapshotID) -> int:
         raise DriverError("read archive", "this machine's files have no times", kind=ErrorKind.NOT_IMPLEMENTED)
 
-    async def subtract(self, part: Part, lower: Tree, upper: Tree) -> None:
-        await self.write(part, dict(self._files(upper).items() - self._files(lower).items()))
+    async def subtract(self, snapshot: SnapshotID, lower: Tree, upper: Tree) -> None:
+        await self.write(snapshot, dict(self._files(upper).items() - self._files(lower).items()))
 
-    async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
-        await self.write(part, dict(ast.literal_eval(self.machine.blobs[imported.blob.digest].decode())))
+    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: ImportedLayer) -> None:
+        await self.write(snapshot, dict(ast.literal_eval(self.machine.blobs[imported.blob.digest].decode())))
 
-    async def pack(self, parts: Sequence[Part], claim: Claim, latest_s: int | None = None) -> list[ImportedLayer]:
-        return [await self._pack(part, claim) for part in parts]
+    async def pack(
+        self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
+    ) -> list[ImportedLayer]:
+        return [await self._pack(snapshot, claim) for snapshot in snapshots]
 
-    async def _pack(self, part: Part, claim: Claim) -> ImportedLayer:
-        self._check((part,))
-        body = repr(sorted(self.machine.parts[part].items())).encode()
+    async def _pack(self, snapshot: SnapshotID, claim: Claim) -> ImportedLayer:
+        self._check((snapshot,))
+        body = repr(sorted(self.machine.parts[snapshot].items())).encode()
         digest = Digest("sha256:" + hashlib.sha256(body).hexdigest())
         await claim([digest])
         await self.perform("store layer", lambda: self.machine.blobs.__setitem__(digest, body), writes=True)
         blob = Descriptor(media_type="application/vnd.oci.image.layer.v1.tar", digest=digest, size=len(body))
         return ImportedLayer(diff_id=DiffID(digest), blob=blob)
 
-    async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
+    async def store(self, snapshot: SnapshotID, imported: ImportedLayer, parent: ChainID | None) -> Layer:
         return Layer(chain_id=chain_id_of(parent, imported.diff_id), diff_id=imported.diff_id, size=imported.blob.size)
 
     async def has(self, tree: Tree) -> bool:
-        return all(part.startswith("sha256:") or part in self.machine.parts for part in tree)
+        return all(snapshot.startswith("sha256:") or snapshot in self.machine.parts for snapshot in tree)
 
-    async def discard(self, part: Part) -> None:
-        await self.perform("discard step", lambda: self.machine.parts.pop(part, None))
+    async def discard(self, snapshot: SnapshotID) -> None:
+        await self.perform("discard step", lambda: self.machine.parts.pop(snapshot, None))
 
-    async def recover(self) -> tuple[Part, ...]:
-        return await self.parts()
+    async def recover(self) -> tuple[SnapshotID, ...]:
+        return await self.snapshots()
 
-    async def parts(self) -> tuple[Part, ...]:
+    async def snapshots(self) -> tuple[SnapshotID, ...]:
         return tuple(sorted(self.machine.parts))
 
-    async def usages(self, parts: Sequence[Part]) -> Mapping[Part, int]:
-        return {part: sum(map(len, self.machine.parts.get(part, {}).values())) for part in parts}
+    async def usages(self, snapshots: Sequence[SnapshotID]) -> Mapping[SnapshotID, int]:
+        return {snapshot: sum(map(len, self.machine.parts.get(snapshot, {}).values())) for snapshot in snapshots}
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
     def _check(self, tree: Tree) -> None:
-        for part in tree:
-            if not part.startswith("sha256:") and part not in self.machine.parts:
-                raise DriverError("build", f"layer {part} is not there any more", kind=ErrorKind.NOT_FOUND)
+        for snapshot in tree:
+            if not snapshot.startswith("sha256:") and snapshot not in self.machine.parts:
+                raise DriverError("build", f"layer {snapshot} is not there any more", kind=ErrorKind.NOT_FOUND)
 
     def _files(self, tree: Tree) -> dict[str, bytes]:
-        return {path: body for part in tree for path, body in self.machine.parts.get(part, {}).items()}
+        return {path: body for snapshot in tree for path, body in self.machine.parts.get(snapshot, {}).items()}
 
     def _selected(self, tree: Tree, path: str) -> dict[str, bytes]:
         wanted = path.strip("/")

@@ -12,7 +12,7 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import BRIDGED, DOCKERS
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.drivers.interfaces.drift import Ledger
-from engine.drivers.interfaces.network import NO_NAMES, Join, NameRecord, NetworkInventory, NetworkSpec, OwnNames
+from engine.drivers.interfaces.network import NO_NAMES, Join, LinkAliases, NameRecord, NetworkInventory, NetworkSpec
 from engine.errors import DriverError, ErrorKind
 from tests.simulation.drivers.runtime import namespace_of
 from tests.simulation.faults import Faults, Gate
@@ -83,7 +83,7 @@ class SimulatedNetworkInspector:
         self._gate = gate
         self._faults = faults
 
-    async def look(self, ledger: Ledger) -> Sequence[Difference]:
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         return await self._faults.perform(self._gate, "look at networks", lambda: self._look(ledger))
 
     def _look(self, ledger: Ledger) -> list[Difference]:
@@ -99,7 +99,7 @@ class SimulatedNetworkInspector:
             *(_stray("published port", str(port)) for port in machine.published if str(port) not in ports),
         ]
 
-    async def mend(self, difference: Difference, ledger: Ledger) -> None:
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
         await self._faults.perform(self._gate, "mend networks", lambda: self._mend(difference, ledger))
 
     def _mend(self, difference: Difference, ledger: Ledger) -> None:
@@ -129,14 +129,14 @@ class SimulatedSandboxes:
         self._gate = gate
         self._faults = faults
 
-    async def open(
+    async def create_netns(
         self,
         container_id: ContainerID,
         sysctls: Mapping[str, str],
         *,
-        joined: bool = True,
+        pooled: bool = True,
         remapped: bool = False,
-        beside: int = 0,
+        userns_pid: int = 0,
     ) -> int:
         def make() -> int:
             namespace = self._machine.unshare()
@@ -238,7 +238,7 @@ class SimulatedResolver:
         netns_fd: int,
         networks: Sequence[NetworkID],
         upstreams: Sequence[str],
-        links: OwnNames = NO_NAMES,
+        links: LinkAliases = NO_NAMES,
         *,
         inside: bool = False,
     ) -> None:

@@ -132,7 +132,7 @@ class World:
     async def container_on(self, *specs: NetworkSpec) -> Container:
         """Return a container with an interface on each network, joined at once, with the address .2 everywhere."""
         container_id = ContainerID(secrets.token_hex(32))
-        netns_fd = await self.networking.sandboxes.open(container_id, {})
+        netns_fd = await self.networking.sandboxes.create_netns(container_id, {})
         joins = [self.plan_join(spec, container_id, 2, interface=f"eth{n}") for n, spec in enumerate(specs)]
         container = Container(container_id, netns_fd, joins)
         self.containers.append(container)
@@ -141,7 +141,7 @@ class World:
 
     async def container(self, spec: NetworkSpec, last: int, *ports: PublishedPort) -> Container:
         container_id = ContainerID(secrets.token_hex(32))
-        netns_fd = await self.networking.sandboxes.open(container_id, {})
+        netns_fd = await self.networking.sandboxes.create_netns(container_id, {})
         container = Container(container_id, netns_fd, [self.plan_join(spec, container_id, last, *ports)])
         try:
             await self.networking.sandboxes.join(container_id, netns_fd, container.joins)
@@ -322,7 +322,7 @@ async def mended(networking: LinuxNetworking, *owned: NetworkSpec | Container) -
         ports=frozenset(port for each in containers for join in each.joins for port in join.ports),
         recovering=True,
     )
-    found = await networking.inspector.look(ledger)
+    found = await networking.inspector.inspect(ledger)
     for difference in found:
-        await networking.inspector.mend(difference, ledger)
+        await networking.inspector.repair(difference, ledger)
     return [each.key for each in found]

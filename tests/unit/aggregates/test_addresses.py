@@ -23,7 +23,7 @@ from engine.aggregates.network.network import AllocateEndpoint, NetworkState, Re
 from engine.aggregates.values.ids import ContainerID, EndpointID, NetworkID
 from engine.aggregates.values.network.endpoints import PortRequest
 from engine.aggregates.values.network.subnet import Pool
-from engine.drivers.interfaces.drift import Holder, Ledger
+from engine.drivers.interfaces.drift import ExpectedContainer, Ledger
 from engine.errors import Rejected
 from engine.reactors.recovery.inspectors import LeaseInspector
 from tests.support.memory import Memory
@@ -140,13 +140,15 @@ class Host(RuleBasedStateMachine):
     async def _recover(self) -> None:
         inspector = LeaseInspector(cast(Any, Reporter(self.memory)))
         ledger = self.ledger()
-        for difference in await inspector.look(ledger):
-            await inspector.mend(difference, ledger)
-        assert await inspector.look(self.ledger()) == []
+        for difference in await inspector.inspect(ledger):
+            await inspector.repair(difference, ledger)
+        assert await inspector.inspect(self.ledger()) == []
 
     def ledger(self) -> Ledger:
         alive = {
-            owner: Holder(container_id=owner, run=1, lives=True, starting=False, rests=True, begun=True)
+            owner: ExpectedContainer(
+                container_id=owner, run=1, alive=True, starting=False, settled=True, has_been_started=True
+            )
             for owner in self.living
         }
         return Ledger(

@@ -35,7 +35,7 @@ class LinuxMountInspector:
         self._exec_root = exec_root
         self._driver = volumes
 
-    async def look(self, ledger: Ledger) -> Sequence[Difference]:
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         return await trio.to_thread.run_sync(self._look, ledger)
 
     def _look(self, ledger: Ledger) -> list[Difference]:
@@ -59,7 +59,7 @@ class LinuxMountInspector:
         strays.sort(key=len, reverse=True)
         return [*missing, *(Difference(kind=MOUNT, deviation=Deviation.STRAY, subject=place) for place in strays)]
 
-    async def mend(self, difference: Difference, ledger: Ledger) -> None:
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
         if difference.deviation is Deviation.MISSING:
             name = VolumeName(difference.owner)
             await self._driver.mount(name, ledger.volumes[name])

@@ -57,4 +57,4 @@ class LinuxNetworking:
                 await nursery.start(self.resolver.run)
                 task_status.started()
         finally:
-            self.sandboxes.let_all_go()
+            self.sandboxes.close_all()

@@ -48,10 +48,10 @@ class LinuxNetworkInspector:
         self._networks = driver
         self._sandboxes = sandboxes
 
-    async def look(self, ledger: Ledger) -> Sequence[Difference]:
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         kernel = self._kernel
         own = await kernel.links.call(lambda: self._look(ledger))
-        return own + await kernel.host.call(lambda: kernel.host_firewall.look(_rules(ledger.networks)))
+        return own + await kernel.host.call(lambda: kernel.host_firewall.inspect(_rules(ledger.networks)))
 
     async def wait_for_change(self) -> None:
         with trio.move_on_after(POLL_S if self._kernel.host_firewall.needs_polling else math.inf):
@@ -63,7 +63,7 @@ class LinuxNetworkInspector:
             *self._bridges(ledger, found),
             *self._routes(ledger, found),
             *self._veths(ledger, found),
-            *self._kernel.firewall.look(_rules(ledger.networks), _rules(ledger.changing)),
+            *self._kernel.firewall.inspect(_rules(ledger.networks), _rules(ledger.changing)),
             *(self._ports(ledger) if self._kernel.options.firewall else ()),
             *self._swarm_tables(),
         ]
@@ -174,7 +174,7 @@ class LinuxNetworkInspector:
                 differences.append(_difference(PORT, Deviation.STRAY, place, words=words))
         return differences
 
-    async def mend(self, difference: Difference, ledger: Ledger) -> None:
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
         stray = difference.deviation is Deviation.STRAY
         if difference.kind in (BRIDGE, ADDRESS) and not stray:
             spec = next(each for each in ledger.networks if each.network_id == difference.owner)
@@ -186,7 +186,7 @@ class LinuxNetworkInspector:
                 if veth_name(endpoint.join.endpoint.endpoint_id) == difference.subject:
                     await self._sandboxes.open_between(endpoint.join)
         elif difference.kind in host_firewall.KINDS:
-            await self._kernel.host.call(lambda: self._kernel.host_firewall.mend(difference))
+            await self._kernel.host.call(lambda: self._kernel.host_firewall.repair(difference))
         else:
             await self._kernel.links.call(lambda: self._mend(difference, ledger))
 
@@ -248,7 +248,7 @@ class LinuxNetworkInspector:
             case "swarm firewall table":
                 self._restore_swarm_table(difference.subject)
             case _:
-                self._kernel.firewall.mend(difference, _rules((*ledger.networks, *ledger.changing)))
+                self._kernel.firewall.repair(difference, _rules((*ledger.networks, *ledger.changing)))
                 if difference.kind == TABLE_PART:  # All at once, because each port's own repair waits for the log.
                     self._kernel.firewall.publish(
                         [port for port, _ in _publications(ledger, self._kernel.options.policy)]

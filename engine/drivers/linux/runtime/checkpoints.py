@@ -25,7 +25,7 @@ from engine.drivers.interfaces.storage import ContainerFolders
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.runtime.checkpoint_copies import CheckpointCopy
 from engine.drivers.linux.runtime.driver import LinuxRuntime
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael.runtime")
@@ -109,7 +109,7 @@ class LinuxCheckpoints:
 
     async def _in_thread(self, work: Callable[[], T], directory: str = "") -> T:
         """directory: the user's, if the work touches it. It may be on a share that does not answer."""
-        with trio.move_on_after(max(self._timeout_s, _ACCESS_S_MIN)), as_port_error("checkpoint"):
+        with trio.move_on_after(max(self._timeout_s, _ACCESS_S_MIN)), as_driver_error("checkpoint"):
             if directory:
                 return await user_paths.run_apart(directory, work, math.inf)
             return await trio.to_thread.run_sync(work, abandon_on_cancel=True)

@@ -14,7 +14,7 @@ import os
 from engine.config.daemon import ConfigError
 from engine.drivers.linux.sandbox.launcher import SandboxError
 from engine.drivers.linux.sandbox.trees import Bind, Overlay
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
 from engine.errors import DriverError
@@ -41,7 +41,7 @@ async def storage_driver(data_root: str, wanted: str) -> str:
 
 
 def _begun_with(data_root: str) -> str:
-    with as_port_error("storage driver"):
+    with as_driver_error("storage driver"):
         try:
             with open(_mark(data_root), "rb") as file:
                 found = file.read().strip().decode(errors="replace")
@@ -60,7 +60,7 @@ def _begun_with(data_root: str) -> str:
 
 
 def _begin_with(data_root: str, chosen: str) -> None:
-    with as_port_error("storage driver"), open(_mark(data_root), "w") as file:
+    with as_driver_error("storage driver"), open(_mark(data_root), "w") as file:
         file.write(f"{chosen}\n")
 
 
@@ -77,7 +77,7 @@ async def _what_works(data_root: str) -> str:
 async def _trouble_with_overlay(data_root: str) -> str:
     """Return the reason why no overlay can be mounted on the data root, or ""."""
     places = Places(data_root)
-    with as_port_error("storage driver"):
+    with as_driver_error("storage driver"):
         directory = places.new_temporary("probe")
         lower, upper, work = (f"{directory}/{name}" for name in ("lower", "upper", "work"))
         for path in (directory, lower, upper, work):

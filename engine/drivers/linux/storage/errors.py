@@ -18,7 +18,7 @@ _ERROR_KINDS = {
 
 
 @contextmanager
-def as_port_error(operation: str) -> Iterator[None]:
+def as_driver_error(operation: str) -> Iterator[None]:
     """Raise DriverError for an OSError in the block."""
     try:
         yield

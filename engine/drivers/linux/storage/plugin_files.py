@@ -27,7 +27,7 @@ from engine.drivers.interfaces.plugins import PIPES, SOCKETS, Plugin, PluginFold
 from engine.drivers.linux import libc
 from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.sandbox.trees import Bind
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import Places, hex_of
 from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.drivers.plugins.sockets import pinned
@@ -49,7 +49,7 @@ class LinuxPluginFiles:
         self._metrics: socket.socket | None = None
 
     async def receive(self, tree: str, archive: AsyncIterator[bytes]) -> tuple[bytes, Descriptor, str]:
-        with as_port_error("create plugin"):
+        with as_driver_error("create plugin"):
             folder = self._made(tree)
             upload, unpacked, plain = folder / "upload", folder / "unpacked", folder / "layer"
             await _store(archive, upload, math.inf)
@@ -69,7 +69,7 @@ class LinuxPluginFiles:
             return config, layer, made["digest"]
 
     async def unpack(self, tree: str, layers: Sequence[tuple[Descriptor, AsyncIterator[bytes]]]) -> None:
-        with as_port_error("pull plugin"):
+        with as_driver_error("pull plugin"):
             folder = self._made(tree)
             rootfs = folder / "rootfs"
             for layer, chunks in layers:
@@ -95,7 +95,7 @@ class LinuxPluginFiles:
             await self._workers.run("unpack_layer", fields, stdin=file.fileno())
 
     async def blob(self, tree: str, layer: Descriptor, offset: int) -> AsyncIterator[bytes]:
-        with as_port_error("push plugin"), open(self._root / tree / hex_of(layer.digest), "rb") as file:
+        with as_driver_error("push plugin"), open(self._root / tree / hex_of(layer.digest), "rb") as file:
             file.seek(offset)
             while chunk := await trio.to_thread.run_sync(file.read, CHUNK_BYTES, limiter=self._limiter):
                 yield chunk
@@ -112,7 +112,7 @@ class LinuxPluginFiles:
         )
 
     async def prepare(self, folders: PluginFolders, *, propagates: bool) -> None:
-        with as_port_error("enable plugin"):
+        with as_driver_error("enable plugin"):
             await self._delete(folders.sockets)
             for path in (folders.sockets, folders.pipes, folders.propagated):
                 os.makedirs(path, exist_ok=True)
@@ -124,7 +124,7 @@ class LinuxPluginFiles:
                 libc.mount("", folders.propagated, "", MS_SHARED)
 
     async def release(self, folders: PluginFolders) -> None:
-        with as_port_error("disable plugin"):
+        with as_driver_error("disable plugin"):
             while (mounted := os.path.realpath(folders.propagated)) in mount_points():
                 libc.umount(mounted, libc.MNT_DETACH)
             await self._delete(os.path.dirname(folders.sockets))
@@ -145,7 +145,7 @@ class LinuxPluginFiles:
     def metrics_listener(self) -> socket.socket:
         if self._metrics is None:
             path = self._running / "metrics/metrics.sock"
-            with as_port_error("serve metrics"):
+            with as_driver_error("serve metrics"):
                 for place in (SOCKETS, PIPES):  # The folder is read-only, and these are mounted in it.
                     path.with_name(os.path.basename(place)).mkdir(parents=True, exist_ok=True)
                 path.unlink(missing_ok=True)
@@ -160,7 +160,7 @@ class LinuxPluginFiles:
         return False
 
     async def keep_only(self, ids: Collection[str]) -> None:
-        with as_port_error("remove plugin"):
+        with as_driver_error("remove plugin"):
             for name in os.listdir(self._root) if self._root.exists() else ():
                 if name not in ids:
                     await self.release(self.folders(name, name))  # or the files of mounted volumes would be deleted
@@ -173,7 +173,7 @@ class LinuxPluginFiles:
 
     @contextlib.contextmanager
     def opened(self, pipe: str) -> Iterator[None]:
-        with as_port_error("start logging"):
+        with as_driver_error("start logging"):
             os.makedirs(os.path.dirname(pipe), exist_ok=True)
             with contextlib.suppress(FileExistsError):
                 os.mkfifo(pipe, 0o600)
@@ -186,7 +186,7 @@ class LinuxPluginFiles:
     async def remove_pipe(self, pipe: str) -> bool:
         if not os.path.exists(pipe):
             return False
-        with as_port_error("stop logging"), open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        with as_driver_error("stop logging"), open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
             poll = select.poll()
             poll.register(reader, select.POLLIN)
             with trio.move_on_after(DRAIN_S):

@@ -23,7 +23,7 @@ from engine.drivers.interfaces.csi import MountedVolume
 from engine.drivers.interfaces.plugins import Plugin, Plugins
 from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.volume.plugged import opened_on_host
 from engine.errors import DriverError, ErrorKind
 from engine.rpc.messages import M, sorted_dict
@@ -209,7 +209,7 @@ def _capability(volume: CsiVolume) -> pb.VolumeCapability:
 
 async def _in_thread(work: Callable[[Plugin, str], T], plugin: Plugin, path: str) -> T:
     """The paths may be on a server that does not answer."""
-    with as_port_error("mount volume"):
+    with as_driver_error("mount volume"):
         return await user_paths.run_apart(f"{plugin.name}:{path}", partial(work, plugin, path), user_paths.TIMEOUT_S)
 
 

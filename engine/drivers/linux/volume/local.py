@@ -24,7 +24,7 @@ from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.sandbox.trees import Bind, Overlay, encode_id_map
 from engine.drivers.linux.storage import quota
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
@@ -66,13 +66,13 @@ class LocalVolumes:
         validate(options)
         if unless():
             return self._data(name)
-        with as_port_error("create volume"):
+        with as_driver_error("create volume"):
             owner = (0, 0) if self._id_map is None else self._id_map.root
             _make_directories(self._places.data_root, self._folder(name), owner, size_of(options))
         return self._data(name)
 
     async def remove(self, name: VolumeName) -> None:
-        with as_port_error("remove volume"):
+        with as_driver_error("remove volume"):
             if is_mount_point(self._data(name)):
                 raise DriverError("remove volume", "volume has active mounts", kind=ErrorKind.CONFLICT)
             self._places.discard(self._folder(name))
@@ -95,7 +95,7 @@ class LocalVolumes:
         async with self._lock(name):
             if unless():
                 return
-            with as_port_error("unmount volume"):
+            with as_driver_error("unmount volume"):
                 await user_paths.run_apart(data, partial(_unmount, data), MOUNT_TIMEOUT_S)
 
     async def usages(self, names: Sequence[VolumeName]) -> Mapping[VolumeName, int]:
@@ -148,7 +148,7 @@ class LocalVolumes:
 
     async def _fill(self, fills: Sequence[Fill], lowers: tuple[str, ...]) -> None:
         marked = []
-        with as_port_error("fill volume"):
+        with as_driver_error("fill volume"):
             for each in fills:
                 mark = f"{self._folder(each.name)}/{_FILLING}"
                 if os.path.lexists(mark):
@@ -172,7 +172,7 @@ class LocalVolumes:
                 os.unlink(mark)
         except DriverError:
             for mark, each in marked:
-                with as_port_error("fill volume"):
+                with as_driver_error("fill volume"):
                     await self._undo(each.name, mark)
             raise
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from engine.aggregates.values.container.id_map import IdMap, outside
 from engine.drivers.linux.runtime.mount_options import MS_NODEV, MS_NOSUID
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.supervisor import kernel
 from engine.errors import DriverError
 
@@ -34,7 +34,7 @@ class LinuxMemoryFiles:
         user, group = (outside(ids.uids, uid), outside(ids.gids, gid)) if ids else (uid, gid)
         if user is None or group is None:
             raise DriverError("write a task's file", f"{uid}:{gid} is not mapped in the user namespace")
-        with as_port_error("write a task's file"):
+        with as_driver_error("write a task's file"):
             self._make_root()
             (self._root / owner).mkdir(_FOLDER_MODE, exist_ok=True)
             for folder in (self._root, self._root / owner):
@@ -46,7 +46,7 @@ class LinuxMemoryFiles:
             return str(draft.rename(draft.with_name(name)))
 
     def read(self, owner: str, name: str) -> bytes | None:
-        with as_port_error("read a task's file"):
+        with as_driver_error("read a task's file"):
             path = self._root / owner / name
             return path.read_bytes() if path.exists() else None
 

@@ -22,7 +22,7 @@ from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.drivers.interfaces.plugins import VOLUME, Answer, Plugin, PluginRefused, Plugins
 from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import Places
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_once
@@ -61,7 +61,7 @@ class PluggedVolumes(LocalVolumes):
             if is_mount_point(data):
                 return data
             plugin = await self._plugins.find(options[PLUGIN], VOLUME, patient=True)
-            with as_port_error("mount volume"):
+            with as_driver_error("mount volume"):
                 asked_before = self._marker(name).exists()
                 self._marker(name).touch()
             try:

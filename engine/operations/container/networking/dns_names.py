@@ -18,7 +18,7 @@ from engine.aggregates.values.container.links import parse_link
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.concurrency.bulkhead import Bulkhead
-from engine.drivers.interfaces.network import NameRecord, OwnNames
+from engine.drivers.interfaces.network import LinkAliases, NameRecord
 from engine.operations.context import EngineContext, follow_log
 from engine.operations.network.joins import name_records
 
@@ -85,7 +85,7 @@ class Names:
             return ()
         return tuple(self._context.host_profile.resolv_conf().nameservers)
 
-    def private_names(self, state: ContainerState, networks: Sequence[NetworkID]) -> OwnNames:
+    def private_names(self, state: ContainerState, networks: Sequence[NetworkID]) -> LinkAliases:
         """Return the names that only this container has for others on these networks (NET-24)."""
         found: dict[NetworkID, dict[str, str]] = {}
         for attachment in state.networks:

@@ -57,7 +57,7 @@ async def test_names_need_not_be_text(storage: LinuxStorage) -> None:
     name = os.fsdecode(b"\xff")
     await storage.build_trees.receive(STEP, archive({name: None}, {"stub": name}))
     os.setxattr(where(storage, STEP), f"user.{name}", b"")
-    await storage.build_trees.seal(STEP, ["/stub"])
+    await storage.build_trees.commit(STEP, ["/stub"])
     assert all(await storage.build_trees.digests((STEP,), [Selection(path="/")]))
 
 

@@ -32,8 +32,8 @@ def redirect(netfilter: socket.socket, address: str, port: int, *, udp: int, tcp
     requests = _requests(address, port, udp, tcp)
     try:
         transport.batch(netfilter, requests)
-    except transport.Refused as refused:
-        if refused.errno != errno.EEXIST:
+    except transport.NetlinkError as error:
+        if error.errno != errno.EEXIST:
             raise
         # Only a namespace that was served before has the table. Deleting it every time would delay closing the socket
         # by 10 ms, until the kernel has freed it.

@@ -23,7 +23,7 @@ import trio
 from engine.aggregates.values.container.etc_files import RESOLVER_ADDRESS
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.concurrency.bulkhead import Bulkhead
-from engine.drivers.interfaces.network import NO_NAMES, NameRecord, OwnNames
+from engine.drivers.interfaces.network import NO_NAMES, LinkAliases, NameRecord
 from engine.drivers.linux.network.dns import resolver_process
 from engine.drivers.linux.network.dns import resolver_protocol as protocol
 from engine.drivers.linux.network.dns.redirect import redirect
@@ -96,7 +96,7 @@ class LinuxResolver:
         netns_fd: int,
         networks: Sequence[NetworkID],
         upstreams: Sequence[str],
-        links: OwnNames = NO_NAMES,
+        links: LinkAliases = NO_NAMES,
         *,
         inside: bool = False,
     ) -> None:

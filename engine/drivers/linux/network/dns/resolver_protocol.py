@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from engine.aggregates.values.ids import ContainerID, NetworkID
-from engine.drivers.interfaces.network import NameRecord, OwnNames
+from engine.drivers.interfaces.network import LinkAliases, NameRecord
 from engine.drivers.linux.sandbox.cgroups import Hierarchies
 from engine.drivers.linux.sandbox.protocol import Confinement
 
@@ -74,7 +74,7 @@ class Serve(Message, frozen=True, kw_only=True):
     container_id: ContainerID
     netns_inode: int
     networks: dict[NetworkID, str]
-    links: OwnNames
+    links: LinkAliases
     upstreams: tuple[str, ...]
     inside: bool
 

@@ -195,7 +195,7 @@ def _difference(kind: str, deviation: Deviation, subject: str, words: str = "") 
     return Difference(kind=kind, deviation=deviation, subject=subject, words=words)
 
 
-def mend(
+def repair(
     nft: Nftables, base: str, policy: ruleset.Policy, networks: Sequence[BridgeRules], difference: Difference
 ) -> None:
     """For rules and parts, write everything static again. For an element, add all elements of the networks, or delete

@@ -75,12 +75,12 @@ class Firewall(Protocol):
         """Return the published ports, by DNAT or at the containers' own addresses, without those of other engines."""
         ...
 
-    def look(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+    def inspect(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
         """Return the differences from the state that these networks require, except for published ports. changing:
         networks whose elements may exist."""
         ...
 
-    def mend(self, difference: Difference, networks: Sequence[BridgeRules]) -> None: ...
+    def repair(self, difference: Difference, networks: Sequence[BridgeRules]) -> None: ...
 
 
 class NftablesFirewall:
@@ -128,7 +128,7 @@ class NftablesFirewall:
         """Make a change even if another program has just deleted the tables. Their repair restores the elements."""
         try:
             change()
-        except (transport.Refused, DriverError):
+        except (transport.NetlinkError, DriverError):
             tables = self._nft.tables()
             if all((family, ruleset.TABLE) in tables for family in self._families):
                 raise
@@ -260,7 +260,7 @@ class NftablesFirewall:
         listed = self._nft.listing(f"list set {family} {ruleset.TABLE} {name}")
         return [each for item in listed for each in item.get("set", {}).get("elem", ())]
 
-    def look(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+    def inspect(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
         self._read_policies()
         required = self._wanted(networks)
         wanted = self._wanted((*networks, *changing)) if changing else required
@@ -274,8 +274,8 @@ class NftablesFirewall:
             self._expected = (networks, drift.expected(self._policy, self._marked(networks)))
         return self._expected[1]
 
-    def mend(self, difference: Difference, networks: Sequence[BridgeRules]) -> None:
-        drift.mend(self._nft, self._base(), self._policy, self._marked(networks), difference)
+    def repair(self, difference: Difference, networks: Sequence[BridgeRules]) -> None:
+        drift.repair(self._nft, self._base(), self._policy, self._marked(networks), difference)
 
 
 class Disabled:
@@ -315,10 +315,10 @@ class Disabled:
     def published(self) -> list[Publication]:
         return []
 
-    def look(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
+    def inspect(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
         return []
 
-    def mend(self, difference: Difference, networks: Sequence[BridgeRules]) -> None: ...
+    def repair(self, difference: Difference, networks: Sequence[BridgeRules]) -> None: ...
 
 
 def _is_within(address: str, subnets: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]) -> bool:

@@ -47,7 +47,7 @@ class HostFirewall:
             self._nft.close()
 
     def prepare(self) -> None:
-        """Write the rules in iptables. A failure is left to `look`, because most hosts work without them."""
+        """Write the rules in iptables. A failure is left to `inspect`, because most hosts work without them."""
         for program, table in self._iptables():
             with _logged():
                 iptables.write(program, iptables.plan_installation(table))
@@ -69,7 +69,7 @@ class HostFirewall:
                 self._nft.apply(f"delete table {family} {name}")
         self._tell_firewalld(firewalld.Firewalld.delete_zone)
 
-    def look(self, networks: Sequence[BridgeRules]) -> list[Difference]:
+    def inspect(self, networks: Sequence[BridgeRules]) -> list[Difference]:
         """Return what keeps the packets of these networks from passing."""
         if not self._families:
             return []
@@ -91,7 +91,7 @@ class HostFirewall:
         # A chain that the engine is about to open must not be reported as closed.
         return differences or self._closed_chains(networks, managed)
 
-    def mend(self, difference: Difference) -> None:
+    def repair(self, difference: Difference) -> None:
         """Raises DriverError, always for a chain of another program."""
         if difference.kind == IPTABLES_CHAIN:
             for program, table in self._iptables():

@@ -123,8 +123,8 @@ def publish(
     added = _requests(_NEW, NLM_F_CREATE | NLM_F_EXCL, publications)
     try:
         transport.batch(netfilter, added)
-    except transport.Refused as refused:
-        if refused.errno != errno.EEXIST:
+    except transport.NetlinkError as error:
+        if error.errno != errno.EEXIST:
             raise
     else:
         return
@@ -140,16 +140,16 @@ def withdraw(netfilter: socket.socket, publications: Sequence[Publication]) -> N
         return
     try:
         transport.batch(netfilter, _requests(_DELETE, 0, publications))
-    except transport.Refused as refused:
-        if refused.errno != errno.ENOENT:
+    except transport.NetlinkError as error:
+        if error.errno != errno.ENOENT:
             raise
     else:
         return
     for publication in publications:
         try:
             transport.batch(netfilter, _requests(_DELETE, 0, [publication]))
-        except transport.Refused as refused:
-            if refused.errno != errno.ENOENT:
+        except transport.NetlinkError as error:
+            if error.errno != errno.ENOENT:
                 raise
 
 
@@ -160,8 +160,8 @@ def published(netfilter: socket.socket, version: int) -> list[Publication]:
     for map_name in ("published_any", "published_at", "opened"):
         try:
             answers = transport.query(netfilter, _message(family, map_name), _GET, dump=True)
-        except transport.Refused as refused:
-            if refused.errno != errno.ENOENT:
+        except transport.NetlinkError as error:
+            if error.errno != errno.ENOENT:
                 raise
             continue  # there is no table: it was deleted, or no engine has run here
         read = _opened if map_name == "opened" else _decoded

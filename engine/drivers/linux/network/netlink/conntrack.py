@@ -112,8 +112,8 @@ def _delete(netfilter: socket.socket, family: int, entry: nlmsg) -> None:
     deletion["attrs"] = [(name, value) for name, value in identity if value is not None]
     try:
         transport.transact(netfilter, [transport.encoded(deletion, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_DELETE)])
-    except transport.Refused as refused:
-        if refused.errno != errno.ENOENT:  # it has expired in the meantime
+    except transport.NetlinkError as error:
+        if error.errno != errno.ENOENT:  # it has expired in the meantime
             raise
 
 

@@ -52,7 +52,7 @@ def _delete(index: int) -> None:
     with transport.open_socket(transport.ROUTE) as route:
         try:
             transport.transact(route, [links.delete_link_at(index)])
-        except transport.Refused:
+        except transport.NetlinkError:
             if _is_there(index):
                 raise
 

@@ -284,8 +284,8 @@ def find_by_index(route: socket.socket, index: int) -> Link | None:
 def _get_link(route: socket.socket, message: nlmsg) -> Link | None:
     try:
         (found,) = transport.query(route, message, rtnl.RTM_GETLINK)
-    except transport.Refused as refused:
-        if refused.errno == errno.ENODEV:
+    except transport.NetlinkError as error:
+        if error.errno == errno.ENODEV:
             return None
         raise
     return _link(found)

@@ -43,7 +43,7 @@ _NOTIFICATION_BYTES_MAX = 4 << 20
 _BATCH_BYTES_MAX = 1 << 24
 
 
-class Refused(OSError):  # noqa: N818 - the kernel's answer, as `Rejected` is a rule's
+class NetlinkError(OSError):
     """The kernel refused a request."""
 
     def __init__(self, errno: int) -> None:
@@ -103,14 +103,14 @@ def encoded(message: nlmsg, kind: int, flags: int = 0) -> bytes:
 
 
 def transact(route: socket.socket, requests: Sequence[bytes]) -> None:
-    """Send all requests at once. They are independent: those after a refused one are still executed. Raises Refused for
-    the first refused one."""
+    """Send all requests at once. They are independent: those after a refused one are still executed. Raises
+    NetlinkError for the first refused one."""
     if requests:  # the kernel refuses an empty message
         _send(route, requests)
 
 
 def batch(netfilter: socket.socket, requests: Sequence[bytes]) -> None:
-    """Execute all nftables requests, or none. Raises Refused for the first refused one."""
+    """Execute all nftables requests, or none. Raises NetlinkError for the first refused one."""
     _send(netfilter, (_edge(_BATCH_BEGIN), *requests, _edge(_BATCH_END)))
 
 
@@ -135,17 +135,17 @@ def _send(opened: socket.socket, requests: Sequence[bytes]) -> None:
             if answer["header"]["type"] == NLMSG_ERROR:
                 refused = refused or -answer["error"]
     if refused:
-        raise Refused(refused)
+        raise NetlinkError(refused)
 
 
 def query(opened: socket.socket, message: nlmsg, kind: int, *, dump: bool = False, limit: int = 0) -> list[nlmsg]:
-    """Return the replies to one request, of its own class: all of them for a dump, or one. Raises Refused.
+    """Return the replies to one request, of its own class: all of them for a dump, or one. Raises NetlinkError.
     limit: stop after so many, which leaves the socket unusable."""
     opened.send(encoded(message, kind, NLM_F_DUMP if dump else 0))
     answers = []
     for answer in _received(opened, type(message)):
         if answer["header"]["type"] == NLMSG_ERROR:
-            raise Refused(-answer["error"])
+            raise NetlinkError(-answer["error"])
         if answer["header"]["type"] == NLMSG_DONE:
             break
         answers.append(answer)

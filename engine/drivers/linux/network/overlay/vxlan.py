@@ -111,8 +111,8 @@ def transact_unless(route: socket.socket, requests: Sequence[bytes], *harmless: 
     """Like `netlink.transact`. harmless: errors that say that the work is done already."""
     try:
         transport.transact(route, requests)
-    except transport.Refused as refused:
-        if refused.errno not in harmless:
+    except transport.NetlinkError as error:
+        if error.errno not in harmless:
             raise
 
 

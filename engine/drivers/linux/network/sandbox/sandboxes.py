@@ -54,7 +54,7 @@ from engine.errors import DriverError, ErrorKind
 _ABANDONED_MAX = 4096
 
 
-class _Held:
+class _EndpointResources:
     """The engine's resources for one joined endpoint. netns_fd: for a link without an end on the host, its
     namespace."""
 
@@ -65,7 +65,7 @@ class _Held:
         self.relays: list[trio.CancelScope] = []
         self.netns_fd = netns_fd
 
-    def leave_clients_attached(self) -> None:
+    def close(self) -> None:
         for scope in self.relays:
             scope.cancel()
         hostports.release(self.reservations)
@@ -85,25 +85,25 @@ class LinuxSandboxes:
         self._confirm_pid = confirm_pid
         self._kernel = kernel
         self._relays = Relays(kernel.socket_to_containers)
-        self._opened: dict[ContainerID, ReadySandbox] = {}
-        self._held: dict[tuple[ContainerID, str], _Held] = {}
+        self._unjoined: dict[ContainerID, ReadySandbox] = {}
+        self._endpoints: dict[tuple[ContainerID, str], _EndpointResources] = {}
         self._abandoned: dict[tuple[str, str], str] = {}
         """The veths that were left to disappear with their namespaces, by network and address."""
 
-    async def open(
+    async def create_netns(
         self,
         container_id: ContainerID,
         sysctls: Mapping[str, str],
         *,
-        joined: bool = True,
+        pooled: bool = True,
         remapped: bool = False,
-        beside: int = 0,
+        userns_pid: int = 0,
     ) -> int:
         """Return the fd of a namespace with lo up and `sysctls` (`net.*`) written; the caller closes it. joined: it is
         one of the pool, and `join` or `leave` (possibly without joins) must follow, because until then a socket of the
         driver holds it, too."""
-        owner = Owner(id_map=self._kernel.options.id_map if remapped else None, beside=beside)
-        if not joined:
+        owner = Owner(id_map=self._kernel.options.id_map if remapped else None, beside=userns_pid)
+        if not pooled:
             try:
                 bare = await self._kernel.links.call(lambda: namespaces.make_sandbox(sysctls, owner))
             except OSError as error:
@@ -119,8 +119,8 @@ class LinuxSandboxes:
             except OSError as error:
                 ready.close()
                 raise _sysctl_failed(error) from error
-        self._forget_opened(container_id)
-        self._opened[container_id] = ready
+        self._close_unjoined(container_id)
+        self._unjoined[container_id] = ready
         return os.dup(ready.netns_fd)
 
     async def enter(self, container_id: ContainerID, pid: int) -> int:
@@ -141,9 +141,9 @@ class LinuxSandboxes:
 
     def hold(self, container_id: ContainerID, endpoint_id: str, netns_fd: int) -> str:
         """The path leads to a descriptor of the engine, so that a crash leaves no mount."""
-        if (container_id, endpoint_id) not in self._held:
-            self._held[container_id, endpoint_id] = _Held([], os.dup(netns_fd))
-        return f"/proc/{os.getpid()}/fd/{self._held[container_id, endpoint_id].netns_fd}"
+        if (container_id, endpoint_id) not in self._endpoints:
+            self._endpoints[container_id, endpoint_id] = _EndpointResources([], os.dup(netns_fd))
+        return f"/proc/{os.getpid()}/fd/{self._endpoints[container_id, endpoint_id].netns_fd}"
 
     async def free_interface(self, container_id: ContainerID, pid: int, prefix: str = DEFAULT_PREFIX) -> str:
         """Return the first ethN that a running container's namespace does not have."""
@@ -156,7 +156,7 @@ class LinuxSandboxes:
     async def join(self, container_id: ContainerID, netns_fd: int, joins: Sequence[Join]) -> None:
         """Join endpoints and publish their ports, all or nothing. Raises DriverError with moby's message."""
         linked = [join for join in joins if self._kernel.connects(join)]
-        ready = self._opened.pop(container_id, None)
+        ready = self._unjoined.pop(container_id, None)
         held: list[tuple[Join, list[Reservation]]] = []
         try:
             for join in linked:
@@ -184,14 +184,14 @@ class LinuxSandboxes:
     async def leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
         """Undo `join`, and an `open` without one. Idempotent. sandbox_gone: the veths disappeared with the namespace;
         deleting them here would take 30 ms each."""
-        self._forget_opened(container_id)
+        self._close_unjoined(container_id)
         linked = [join for join in joins if self._kernel.connects(join)]
         if sandbox_gone:
             self._abandon(join for join in linked if is_bridged(join))
-        if any(_must_delete(join, sandbox_gone) or join.ports or self._is_apart(join) for join in linked):
+        if any(_must_delete(join, sandbox_gone) or join.ports or self._icc_disabled(join) for join in linked):
             await self._kernel.links.call(lambda: self._leave(container_id, linked, sandbox_gone=sandbox_gone))
         for join in linked:
-            self._let_go(container_id, join)
+            self._release(container_id, join)
 
     async def route(self, container_id: ContainerID, netns_fd: int, join: Join) -> None:
         """Send the default routes of an existing sandbox through this endpoint. Idempotent."""
@@ -203,7 +203,7 @@ class LinuxSandboxes:
     async def publish(self, container_id: ContainerID, join: Join) -> None:
         if not is_bridged(join):
             return
-        self._let_go(container_id, join)
+        self._release(container_id, join)
         self._hold(container_id, join, self._reserve(join))
         try:
             await self._kernel.links.call(lambda: self._publish(join))
@@ -214,12 +214,12 @@ class LinuxSandboxes:
     async def withdraw(self, container_id: ContainerID, join: Join) -> None:
         if is_bridged(join):
             await self._kernel.links.call(lambda: self._kernel.firewall.withdraw(self._publications(join)))
-            self._let_go(container_id, join)
+            self._release(container_id, join)
 
     async def open_between(self, join: Join) -> None:
         """Let this endpoint reach exactly `join.openings`, if containers of a network are isolated from each other.
         Idempotent."""
-        if self._is_apart(join):
+        if self._icc_disabled(join):
             await self._kernel.links.call(lambda: self._open_between(join))
 
     async def adopt(self, container_id: ContainerID, pid: int, joins: Sequence[Join]) -> None:
@@ -234,21 +234,21 @@ class LinuxSandboxes:
             if is_bridged(join) and not self._kernel.options.filters_ipv6:
                 await self._kernel.links.call(partial(_disable_host_ipv6, join))
             self._kernel.network_names[join.network.network_id] = join.network.name
-            self._let_go(container_id, join)
+            self._release(container_id, join)
             netns_fd = -1 if is_bridged(join) else await self.enter(container_id, pid)
             self._hold(container_id, join, self._reserve(join, tolerant=True), netns_fd)
 
     def joined_veths(self) -> set[str]:
         """Return the names of the veths that must exist."""
-        return {veth_name(endpoint_id) for _, endpoint_id in self._held}
+        return {veth_name(endpoint_id) for _, endpoint_id in self._endpoints}
 
-    def let_all_go(self) -> None:
+    def close_all(self) -> None:
         """Close all resources for sandboxes at the end of the driver. Containers and their DNAT continue."""
-        for container_id in list(self._opened):
-            self._forget_opened(container_id)
-        for held in self._held.values():
-            held.leave_clients_attached()
-        self._held.clear()
+        for container_id in list(self._unjoined):
+            self._close_unjoined(container_id)
+        for held in self._endpoints.values():
+            held.close()
+        self._endpoints.clear()
 
     def _abandon(self, joins: Iterable[Join]) -> None:
         for join in joins:
@@ -273,9 +273,9 @@ class LinuxSandboxes:
         return made
 
     def _hold(self, container_id: ContainerID, join: Join, reservations: list[Reservation], netns_fd: int = -1) -> None:
-        self._let_go(container_id, join)
-        held = _Held(reservations, netns_fd)
-        self._held[container_id, join.endpoint.endpoint_id] = held
+        self._release(container_id, join)
+        held = _EndpointResources(reservations, netns_fd)
+        self._endpoints[container_id, join.endpoint.endpoint_id] = held
         nursery = self._kernel.nursery
         assert nursery is not None, "the driver is running"
         for reservation in reservations:
@@ -293,13 +293,13 @@ class LinuxSandboxes:
         has_dnat = options.firewall and self._kernel.uplink is None and not options.policy.host_filters
         return options.relays and not join.network.internal and (not has_dnat or needs_relay(join, port))
 
-    def _let_go(self, container_id: ContainerID, join: Join) -> None:
-        held = self._held.pop((container_id, join.endpoint.endpoint_id), None)
+    def _release(self, container_id: ContainerID, join: Join) -> None:
+        held = self._endpoints.pop((container_id, join.endpoint.endpoint_id), None)
         if held is not None:
-            held.leave_clients_attached()
+            held.close()
 
-    def _forget_opened(self, container_id: ContainerID) -> None:
-        ready = self._opened.pop(container_id, None)
+    def _close_unjoined(self, container_id: ContainerID) -> None:
+        ready = self._unjoined.pop(container_id, None)
         if ready is not None:
             ready.close()
 
@@ -320,7 +320,7 @@ class LinuxSandboxes:
                 elif join.endpoint.source:  # If a later step fails, `leave` moves it back.
                     _configure(netns_fd, inside, join, plugin_links.move_in(self._kernel.route, join, netns_fd, inside))
             for join in joins:
-                if join.openings and self._is_apart(join):
+                if join.openings and self._icc_disabled(join):
                     self._open_between(join)
             self._kernel.firewall.publish(self._publications(*joins))
         except (OSError, DriverError) as error:
@@ -362,8 +362,8 @@ class LinuxSandboxes:
         """A killed engine may have left a pair of this name for a container that still runs."""
         try:
             transport.transact(self._kernel.route, [request])
-        except transport.Refused as refused:
-            if refused.errno != errno.EEXIST:
+        except transport.NetlinkError as error:
+            if error.errno != errno.EEXIST:
                 raise
         else:
             return
@@ -399,7 +399,7 @@ class LinuxSandboxes:
                     self._delete_inside(container_id, join)
 
     def _delete_inside(self, container_id: ContainerID, join: Join) -> None:
-        held = self._held.get((container_id, join.endpoint.endpoint_id))
+        held = self._endpoints.get((container_id, join.endpoint.endpoint_id))
         if held is None or held.netns_fd < 0:
             return
         with _route_inside(held.netns_fd) as inside:
@@ -409,7 +409,7 @@ class LinuxSandboxes:
             elif link is not None and not join.network.of_plugin:
                 transport.transact(inside, [links.delete_link_at(link.index)])
 
-    def _is_apart(self, join: Join) -> bool:
+    def _icc_disabled(self, join: Join) -> bool:
         return is_bridged(join) and self._kernel.options.firewall and not networks.icc_of(join.network)
 
     def _open_between(self, join: Join) -> None:
@@ -424,7 +424,7 @@ class LinuxSandboxes:
 
     def _close_between(self, joins: Sequence[Join]) -> None:
         for join in joins:
-            if self._is_apart(join):
+            if self._icc_disabled(join):
                 self._kernel.firewall.close_between(veth_name(join.endpoint.endpoint_id))
 
     def _reroute(self, netns_fd: int, join: Join) -> None:

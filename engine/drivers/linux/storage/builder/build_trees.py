@@ -1,8 +1,8 @@
 """Port BuildTrees: stores what the steps of builds write.
 
-Owns `<data-root>/builds`. Each part has a directory, with its files in `diff` and, until the part is sealed, the
-overlay's `work`. A part is the upper directory of an overlay, so a result need not be copied. Workers process the files
-(tasks/building.py). An image's layer borrows the directory of its part (lent_snapshots.py).
+Owns `<data-root>/builds`. Each snapshot has a directory, with its files in `diff` and, until the snapshot is committed,
+the overlay's `work`. A snapshot is the upper directory of an overlay, so a result need not be copied. Workers process
+the files (tasks/building.py). An image's layer borrows the directory of its snapshot (lent_snapshots.py).
 """
 
 from __future__ import annotations
@@ -25,17 +25,26 @@ from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.layers import LAYERS_MAX, TOO_MANY_LAYERS
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
-from engine.drivers.interfaces.build_trees import CacheMount, Disk, NewFile, Part, Peer, Received, SecretDirectory, Tree
+from engine.drivers.interfaces.build_trees import (
+    CacheMount,
+    Disk,
+    NewFile,
+    Peer,
+    Received,
+    SecretDirectory,
+    SnapshotID,
+    Tree,
+)
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Claim, ImportedLayer, Layer, Progress
 from engine.drivers.linux.sandbox.launcher import PIPE
 from engine.drivers.linux.sandbox.trees import Bind, Overlay
-from engine.drivers.linux.storage.builder.durability import names_in, recover_parts, settle_parts
-from engine.drivers.linux.storage.builder.lent_snapshots import discard_part, lend
+from engine.drivers.linux.storage.builder.durability import names_in, recover_snapshots, sync_snapshots
+from engine.drivers.linux.storage.builder.lent_snapshots import discard_snapshot, lend
 from engine.drivers.linux.storage.builder.preloaded_files import PATHS_MAX, PreloadedFiles
 from engine.drivers.linux.storage.builder.secret_directory import open_secret_directory
 from engine.drivers.linux.storage.container.rootfs import make_init_layer
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.image.incoming import exchange, feed, save
 from engine.drivers.linux.storage.image.layers import LayerMeta, LinuxLayerStore, boot_id
@@ -77,14 +86,16 @@ class LinuxBuildTrees:
         self._tasks = Slots(max(2, len(os.sched_getaffinity(0))))
         """Limits the workers: a graph may have thousands of vertices that are ready."""
         self._unlisted: set[str] = set()
-        """Parts that will never be a step's."""
+        """Snapshots that will never be a step's."""
         self._preloaded = PreloadedFiles()
 
-    async def begin(self, part: Part, below: Tree, *, bare: bool = False, dockerenv: bool = False) -> RootFilesystem:
+    async def begin(
+        self, snapshot: SnapshotID, below: Tree, *, bare: bool = False, dockerenv: bool = False
+    ) -> RootFilesystem:
         lowers = self.directories(below)
-        with as_port_error("begin step"):
+        with as_driver_error("begin step"):
             init_layer = make_init_layer(self._places, dockerenv=dockerenv)
-            directory = self._make(part, lowers)
+            directory = self._make(snapshot, lowers)
         return RootFilesystem(
             lowers=lowers if bare and lowers else (*lowers, init_layer),
             upper=f"{directory}/diff",
@@ -92,11 +103,11 @@ class LinuxBuildTrees:
             volatile=True,
         )
 
-    async def seal(
-        self, part: Part, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
+    async def commit(
+        self, snapshot: SnapshotID, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
     ) -> None:
-        with as_port_error("seal step"):
-            directory = self._places.built(part)
+        with as_driver_error("seal step"):
+            directory = self._places.built(snapshot)
             if stubs:
                 trees = {"upper": _files_of(directory), "below": self._overlay(below)}
                 await self._run("remove_stubs", {**trees, "paths": stubs, "with_parents": with_parents})
@@ -106,7 +117,7 @@ class LinuxBuildTrees:
         directory = self._cache(name)
         if not os.path.isdir(directory):
             await self._make_cache(name, directory, tree, selector)
-        with as_port_error("use cache mount"):
+        with as_driver_error("use cache mount"):
             # The runtime would follow a link on the host. A step cannot replace this entry, which is its mount's root.
             if stat.S_IFMT(os.lstat(f"{directory}/diff/cache").st_mode) not in (stat.S_IFDIR, stat.S_IFREG):
                 self._places.discard(directory)
@@ -136,7 +147,7 @@ class LinuxBuildTrees:
     async def discard_cache(self, name: str) -> bool:
         directory = self._cache(name)
         there = os.path.isdir(directory)
-        with as_port_error("discard cache mount"):
+        with as_driver_error("discard cache mount"):
             self._places.discard(directory)
         return there
 
@@ -144,7 +155,7 @@ class LinuxBuildTrees:
         return f"{self._places.cache_mounts}/{hashlib.sha256(name.encode()).hexdigest()}"
 
     async def disk(self) -> Disk:
-        with as_port_error("statfs"):
+        with as_driver_error("statfs"):
             found = os.statvfs(self._places.data_root)
         return Disk(
             total=found.f_blocks * found.f_frsize,
@@ -170,8 +181,8 @@ class LinuxBuildTrees:
         finally:
             self._unlisted.discard(making)
 
-    async def _place_cache(self, making: Part, name: str, directory: str) -> None:
-        with as_port_error("make cache mount"):
+    async def _place_cache(self, making: SnapshotID, name: str, directory: str) -> None:
+        with as_driver_error("make cache mount"):
             await trio.Path(f"{self._places.built(making)}/{_NAME}").write_text(name)
             os.makedirs(self._places.cache_mounts, DIRECTORY_MODE, exist_ok=True)
             try:
@@ -185,10 +196,10 @@ class LinuxBuildTrees:
         return open_secret_directory()
 
     async def edit(
-        self, part: Part, below: Tree, actions: Sequence[operations.FileAction], sources: Sequence[Tree]
+        self, snapshot: SnapshotID, below: Tree, actions: Sequence[operations.FileAction], sources: Sequence[Tree]
     ) -> None:
         lowers = self.directories(below)
-        async with self._making(part, lowers) as directory:
+        async with self._making(snapshot, lowers) as directory:
             given = {
                 # Volatile, because an unfinished tree is not used again after a power failure.
                 "target": Overlay(lowers, f"{directory}/diff", f"{directory}/work", volatile=True),
@@ -199,17 +210,21 @@ class LinuxBuildTrees:
             await self._run("edit_tree", given)
 
     async def receive(
-        self, part: Part, archive: AsyncIterator[bytes], progress: Progress | None = None, preload: Sequence[str] = ()
+        self,
+        snapshot: SnapshotID,
+        archive: AsyncIterator[bytes],
+        progress: Progress | None = None,
+        preload: Sequence[str] = (),
     ) -> None:
-        async with self._making(part, ()) as directory:
+        async with self._making(snapshot, ()) as directory:
             fields = {"directory": _files_of(directory), "preload": preload[:PATHS_MAX]}
             contents = await feed(self._workers, "receive_tree", fields, archive, progress)
-        self._preloaded.add(part, contents)
+        self._preloaded.add(snapshot, contents)
 
     async def synchronize(
         self,
-        part: Part,
-        previous: Part | None,
+        snapshot: SnapshotID,
+        previous: SnapshotID | None,
         peer: Peer,
         progress: Progress | None = None,
         preload: Sequence[str] = (),
@@ -217,8 +232,8 @@ class LinuxBuildTrees:
         before = self._places.built(previous) if previous else ""
         if before and not os.path.isdir(f"{before}/diff"):
             before = ""
-        async with self._making(part, ()) as directory:
-            with as_port_error("receive files"):
+        async with self._making(snapshot, ()) as directory:
+            with as_driver_error("receive files"):
                 listing = new_output_file(f"{directory}/{_RECEIVED}")
             fields = {
                 "directory": _files_of(directory),
@@ -232,15 +247,15 @@ class LinuxBuildTrees:
                 fields["previous"] = Bind(f"{before}/diff", writable=True, shared_parent=self._places.builds)
                 fields["previous_listing"] = Bind(f"{before}/{_RECEIVED}")
             outcome = await exchange(self._workers, "receive_files", fields, peer, progress)
-            with as_port_error("receive files"):
+            with as_driver_error("receive files"):
                 if (
                     before and outcome["unchanged"] and os.path.getsize(listing.source)
                 ):  # only times of directories differ
                     os.replace(listing.source, f"{before}/{_RECEIVED}")
         if outcome["unchanged"]:
-            await self.discard(part)
+            await self.discard(snapshot)
         else:
-            self._preloaded.add(part, outcome["contents"])
+            self._preloaded.add(snapshot, outcome["contents"])
         return Received(
             is_new=not outcome["unchanged"],
             size=outcome["size"],
@@ -259,20 +274,22 @@ class LinuxBuildTrees:
                 yield bytes(chunk)
             await worker.outcome()
 
-    async def save(self, part: Part, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
-        async with self._making(part, ()) as directory:
-            with as_port_error("save file"):
+    async def save(self, snapshot: SnapshotID, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
+        async with self._making(snapshot, ()) as directory:
+            with as_driver_error("save file"):
                 _write_note(f"{directory}/{_RECEIVED}", b"")
                 return await save(f"{directory}/diff", file, chunks)
 
     @contextlib.asynccontextmanager
-    async def filling(self, part: Part) -> AsyncIterator[str]:
-        async with self._making(part, ()) as directory:
+    async def populate(self, snapshot: SnapshotID) -> AsyncIterator[str]:
+        async with self._making(snapshot, ()) as directory:
             yield f"{directory}/diff"
 
-    async def write(self, part: Part, files: Mapping[str, bytes], mode: int = 0o644, mtime_ns: int = 0) -> None:
-        async with self._making(part, ()) as directory:
-            with as_port_error("write files"):
+    async def write(
+        self, snapshot: SnapshotID, files: Mapping[str, bytes], mode: int = 0o644, mtime_ns: int = 0
+    ) -> None:
+        async with self._making(snapshot, ()) as directory:
+            with as_driver_error("write files"):
                 await trio.to_thread.run_sync(
                     _write_files, f"{directory}/diff", files, mode, mtime_ns, limiter=self._limiter
                 )
@@ -292,23 +309,24 @@ class LinuxBuildTrees:
         contents = await self._run("read_tree", fields)
         return {path: base64.b64decode(data) for path, data in zip(paths, contents, strict=True) if data is not None}
 
-    async def store(self, part: Part, imported: ImportedLayer, parent: ChainID | None) -> Layer:
-        """The layer borrows the part's directory. It is unpacked from the blob instead if another layer has done so, or
-        unless the part is exactly what the blob says: other images with the same digest get this layer too."""
+    async def store(self, snapshot: SnapshotID, imported: ImportedLayer, parent: ChainID | None) -> Layer:
+        """The layer borrows the snapshot's directory. It is unpacked from the blob instead if another layer has done
+        so, or unless the snapshot is exactly what the blob says: other images with the same digest get this layer
+        too."""
         chain_id = chain_id_of(parent, imported.diff_id)
         known = await self._layers.lookup(chain_id)
         if known is not None:
             return known
-        with as_port_error("store layer"):
+        with as_driver_error("store layer"):
             directory = self._places.new_temporary("layer")
             size = b""
             with contextlib.suppress(FileNotFoundError):  # `pack` notes it if the blob omits nothing
-                size = _read_note(f"{self._places.built(part)}/{_SIZE}")
+                size = _read_note(f"{self._places.built(snapshot)}/{_SIZE}")
         try:
-            with as_port_error("store layer"):
+            with as_driver_error("store layer"):
                 below = self._layers.lowers((parent,) if parent else ())
-                is_exact = size.isdigit() and _root_of(self.directories((part,))) == _root_of(below)
-                is_lent = is_exact and lend(self._places, part, chain_id, directory)
+                is_exact = size.isdigit() and _root_of(self.directories((snapshot,))) == _root_of(below)
+                is_lent = is_exact and lend(self._places, snapshot, chain_id, directory)
             if not is_lent:
                 return await self._layers.unpack(
                     imported.blob.digest, imported.blob.media_type, imported.diff_id, parent
@@ -327,61 +345,65 @@ class LinuxBuildTrees:
         entries = (to_value(decode(base64.b64decode(entry), llb_pb2.Stat), operations.Stat) for entry in encoded)
         return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
 
-    async def attest(self, part: Part, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
+    async def attest(self, snapshot: SnapshotID, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
         given = {"tree": self._overlay(tree), "statements": msgspec.to_builtins(statements)}
-        async with self._making(part, ()) as directory:
+        async with self._making(snapshot, ()) as directory:
             await self._run("attest_tree", {**given, "directory": _files_of(directory)})
 
     async def common_file(self, first: Tree, second: Tree) -> str:
         return str(await self._run("common_file", {"trees": [self._overlay(first), self._overlay(second)]}))
 
-    async def opaque_parts(self, parts: Sequence[Part]) -> frozenset[Part]:
-        layers = [Bind(self.directories((part,))[0]) for part in parts]
+    async def opaque_snapshots(self, snapshots: Sequence[SnapshotID]) -> frozenset[SnapshotID]:
+        layers = [Bind(self.directories((snapshot,))[0]) for snapshot in snapshots]
         verdicts = await self._run("find_opaque", {"layers": layers})
-        return frozenset(part for part, is_opaque in zip(parts, verdicts, strict=True) if is_opaque)
+        return frozenset(snapshot for snapshot, is_opaque in zip(snapshots, verdicts, strict=True) if is_opaque)
 
-    async def archive_time(self, part: Part) -> int:
-        return int(await self._run("newest_in_archive", {"directory": self._overlay((part,))}))
+    async def archive_time(self, snapshot: SnapshotID) -> int:
+        return int(await self._run("newest_in_archive", {"directory": self._overlay((snapshot,))}))
 
-    async def subtract(self, part: Part, lower: Tree, upper: Tree) -> None:
+    async def subtract(self, snapshot: SnapshotID, lower: Tree, upper: Tree) -> None:
         merged = self._overlay(upper)
         layers = [Bind(path) for path in self.directories(lower)]
-        async with self._making(part, merged.lowers) as directory:
+        async with self._making(snapshot, merged.lowers) as directory:
             await self._run("subtract_tree", {"lower": layers, "upper": merged, "directory": _files_of(directory)})
 
-    async def restore(self, part: Part, layer: ChainID, imported: ImportedLayer) -> None:
-        """Unpacks the blob a second time, because only parts lend their files."""
+    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: ImportedLayer) -> None:
+        """Unpacks the blob a second time, because only snapshots lend their files."""
         lowers = self.directories((layer,))
-        async with self._making(part, lowers) as directory, self._tasks:
-            with as_port_error("restore step"), io.FileIO(self._places.blob(imported.blob.digest)) as blob:
+        async with self._making(snapshot, lowers) as directory, self._tasks:
+            with as_driver_error("restore step"), io.FileIO(self._places.blob(imported.blob.digest)) as blob:
                 await self._layers.trees.unpack(blob.fileno(), directory)
                 await self._layers.trees.inherit_directories(directory, lowers)
                 _write_note(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
 
-    async def pack(self, parts: Sequence[Part], claim: Claim, latest_s: int | None = None) -> list[ImportedLayer]:
-        """The blob is recorded beside the part."""
-        layers = {part: layer for part in parts if (layer := await self._existing_blob(part, claim, latest_s))}
-        if unpacked := [part for part in parts if part not in layers]:
+    async def pack(
+        self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
+    ) -> list[ImportedLayer]:
+        """The blob is recorded beside the snapshot."""
+        layers = {
+            snapshot: layer for snapshot in snapshots if (layer := await self._existing_blob(snapshot, claim, latest_s))
+        }
+        if unpacked := [snapshot for snapshot in snapshots if snapshot not in layers]:
             layers |= await self._write_blobs(unpacked, claim, latest_s)
-        return [layers[part] for part in parts]
+        return [layers[snapshot] for snapshot in snapshots]
 
-    async def _existing_blob(self, part: Part, claim: Claim, latest_s: int | None) -> ImportedLayer | None:
+    async def _existing_blob(self, snapshot: SnapshotID, claim: Claim, latest_s: int | None) -> ImportedLayer | None:
         try:
-            layer = msgspec.json.decode(_read_note(self._blob_note(part, latest_s)), type=ImportedLayer)
+            layer = msgspec.json.decode(_read_note(self._blob_note(snapshot, latest_s)), type=ImportedLayer)
         except (FileNotFoundError, msgspec.DecodeError):
             return None
         await claim([layer.blob.digest])
         return layer if os.path.exists(self._places.blob(layer.blob.digest)) else None
 
     async def _write_blobs(
-        self, parts: Sequence[Part], claim: Claim, latest_s: int | None
-    ) -> dict[Part, ImportedLayer]:
-        with as_port_error("pack layer"), contextlib.ExitStack() as cleanup:
-            paths = [self._places.new_temporary("diff") for _ in parts]
+        self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None
+    ) -> dict[SnapshotID, ImportedLayer]:
+        with as_driver_error("pack layer"), contextlib.ExitStack() as cleanup:
+            paths = [self._places.new_temporary("diff") for _ in snapshots]
             requests = []
-            for part, path in zip(parts, paths, strict=True):
+            for snapshot, path in zip(snapshots, paths, strict=True):
                 cleanup.callback(self._places.discard, path)
-                upper = Bind(f"{self._places.built(part)}/diff")
+                upper = Bind(f"{self._places.built(snapshot)}/diff")
                 requests.append(
                     {"upper": upper, "lowers": [], "destination": new_output_file(path), "latest_s": latest_s}
                 )
@@ -390,54 +412,60 @@ class LinuxBuildTrees:
             await claim(digests)
             for path, digest in zip(paths, digests, strict=True):
                 await trio.to_thread.run_sync(adopt, self._places, path, digest, limiter=self._limiter)
-        return {part: self._record_blob(part, archive, latest_s) for part, archive in zip(parts, archives, strict=True)}
+        return {
+            snapshot: self._record_blob(snapshot, archive, latest_s)
+            for snapshot, archive in zip(snapshots, archives, strict=True)
+        }
 
-    def _record_blob(self, part: Part, archive: Mapping[str, Any], latest_s: int | None) -> ImportedLayer:
-        """Write the result of `diff_archive` beside a part."""
+    def _record_blob(self, snapshot: SnapshotID, archive: Mapping[str, Any], latest_s: int | None) -> ImportedLayer:
+        """Write the result of `diff_archive` beside a snapshot."""
         blob = Descriptor(media_type=LAYER_TAR, digest=archive["digest"], size=archive["size"])
         layer = ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
-        with as_port_error("store layer"):
+        with as_driver_error("store layer"):
             if archive["exact"]:
-                _write_note(f"{self._places.built(part)}/{_SIZE}", b"%d" % archive["content"])
-            _write_note(self._blob_note(part, latest_s), msgspec.json.encode(layer))
+                _write_note(f"{self._places.built(snapshot)}/{_SIZE}", b"%d" % archive["content"])
+            _write_note(self._blob_note(snapshot, latest_s), msgspec.json.encode(layer))
         return layer
 
-    def _blob_note(self, part: Part, latest_s: int | None) -> str:
+    def _blob_note(self, snapshot: SnapshotID, latest_s: int | None) -> str:
         suffix = "" if latest_s is None else f".{latest_s}"
-        return f"{self._places.built(part)}/{_LAYER}{suffix}"
+        return f"{self._places.built(snapshot)}/{_LAYER}{suffix}"
 
     async def has(self, tree: Tree) -> bool:
         return all(os.path.isdir(path) for path in self._paths(tree))
 
-    async def discard(self, part: Part) -> None:
-        self._preloaded.remove(part)
-        with as_port_error("discard step"):
-            discard_part(self._places, part)
+    async def discard(self, snapshot: SnapshotID) -> None:
+        self._preloaded.remove(snapshot)
+        with as_driver_error("discard step"):
+            discard_snapshot(self._places, snapshot)
 
-    async def parts(self) -> tuple[Part, ...]:
-        with as_port_error("list steps"):
+    async def snapshots(self) -> tuple[SnapshotID, ...]:
+        with as_driver_error("list steps"):
             names = names_in(self._places.builds)
         return tuple(sorted(name for name in names if len(name) == 64 and name not in self._unlisted))
 
-    async def usages(self, parts: Sequence[Part]) -> Mapping[Part, int]:
-        return await tree_sizes(self._workers, {part: f"{self._places.built(part)}/diff" for part in parts})
+    async def usages(self, snapshots: Sequence[SnapshotID]) -> Mapping[SnapshotID, int]:
+        return await tree_sizes(
+            self._workers, {snapshot: f"{self._places.built(snapshot)}/diff" for snapshot in snapshots}
+        )
 
-    async def recover(self) -> tuple[Part, ...]:
-        with as_port_error("recover builds"):
-            await trio.to_thread.run_sync(recover_parts, self._places, limiter=self._limiter)
-        return await self.parts()
+    async def recover(self) -> tuple[SnapshotID, ...]:
+        with as_driver_error("recover builds"):
+            await trio.to_thread.run_sync(recover_snapshots, self._places, limiter=self._limiter)
+        return await self.snapshots()
 
     async def settle(self) -> None:
-        """Flush the file system once and record all parts that were sealed before as synced. Idempotent."""
-        with as_port_error("sync builds"):
-            await trio.to_thread.run_sync(settle_parts, self._places, limiter=self._limiter)
+        """Flush the file system once and record all snapshots that were committed before as synced. Idempotent."""
+        with as_driver_error("sync builds"):
+            await trio.to_thread.run_sync(sync_snapshots, self._places, limiter=self._limiter)
 
-    # -- parts ---------------------------------------------------------------------------------------------------------
+    # -- snapshots
+    # ---------------------------------------------------------------------------------------------------------
 
-    def _make(self, part: Part, lowers: Sequence[str]) -> str:
-        """Create the part's directory. Its root takes the attributes of the root below, because the overlay shows those
-        of the upper directory."""
-        directory = self._places.built(part)
+    def _make(self, snapshot: SnapshotID, lowers: Sequence[str]) -> str:
+        """Create the snapshot's directory. Its root takes the attributes of the root below, because the overlay shows
+        those of the upper directory."""
+        directory = self._places.built(snapshot)
         os.makedirs(self._places.builds, DIRECTORY_MODE, exist_ok=True)
         self._spreading.make(directory, DIRECTORY_MODE)
         os.mkdir(f"{directory}/work", 0o700)
@@ -449,13 +477,13 @@ class LinuxBuildTrees:
         return directory
 
     @contextlib.asynccontextmanager
-    async def _making(self, part: Part, lowers: Sequence[str]) -> AsyncIterator[str]:
-        """Yield a part's new directory. Seals it at the end of the block, or deletes it after an error."""
-        with as_port_error("make step"):
-            directory = self._make(part, lowers)
+    async def _making(self, snapshot: SnapshotID, lowers: Sequence[str]) -> AsyncIterator[str]:
+        """Yield a snapshot's new directory. Commits it at the end of the block, or deletes it after an error."""
+        with as_driver_error("make step"):
+            directory = self._make(snapshot, lowers)
         try:
             yield directory
-            await self.seal(part)
+            await self.commit(snapshot)
         except BaseException:
             self._places.discard(directory)
             raise
@@ -465,19 +493,25 @@ class LinuxBuildTrees:
         if self._whole:
             words = "building images needs the storage driver overlay2: not supported with vfs"
             raise DriverError("build", words, kind=ErrorKind.NOT_IMPLEMENTED)
-        directories: dict[int, str] = {}  # by inode: a part and its layer count once, as the upper of them
-        for part, path in reversed(list(zip(tree, self._paths(tree), strict=True))):
+        directories: dict[int, str] = {}  # by inode: a snapshot and its layer count once, as the upper of them
+        for snapshot, path in reversed(list(zip(tree, self._paths(tree), strict=True))):
             try:
                 directories.setdefault(os.stat(path).st_ino, path)
             except OSError as error:
-                raise DriverError("build", f"layer {part} is not there any more", kind=ErrorKind.NOT_FOUND) from error
+                raise DriverError(
+                    "build", f"layer {snapshot} is not there any more", kind=ErrorKind.NOT_FOUND
+                ) from error
         if len(directories) > LAYERS_MAX:
             raise DriverError("build", TOO_MANY_LAYERS, kind=ErrorKind.INVALID)
         return tuple(directories.values())
 
     def _paths(self, tree: Tree) -> Iterator[str]:
-        for part in tree:
-            layer = self._places.layer(ChainID(part)) if part.startswith("sha256:") else self._places.built(part)
+        for snapshot in tree:
+            layer = (
+                self._places.layer(ChainID(snapshot))
+                if snapshot.startswith("sha256:")
+                else self._places.built(snapshot)
+            )
             yield f"{layer}/diff"
 
     # -- workers -------------------------------------------------------------------------------------------------------
@@ -491,7 +525,7 @@ class LinuxBuildTrees:
 
 
 def _files_of(directory: str) -> Bind:
-    """Return the files in a part's directory, for a task that writes them."""
+    """Return the files in a snapshot's directory, for a task that writes them."""
     return Bind(f"{directory}/diff", writable=True)
 
 

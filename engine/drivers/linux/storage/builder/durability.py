@@ -1,7 +1,8 @@
-"""Which parts of builds survive a power failure.
+"""Which snapshots of builds survive a power failure.
 
-Parts are written without a sync. The sweeper flushes the file system from time to time, and marks the parts that were
-sealed before. A part from an earlier boot without this mark is discarded, and its step is executed again.
+Snapshots are written without a sync. The sweeper flushes the file system from time to time, and marks the snapshots
+that were committed before. A snapshot from an earlier boot without this mark is discarded, and its step is executed
+again.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 
-from engine.drivers.linux.storage.builder.lent_snapshots import discard_part
+from engine.drivers.linux.storage.builder.lent_snapshots import discard_snapshot
 from engine.drivers.linux.storage.image.layers import boot_id
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
 
@@ -23,7 +24,7 @@ def names_in(path: str) -> list[str]:
         return []
 
 
-def recover_parts(places: Places) -> None:
+def recover_snapshots(places: Places) -> None:
     os.makedirs(places.builds, DIRECTORY_MODE, exist_ok=True)
     noted = f"{places.builds}/{_BOOT}"
     boot = boot_id()
@@ -32,12 +33,12 @@ def recover_parts(places: Places) -> None:
             return
     for name in names_in(places.builds):
         if len(name) == 64 and not os.path.exists(f"{places.builds}/{name}/{_SYNCED}"):
-            discard_part(places, name)
+            discard_snapshot(places, name)
     with open(noted, "w") as file:
         file.write(boot)
 
 
-def settle_parts(places: Places) -> None:
+def sync_snapshots(places: Places) -> None:
     fresh = [
         directory
         for name in names_in(places.builds)

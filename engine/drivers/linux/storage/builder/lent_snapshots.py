@@ -1,7 +1,8 @@
-"""A part of a build lends its directory to the layer that is made of it, so that no file is copied.
+"""A snapshot of a build lends its directory to the layer that is made of it, so that no file is copied.
 
-The layer's `diff` is a symbolic link to the part's. When the part is discarded, the two are exchanged in one step, and
-the layer owns the files. Hard links would be simpler, but containers see their count: gzip and cron refuse such files.
+The layer's `diff` is a symbolic link to the snapshot's. When the snapshot is discarded, the two are exchanged in one
+step, and the layer owns the files. Hard links would be simpler, but containers see their count: gzip and cron refuse
+such files.
 """
 
 from __future__ import annotations
@@ -14,32 +15,32 @@ from engine.drivers.linux import libc
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, hex_of
 
 _BORROWER = "borrower"
-"""A link beside the part's `diff` to the layer, which need not exist."""
+"""A link beside the snapshot's `diff` to the layer, which need not exist."""
 
 
-def lend(places: Places, part: str, layer: ChainID, directory: str) -> bool:
-    """Create `directory`, which the caller renames to the layer. Returns False if the part is promised to another
+def lend(places: Places, snapshot: str, layer: ChainID, directory: str) -> bool:
+    """Create `directory`, which the caller renames to the layer. Returns False if the snapshot is promised to another
     layer: an overlay takes a directory only once. Raises OSError."""
-    promise, wanted = f"{places.built(part)}/{_BORROWER}", f"../../layers/{hex_of(layer)}"
+    promise, wanted = f"{places.built(snapshot)}/{_BORROWER}", f"../../layers/{hex_of(layer)}"
     with contextlib.suppress(FileExistsError):
         os.symlink(wanted, promise)
     if os.readlink(promise) != wanted:
         return False
     os.mkdir(directory, DIRECTORY_MODE)
-    os.symlink(_link_to(part), f"{directory}/diff")
+    os.symlink(_link_to(snapshot), f"{directory}/diff")
     return True
 
 
-def discard_part(places: Places, part: str) -> None:
+def discard_snapshot(places: Places, snapshot: str) -> None:
     """Leave the files to the layer that has borrowed them, and discard the rest. Idempotent. Raises OSError."""
-    directory = places.built(part)
+    directory = places.built(snapshot)
     borrowed = f"{directory}/{_BORROWER}/diff"
     with contextlib.suppress(FileNotFoundError):
-        if os.path.islink(borrowed) and os.readlink(borrowed) == _link_to(part):
+        if os.path.islink(borrowed) and os.readlink(borrowed) == _link_to(snapshot):
             libc.exchange(f"{directory}/diff", borrowed)
     places.discard(directory)
 
 
-def _link_to(part: str) -> str:
+def _link_to(snapshot: str) -> str:
     """Relative, because the data root may be moved, and is mounted elsewhere for a user namespace."""
-    return f"../../builds/{part}/diff"
+    return f"../../builds/{snapshot}/diff"

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 import trio
 
 from engine.drivers.interfaces.build_trees import Permissions
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.supervisor import kernel
 
 
@@ -28,14 +28,14 @@ class LinuxSecretDirectory:
         return f"/proc/{os.getpid()}/fd/{self.fd}/{name}"
 
     def write(self, name: str, data: bytes, permissions: Permissions) -> None:
-        with as_port_error("add a secret file"):
+        with as_driver_error("add a secret file"):
             fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=self.fd)
             with open(fd, "wb") as file:
                 file.write(data)
             self._set_permissions(name, permissions)
 
     async def listen(self, name: str, permissions: Permissions) -> trio.socket.SocketType:
-        with as_port_error("add an ssh socket"), contextlib.ExitStack() as on_error:
+        with as_driver_error("add an ssh socket"), contextlib.ExitStack() as on_error:
             listener = on_error.enter_context(trio.socket.socket(trio.socket.AF_UNIX))
             await listener.bind(self.path(name))
             self._set_permissions(name, permissions)
@@ -55,7 +55,7 @@ def open_secret_directory() -> Iterator[LinuxSecretDirectory]:
     Raises:
         DriverError: The kernel refused the tmpfs.
     """
-    with as_port_error("make a directory for secrets"):
+    with as_driver_error("make a directory for secrets"):
         fd = kernel.make_filesystem(b"tmpfs", [(b"source", b"tmpfs"), (b"mode", b"700")])
     try:
         yield LinuxSecretDirectory(fd)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 import trio
 
 from engine.aggregates.values.ids import ContainerID
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 
 FILE_MODE = 0o644
@@ -48,7 +48,7 @@ class LinuxContainerFolders:
         return folder
 
     async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
-        with as_port_error(f"edit {name}"), contextlib.suppress(FileNotFoundError):
+        with as_driver_error(f"edit {name}"), contextlib.suppress(FileNotFoundError):
             fd = os.open(f"{self.path(container_id)}/{name}", _FLAGS)
             try:
                 _edit(fd, change)

@@ -23,7 +23,7 @@ from engine.drivers.linux.sandbox.launcher import checked
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.container.docker_layout import add_mount_id
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.image.layers import LinuxLayerStore
 from engine.drivers.linux.storage.measuring import tree_sizes
@@ -48,7 +48,7 @@ class Roots:
         self._limiter = limiter
 
     async def discard_rootfs(self, container_id: ContainerID) -> None:
-        with as_port_error("discard rootfs"):
+        with as_driver_error("discard rootfs"):
             self._places.discard(self._places.container(container_id))
 
     def lowers(self, chain: Sequence[ChainID]) -> tuple[str, ...]:
@@ -61,7 +61,7 @@ class LinuxRootFilesystems(Roots):
     async def prepare(
         self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
     ) -> RootFilesystem:
-        with as_port_error("prepare rootfs"):
+        with as_driver_error("prepare rootfs"):
             directory = self._places.container(container_id)
             lowers = (*self._layers.lowers(chain), f"{self._places.layers}/init/diff")
             make_init_layer(self._places)
@@ -103,7 +103,7 @@ class LinuxRootFilesystems(Roots):
 
 def diff_fields(directory: str) -> dict[str, object]:
     """Describe the read-write layer in a container's directory for tasks/diffing.py. Raises DriverError."""
-    with as_port_error("read rootfs"), open(f"{directory}/lowers") as file:
+    with as_driver_error("read rootfs"), open(f"{directory}/lowers") as file:
         lowers = file.read().split("\n")
     return {"upper": Bind(f"{directory}/upper", follow_links=False), "lowers": [Bind(lower) for lower in lowers]}
 
@@ -118,7 +118,7 @@ async def archived_diff(
     places: Places, workers: Workers, limiter: trio.CapacityLimiter, fields: Mapping[str, object], claim: Claim
 ) -> ImportedLayer:
     """Store the changes in a container's tree as a layer's blob."""
-    with as_port_error("commit"):
+    with as_driver_error("commit"):
         destination = places.new_temporary("diff")
         output = new_output_file(destination)
     try:
@@ -126,7 +126,7 @@ async def archived_diff(
             found = await workers.run("diff_archive", {**fields, "destination": output})
         digest = Digest(found["digest"])
         await claim([digest])
-        with as_port_error("commit"):
+        with as_driver_error("commit"):
             await trio.to_thread.run_sync(adopt, places, destination, digest, limiter=limiter)
     finally:
         places.discard(destination)

@@ -16,7 +16,7 @@ from engine.drivers.interfaces.storage import Change, Claim, ImportedLayer
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.container.docker_layout import add_mount_id
 from engine.drivers.linux.storage.container.rootfs import Roots, archived_diff, changes_of, diff_fields, make_init_layer
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import changed_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
 from engine.errors import DriverError, ErrorKind
@@ -50,7 +50,7 @@ class VfsRootFilesystems(Roots):
         return await archived_diff(self._places, self._workers, self._limiter, self._fields(container_id), claim)
 
     async def _copy(self, chain: Sequence[ChainID], directory: str) -> None:
-        with as_port_error("prepare rootfs"):
+        with as_driver_error("prepare rootfs"):
             make_init_layer(self._places)
             lowers = (*self._layers.lowers(chain), f"{self._places.layers}/init/diff")
             if not os.path.isdir(lowers[0]):
@@ -60,7 +60,7 @@ class VfsRootFilesystems(Roots):
             async with self._workers.limiter:
                 target = Bind(f"{temporary}/upper", writable=True)
                 await self._workers.run("copy_root", {"lowers": [Bind(lower) for lower in lowers], "target": target})
-            with as_port_error("prepare rootfs"):
+            with as_driver_error("prepare rootfs"):
                 os.makedirs(self._places.rootfs, DIRECTORY_MODE, exist_ok=True)
                 if not os.path.isdir(directory):  # another task may have been faster
                     os.rename(temporary, directory)

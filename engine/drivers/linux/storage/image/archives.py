@@ -42,7 +42,7 @@ from engine.drivers.interfaces.storage import (
     SavedIndex,
 )
 from engine.drivers.linux.sandbox.trees import Bind
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.archive_index import Archive, FoundImage, find_images
 from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.image.incoming import feed
@@ -106,7 +106,7 @@ class LinuxImageArchives:
     ) -> ImportedLayer:
         with self._temporary("import") as directory:
             path = f"{directory}/layer"
-            with as_port_error("import"):
+            with as_driver_error("import"):
                 fields = {"file": new_output_file(path)}
             found = await feed(self._workers, "receive_layer", fields, source, progress)
             await claim([Digest(found["digest"])])
@@ -119,7 +119,7 @@ class LinuxImageArchives:
     ) -> Descriptor:
         with self._temporary("compress") as directory:
             path = f"{directory}/layer"
-            with as_port_error("compress"):
+            with as_driver_error("compress"):
                 fields = {"file": new_output_file(path), "codec": codec.name, "level": codec.level}
             found = await feed(self._workers, "compress_layer", fields, self._blobs.stream(blob), progress)
             await claim([Digest(found["digest"])])
@@ -177,7 +177,7 @@ class LinuxImageArchives:
 
     async def _adopt(self, path: str, digest: Digest) -> None:
         """Make a file that is synced and hashed a blob. Does nothing if the blob exists."""
-        with as_port_error("store blob"):
+        with as_driver_error("store blob"):
             await trio.to_thread.run_sync(adopt, self._places, path, digest, limiter=self._limiter)
 
     async def _manifest_body(self, image: SavedImage) -> bytes:
@@ -186,7 +186,7 @@ class LinuxImageArchives:
         return render_manifest(image.config, [layer.blob for layer in image.layers])
 
     async def _blob(self, digest: Digest) -> AsyncIterator[bytes]:
-        with as_port_error("save"):
+        with as_driver_error("save"):
             size = os.stat(self._blobs.path(digest)).st_size
         yield header(_blob_name(digest).encode(), size=size)
         async with aclosing(cast("AsyncGenerator[bytes]", self._blobs.stream(digest))) as chunks:
@@ -196,7 +196,7 @@ class LinuxImageArchives:
 
     @contextmanager
     def _temporary(self, what: str) -> Iterator[str]:
-        with as_port_error(what):
+        with as_driver_error(what):
             directory = self._places.new_temporary(what)
             os.mkdir(directory, 0o700)
         try:

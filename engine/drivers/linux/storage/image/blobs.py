@@ -19,7 +19,7 @@ import trio
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.drivers.interfaces.storage import Progress
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, hex_of, sync_directory
 from engine.errors import DriverError, ErrorKind
@@ -55,7 +55,7 @@ class LinuxBlobStore:
     ) -> Descriptor:
         if expected is not None:
             hex_of(expected)
-        with as_port_error("ingest"):
+        with as_driver_error("ingest"):
             writer = await self._in_thread(_Writer, self._places, expected if resume else None)
         try:
             if expected is None or size is None or not resume:
@@ -104,7 +104,7 @@ class LinuxBlobStore:
         if expected is not None and digest != expected:
             writer.doubt()
             raise _mismatch(f"filesystem layer verification failed for digest {expected}")
-        with as_port_error("ingest"):
+        with as_driver_error("ingest"):
             await self._in_thread(writer.publish, self._places.blob(digest))
         return digest
 
@@ -127,7 +127,7 @@ class LinuxBlobStore:
             await self._flush(writer, waiting, size, progress)
 
     async def _flush(self, writer: _Writer, chunks: list[bytes], size: int | None, progress: Progress | None) -> None:
-        with as_port_error("ingest"):
+        with as_driver_error("ingest"):
             await self._in_thread(writer.write, chunks)
         if progress is not None:
             progress(writer.size, size or 0)
@@ -148,11 +148,11 @@ class LinuxBlobStore:
         return os.path.exists(self._places.blob(digest))
 
     async def read(self, digest: Digest) -> bytes:
-        with as_port_error("read blob"):
+        with as_driver_error("read blob"):
             return await self._in_thread(_read, self._places.blob(digest))
 
     async def stream(self, digest: Digest, offset: int = 0) -> AsyncGenerator[bytes, None]:
-        with as_port_error("read blob"):
+        with as_driver_error("read blob"):
             fd = os.open(self._places.blob(digest), os.O_RDONLY | os.O_CLOEXEC)
         try:
             os.lseek(fd, offset, os.SEEK_SET)
@@ -162,12 +162,12 @@ class LinuxBlobStore:
             os.close(fd)
 
     async def discard(self, digest: Digest) -> None:
-        with as_port_error("discard blob"):
+        with as_driver_error("discard blob"):
             self._places.discard(self._places.blob(digest))
         await self.discard_partial(digest)
 
     async def discard_partial(self, digest: Digest) -> None:
-        with as_port_error("discard blob"):
+        with as_driver_error("discard blob"):
             self._places.discard(self._places.partial_blob(digest))
 
 

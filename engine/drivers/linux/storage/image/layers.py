@@ -24,7 +24,7 @@ from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
 from engine.drivers.interfaces.storage import Layer, Progress, StorageInventory
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
 from engine.drivers.linux.storage.image.speculative_unpack import GUESSES_MAX, EarlyLayers
 from engine.drivers.linux.storage.image.trees import Tree, Trees
@@ -106,7 +106,7 @@ class LinuxLayerStore:
 
     async def install(self, directory: str, meta: LayerMeta) -> Layer:
         """Rename a directory with the layer's files in `diff` to its final path. Does nothing if the layer exists."""
-        with as_port_error("store layer"):
+        with as_driver_error("store layer"):
             await trio.to_thread.run_sync(_install, self._places, directory, meta, limiter=self._limiter)
         return Layer(chain_id=meta.chain_id, diff_id=meta.diff_id, size=meta.size)
 
@@ -116,26 +116,26 @@ class LinuxLayerStore:
 
     async def meta(self, chain_id: ChainID) -> LayerMeta | None:
         """Return the metadata of a layer, or None."""
-        with as_port_error("look up layer"):
+        with as_driver_error("look up layer"):
             return _read_meta(self._places.layer(chain_id))
 
     async def discard_layer(self, chain_id: ChainID) -> None:
-        with as_port_error("discard layer"):
+        with as_driver_error("discard layer"):
             self._places.discard(self._places.layer(chain_id))
 
     async def inventory(self) -> StorageInventory:
-        with as_port_error("inventory"):
+        with as_driver_error("inventory"):
             return await trio.to_thread.run_sync(_inventory, self._places, limiter=self._limiter)
 
     async def settle(self) -> None:
         """Flush the file system once and record all layers that were complete before as durable. Idempotent."""
-        with as_port_error("sync layers"):
+        with as_driver_error("sync layers"):
             await trio.to_thread.run_sync(_settle, self._places, limiter=self._limiter)
 
     async def doubtful(self) -> tuple[ChainID, ...]:
         """Return layers from an earlier boot that were never made durable, and all layers on top of them, lowest
         first."""
-        with as_port_error("check layers"):
+        with as_driver_error("check layers"):
             return await trio.to_thread.run_sync(_doubtful, self._places, limiter=self._limiter)
 
     async def repair(self) -> tuple[ChainID, ...]:
@@ -195,7 +195,7 @@ class LinuxLayerStore:
             self._places.discard(tree.directory)
 
     async def _tree(self, blob: Digest, diff_id: DiffID, below: str | None, progress: Progress | None) -> Tree:
-        with as_port_error("unpack"):
+        with as_driver_error("unpack"):
             file = os.open(self._places.blob(blob), os.O_RDONLY | os.O_CLOEXEC)
         try:
             early = await self.early.take(blob, diff_id, progress)

@@ -21,7 +21,7 @@ import trio
 from engine.aggregates.values.ids import DiffID, Digest, short
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.drivers.interfaces.storage import Progress
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlob, GrowingBlobs
 from engine.drivers.linux.storage.image.trees import Tree, Trees
 from engine.drivers.linux.storage.paths import Places
@@ -99,7 +99,7 @@ class EarlyLayers:
             or os.path.exists(self._places.blob(blob))
         ):
             return
-        with as_port_error("unpack"):
+        with as_driver_error("unpack"):
             file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)  # opened now, because it will be renamed
         guess = self._guesses[blob] = _Guess()
         nursery.start_soon(partial(self._make, guess, file, blob, plain=plain), name=f"early layer {short(blob)}")

@@ -18,7 +18,7 @@ import trio
 from engine.drivers.interfaces.storage import Progress
 from engine.drivers.linux.sandbox.launcher import OnProgress
 from engine.drivers.linux.sandbox.trees import Bind
-from engine.drivers.linux.storage.errors import as_port_error
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.incoming import feed
 from engine.drivers.linux.storage.inode_placement import Spreading
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
@@ -58,7 +58,7 @@ class Trees:
         """Unpack a layer. blob: an fd at its start; `Workers` limits how many are read concurrently. expects: the
         DiffID that it must have, if hashed. below: the layer is applied to a copy of this tree ("" for an empty one).
         Raises DriverError(INVALID) for a corrupt or malicious archive; nothing is left then."""
-        with as_port_error("unpack"):
+        with as_driver_error("unpack"):
             size = os.fstat(blob).st_size
         async with self._new_directory() as directory, self._workers.limiter:
             return await self.unpack(
@@ -75,11 +75,11 @@ class Trees:
     @contextlib.asynccontextmanager
     async def _new_directory(self) -> AsyncIterator[str]:
         """Yield a directory with an empty `diff`. It is discarded if the block fails."""
-        with as_port_error("unpack"):
+        with as_driver_error("unpack"):
             directory = self._places.new_temporary("layer")
             await trio.to_thread.run_sync(self._spreading.make, directory, DIRECTORY_MODE, limiter=self._limiter)
         try:
-            with as_port_error("unpack"):
+            with as_driver_error("unpack"):
                 os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
                 os.chmod(f"{directory}/diff", LAYER_ROOT_MODE)
             yield directory
@@ -108,7 +108,7 @@ class Trees:
             DriverError: The disk failed.
         """
         diff, implied = f"{directory}/diff", f"{directory}/{IMPLIED}"
-        with as_port_error("unpack"):
+        with as_driver_error("unpack"):
             if (
                 stat.S_IMODE(os.stat(diff).st_mode) == LAYER_ROOT_MODE
             ):  # otherwise the archive has an entry for its root
@@ -121,7 +121,7 @@ class Trees:
 
 def _fields(directory: str, expects: str, *, hashed: bool, below: str | None) -> dict[str, Any]:
     """Return the fields of the task `unpack_layer`, and create its output file."""
-    with as_port_error("unpack"):
+    with as_driver_error("unpack"):
         implied = new_output_file(f"{directory}/{IMPLIED}")
     return {
         "directory": Bind(f"{directory}/diff", writable=True),
