@@ -17,7 +17,7 @@ EXCEPTIONS = {
     f"{LINUX}.network.firewall.iptables": "changes the host's firewall",
     f"{LINUX}.network.uplink": "slirp4netns connects a rootless engine to the host's network",
     f"{LINUX}.host.apparmor": "loads the engine's own profile",
-    f"{LINUX}.host.facts": "asks a configured OCI runtime for its features",
+    f"{LINUX}.diagnostics.facts": "asks a configured OCI runtime for its features",
     f"{LINUX}.host.process_table": "`ps` must see the host's processes",
     f"{LINUX}.host.rootless": "runs the engine again in a user namespace",
     f"{LINUX}.host.user_namespaces": "adds the user for userns-remap, and creates namespaces",
