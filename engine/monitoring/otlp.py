@@ -17,7 +17,7 @@ from engine.aggregates.values.traceparent import EXPORT_SPANS
 from engine.errors import DriverError, ungrouped
 from engine.monitoring.posting import DEADLINE_S, post
 from engine.rpc import grpc
-from engine.rpc.http2 import ByteStream, Connection, Gone
+from engine.rpc.http2 import ByteStream, Connection, StreamClosedError
 from engine.rpc.proto.otlp_pb2 import Status, Value
 from engine.sockets.http_transport import HttpTransport
 from engine.tls.stream import TlsStream
@@ -78,6 +78,6 @@ class Collector:
                     await caller.call(
                         EXPORT_SPANS, request, tuple((key.lower(), it) for key, it in self._headers.items())
                     )
-                except (grpc.Status, Gone) as error:
+                except (grpc.Status, StreamClosedError) as error:
                     raise DriverError("export", f"the receiver refused: {error!s:.200}") from error
                 nursery.cancel_scope.cancel()

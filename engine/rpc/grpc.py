@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import suppress
 from urllib.parse import quote, unquote
 
-from engine.rpc.http2 import Connection, Gone, Headers, Serve, Stream
+from engine.rpc.http2 import Connection, Headers, Serve, Stream, StreamClosedError
 
 log = logging.getLogger("ishmael.grpc")
 MESSAGE_BYTES_MAX = 16 << 20
@@ -50,7 +50,7 @@ class Messages:
 
     async def batch(self) -> list[bytes]:
         """Return all complete messages that have arrived, at least one; an empty list at the end. Raises Status or
-        Gone."""
+        StreamClosedError."""
         while True:
             found = self._split()
             self._hold(len(self._buffer))
@@ -59,7 +59,7 @@ class Messages:
             data = await self._stream.receive()
             if not data:
                 if self._buffer:
-                    raise Gone("the stream ended within a message")
+                    raise StreamClosedError("the stream ended within a message")
                 return []
             self._buffer += data
 
@@ -150,12 +150,12 @@ def server(methods: Mapping[str, Method], translate: Callable[[Exception], Statu
                 await call.send(answer)
         except Status as said:
             status = said
-        except Gone as gone:
+        except StreamClosedError as gone:
             # Another connection has ended. If it was this one, sending the status fails.
             status = Status(UNAVAILABLE, str(gone))
         except Exception as error:
             status = translate(error)
-        with suppress(Gone):  # the client has left
+        with suppress(StreamClosedError):  # the client has left
             call.end(status)
         if not stream.ended:
             stream.reset(0)
@@ -170,12 +170,12 @@ class Caller:
         self.connection, self._scheme, self._authority = connection, scheme, authority
 
     def open(self, method: str, metadata: Headers = ()) -> Stream:
-        """Start a call and let the caller send its messages. Raises Gone."""
+        """Start a call and let the caller send its messages. Raises StreamClosedError."""
         head = ((":method", "POST"), (":scheme", self._scheme), (":path", method), (":authority", self._authority))
         return self.connection.open((*head, *_HEAD, ("te", "trailers"), ("user-agent", "ishmael"), *metadata))
 
     async def call(self, method: str, request: bytes, metadata: Headers = ()) -> bytes:
-        """Send one message and return one. Raises Status or Gone."""
+        """Send one message and return one. Raises Status or StreamClosedError."""
         stream = self.open(method, metadata)
         try:
             await stream.send(framed(request), end=True)

@@ -56,7 +56,7 @@ class ByteStream(Protocol):
         ...
 
 
-class Gone(Exception):  # noqa: N818 - it says what became of the stream
+class StreamClosedError(Exception):
     """The connection or the stream ended early. code: of a stream's reset, None if the connection has ended."""
 
     def __init__(self, words: str, code: int | None = None) -> None:
@@ -87,7 +87,7 @@ class Stream:
         """The scope of the task that serves the stream."""
 
     async def receive(self) -> bytes:
-        """Return all unread data; b"" at the end. Raises Gone."""
+        """Return all unread data; b"" at the end. Raises StreamClosedError."""
         while not self._chunks:
             if self.ended:
                 return b""
@@ -107,17 +107,17 @@ class Stream:
         return self._connection.count_held(self, size)
 
     async def head(self) -> Headers:
-        """Return the response headers. Raises Gone."""
+        """Return the response headers. Raises StreamClosedError."""
         while not self.headers:
             await self._wait()
         return self.headers
 
     def send_headers(self, headers: Headers, *, end: bool = False) -> None:
-        """Raises Gone."""
+        """Raises StreamClosedError."""
         self._connection.act(lambda frames: frames.send_headers(self.id, headers, end_stream=end))
 
     async def send(self, data: bytes, *, end: bool = False) -> None:
-        """Waits until the other side can receive more. Raises Gone."""
+        """Waits until the other side can receive more. Raises StreamClosedError."""
         view = memoryview(data)
         while True:
             room = self._connection.room(self.id)
@@ -136,15 +136,15 @@ class Stream:
 
     def reset(self, code: int = int(h2.errors.ErrorCodes.CANCEL)) -> None:
         """End the stream early. Does nothing if it has ended."""
-        with suppress(Gone):
+        with suppress(StreamClosedError):
             self._connection.act(lambda frames: frames.reset_stream(self.id, code))
         self._connection.forget(self.id)
 
     async def _wait(self) -> None:
         if self.reset_code is not None:
-            raise Gone(f"stream reset, code {self.reset_code}", self.reset_code)
+            raise StreamClosedError(f"stream reset, code {self.reset_code}", self.reset_code)
         if self._connection.closed:
-            raise Gone("the connection is closed")
+            raise StreamClosedError("the connection is closed")
         await self._changed.wait()
 
     # -- called by the connection --------------------------------------------------------------------------------------
@@ -212,9 +212,9 @@ class Connection:
                 nursery.cancel_scope.cancel()
 
     def open(self, headers: Headers) -> Stream:
-        """Start a request, as a client. Raises Gone."""
+        """Start a request, as a client. Raises StreamClosedError."""
         if self.closed:
-            raise Gone("the connection is closed")
+            raise StreamClosedError("the connection is closed")
         stream = Stream(self, self._frames.get_next_available_stream_id())
         self._streams[stream.id] = stream
         stream.send_headers(headers)
@@ -223,13 +223,13 @@ class Connection:
     # -- called by streams ---------------------------------------------------------------------------------------------
 
     def act(self, action: Callable[[h2.connection.H2Connection], None]) -> None:
-        """Queue frames. Raises Gone if the stream or the connection has ended."""
+        """Queue frames. Raises StreamClosedError if the stream or the connection has ended."""
         if self.closed:
-            raise Gone("the connection is closed")
+            raise StreamClosedError("the connection is closed")
         try:
             action(self._frames)
         except (h2.exceptions.ProtocolError, KeyError) as error:  # h2 forgets streams that are closed.
-            raise Gone(f"the stream is over: {error}") from error
+            raise StreamClosedError(f"the stream is over: {error}") from error
         self._has_frames.set()
 
     def room(self, stream_id: int) -> int:
@@ -246,7 +246,7 @@ class Connection:
             await self._taken.wait()
 
     def give_back(self, size: int, stream_id: int) -> None:
-        with suppress(Gone, KeyError):
+        with suppress(StreamClosedError, KeyError):
             self.act(lambda frames: frames.increment_flow_control_window(size, stream_id))
 
     def count_read(self, stream: Stream) -> None:
@@ -258,7 +258,7 @@ class Connection:
     def _return_window(self) -> None:
         if self._withheld >= STREAM_WINDOW_BYTES and self._unread <= UNREAD_BYTES_MAX:
             size, self._withheld = self._withheld, 0
-            with suppress(Gone):
+            with suppress(StreamClosedError):
                 self.act(lambda frames: frames.increment_flow_control_window(size))
 
     def count_held(self, stream: Stream, size: int) -> bool:
@@ -375,7 +375,7 @@ class Connection:
         with stream.scope:
             try:
                 await self._serve(stream)
-            except Gone:
+            except StreamClosedError:
                 return
             finally:
                 self.forget(stream.id)

@@ -17,7 +17,7 @@ import trio
 from engine.api.http.errors import log_interruption
 from engine.api.http.protocols import HEADERS_MAX, Client, Server, memory_of
 from engine.concurrency.quotas import Slot
-from engine.rpc.http2 import Connection, Gone, Stream
+from engine.rpc.http2 import Connection, Stream, StreamClosedError
 
 _ONLY_HTTP1 = (b"connection", b"transfer-encoding", b"keep-alive", b"upgrade")
 CONNECTION_BYTES, STREAM_BYTES = 64 << 10, 32 << 10
@@ -107,14 +107,14 @@ class _Exchange:
             await trio.sleep_forever()
         try:
             body = b"" if self._is_call else await self._stream.receive()
-        except Gone:
+        except StreamClosedError:
             return {"type": "http.disconnect"}
         self._is_read = not body
         return {"type": "http.request", "body": body, "more_body": bool(body)}
 
     async def send(self, message: Any) -> None:
         """A call has its answer already, unless the application has refused it."""
-        with suppress(Gone):
+        with suppress(StreamClosedError):
             if message["type"] == "http.response.start":
                 self.is_answered = self._is_call and message["status"] < 400
                 fields = [one for one in message["headers"] if one[0] not in _ONLY_HTTP1]

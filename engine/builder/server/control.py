@@ -33,7 +33,7 @@ from engine.llb.source_policy import read_policies
 from engine.planning.builder.cache_policy import CACHE_MOUNT, Prune, Record, matcher
 from engine.rpc import grpc
 from engine.rpc.grpc import Call, Status
-from engine.rpc.http2 import ByteStream, Connection, Gone, Serve
+from engine.rpc.http2 import ByteStream, Connection, Serve, StreamClosedError
 from engine.rpc.messages import decode, encode, sorted_dict, timestamp, valid_text
 from engine.rpc.proto import buildkit_pb2 as pb
 
@@ -228,14 +228,14 @@ class _Tunnel:
     async def send_all(self, data: bytes) -> None:
         try:
             await self._call.send(encode(pb.Data(data=data)))
-        except Gone as gone:
+        except StreamClosedError as gone:
             raise trio.BrokenResourceError from gone
 
     async def receive_some(self, max_bytes: int) -> bytes:
         try:
             batch = await self._call.messages.batch()
             return b"".join(decode(message, pb.Data).data for message in batch)
-        except (ValueError, Gone, Status) as error:
+        except (ValueError, StreamClosedError, Status) as error:
             raise trio.BrokenResourceError from error
 
 

@@ -14,7 +14,7 @@ from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb import source_policy
 from engine.llb.operations import Platform, Source
 from engine.rpc import grpc
-from engine.rpc.http2 import Gone
+from engine.rpc.http2 import StreamClosedError
 from engine.rpc.messages import encode, timestamp, to_message, to_value
 from engine.rpc.proto import buildkit_pb2 as pb
 from engine.rpc.proto import llb_pb2
@@ -95,7 +95,7 @@ async def _ask(session: Session, metadata: pb.SourceMetaResponse, platform: Plat
         return answered(await session.caller.call(CHECK_POLICY, encode(request)), pb.CheckPolicyResponse)
     except grpc.Status as status:
         raise DriverError("policy", f"failed to evaluate the policy: {status.message}") from status
-    except Gone as gone:
+    except StreamClosedError as gone:
         raise DriverError("policy", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
 
 

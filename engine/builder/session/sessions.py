@@ -29,7 +29,7 @@ from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb.graph import Vertex
 from engine.llb.operations import Source
 from engine.rpc import grpc
-from engine.rpc.http2 import ByteStream, Connection, Gone, Headers, Stream
+from engine.rpc.http2 import ByteStream, Connection, Headers, Stream, StreamClosedError
 from engine.rpc.messages import decode, encode
 from engine.rpc.proto import buildkit_pb2 as pb
 
@@ -73,13 +73,13 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
             stream = self.caller.open(method, metadata)
             try:
                 yield stream
-            except Gone:
+            except StreamClosedError:
                 if stream.ended:
                     grpc.raise_status(stream)  # the client has said why
                 raise
             finally:
                 stream.reset()
-        except Gone as gone:
+        except StreamClosedError as gone:
             raise DriverError("session", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
         except grpc.Status as status:
             if status.code != tolerated:
@@ -165,7 +165,7 @@ class Sessions:
             return None
         try:
             return await session.caller.call(method, request)
-        except Gone as gone:
+        except StreamClosedError as gone:
             raise DriverError("session", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
 
     async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
@@ -323,7 +323,7 @@ class Sessions:
                 if stream.ended:
                     grpc.raise_status(stream)
                 raise
-            with suppress(Gone):
+            with suppress(StreamClosedError):
                 await stream.send(b"", end=True)
                 await grpc.finish(stream)
 
@@ -342,7 +342,7 @@ async def _cancel_when_silent(caller: grpc.Caller, scope: trio.CancelScope) -> N
     while True:
         await trio.sleep(HEALTH_INTERVAL_S)
         received_bytes = caller.connection.received_bytes
-        with trio.move_on_after(SILENCE_S), suppress(grpc.Status, Gone):
+        with trio.move_on_after(SILENCE_S), suppress(grpc.Status, StreamClosedError):
             await caller.call(_HEALTH, b"")
         if caller.connection.received_bytes == received_bytes:
             scope.cancel()
@@ -354,7 +354,7 @@ def _short(text: str) -> str:
 
 async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -> None:
     """Forward one connection to the agent. An error ends only that connection."""
-    broken = (Gone, grpc.Status, DriverError, trio.BrokenResourceError, trio.ClosedResourceError)
+    broken = (StreamClosedError, grpc.Status, DriverError, trio.BrokenResourceError, trio.ClosedResourceError)
 
     async def answer() -> None:
         with suppress(*broken):
@@ -372,7 +372,7 @@ async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -
                 with suppress(*broken):
                     while data := await client.receive_some(1 << 15):
                         await stream.send(grpc.framed(encode(pb.Data(data=bytes(data)))))
-                with suppress(Gone):
+                with suppress(StreamClosedError):
                     await stream.send(b"", end=True)
 
 
@@ -385,11 +385,11 @@ class _Exchange:
     async def receive(self) -> bytes:
         try:
             return await self._stream.receive()
-        except Gone:
+        except StreamClosedError:
             return b""
 
     async def send(self, data: bytes) -> None:
-        with suppress(Gone):
+        with suppress(StreamClosedError):
             await self._stream.send(data)
 
 

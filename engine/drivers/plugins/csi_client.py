@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from engine.drivers.plugins.sockets import pinned
 from engine.errors import DriverError, ErrorKind
 from engine.rpc import grpc
-from engine.rpc.http2 import Connection, Gone
+from engine.rpc.http2 import Connection, StreamClosedError
 from engine.rpc.messages import M, decode, encode
 
 CALL_S = 120
@@ -62,7 +62,7 @@ async def _exchange(path: str, method: str, request: bytes) -> bytes | grpc.Stat
                 outcome = grpc.Status(grpc.INTERNAL, f"the response is longer than {ANSWER_BYTES_MAX} bytes")
         except grpc.Status as status:
             outcome = status
-        except Gone as gone:
+        except StreamClosedError as gone:
             outcome = grpc.Status(grpc.UNAVAILABLE, str(gone))
         nursery.cancel_scope.cancel()
     return outcome

@@ -17,7 +17,7 @@ from engine.rpc.http2 import (
     STREAM_WINDOW_BYTES,
     UNREAD_BYTES_MAX,
     Connection,
-    Gone,
+    StreamClosedError,
 )
 
 
@@ -114,7 +114,7 @@ async def test_a_connection_that_ends_ends_its_calls() -> None:
         stream.reset()
         with trio.fail_after(5):
             await ended.wait()
-    with pytest.raises(Gone):
+    with pytest.raises(StreamClosedError):
         caller.open("/wait")
 
 
@@ -226,5 +226,5 @@ async def test_a_stream_that_the_other_side_has_closed_is_gone() -> None:
         await grpc.finish(stream)
         for _ in range(3):
             await caller.call("/echo", b"x")
-        with pytest.raises(Gone):
+        with pytest.raises(StreamClosedError):
             await stream.send(b"", end=True)
