@@ -20,6 +20,7 @@ from benchmarks.log import show
 from engine.aggregates.swarm.config import CreateConfig
 from engine.aggregates.system.names import NameKind, ReserveName
 from engine.api.serializers.swarm import InitBody, init_request
+from engine.builder.facade import Builder
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
 from engine.daemon import memory
@@ -61,7 +62,14 @@ async def lead(root: str, address: str) -> None:
     async with trio.open_nursery() as nursery:
         machine = Machine(Random(0), nursery, time.time_ns)
         drivers = replace(simulated_drivers(machine, Gate(), Faults(Random(0))), peers=TlsNetwork())
-        engine = Engine(DaemonConfig(data_root=root), drivers, HOST_PROFILE, SystemClock(), SystemEntropy())
+        engine = Engine(
+            DaemonConfig(data_root=root),
+            drivers,
+            HOST_PROFILE,
+            SystemClock(),
+            SystemEntropy(),
+            load_builder=lambda: Builder,
+        )
         async with engine.running():
             swarm = engine._reactors.swarm
             await swarm.init(init_request(InitBody(listen_addr=address, advertise_addr=address)), CAUSE)

@@ -84,6 +84,7 @@ from engine.operations.host_profile import HostProfile
 from engine.version import ENGINE_VERSION
 
 if TYPE_CHECKING:
+    from engine.builder.facade import Builder
     from engine.drivers.interfaces.swarm import SwarmDrivers
     from engine.monitoring.metrics import Metrics
     from engine.monitoring.traces import Tracer
@@ -249,7 +250,22 @@ async def _open_engine(config: DaemonConfig, id_map: IdMap | None, *, read_only:
     async with watches() as watching:
         logs = FileLogs(watching, clock=clock, limiter=trio.CapacityLimiter(4))
         drivers = _drivers(config, host, logs, id_map, read_only=read_only)
-        yield Engine(config, drivers, _host_profile(config, host, id_map), clock, entropy, load_tracer=_load_tracer)
+        yield Engine(
+            config,
+            drivers,
+            _host_profile(config, host, id_map),
+            clock,
+            entropy,
+            load_builder=_load_builder,
+            load_tracer=_load_tracer,
+        )
+
+
+def _load_builder() -> type[Builder]:
+    """Import the builder. Many engines never build, so this waits for the first request that needs it."""
+    from engine.builder.facade import Builder
+
+    return Builder
 
 
 def _check_requirements(config: DaemonConfig) -> None:

@@ -14,6 +14,7 @@ from engine.aggregates.builder.build import ReportBuildFailed
 from engine.aggregates.builder.cache import DiscardResults
 from engine.aggregates.catalog import BUILD
 from engine.builder.solver.processes import StepProcesses
+from engine.builder.solver.step_networks import FindGuests
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks, log_failure, retry_until_done
 from engine.drivers.interfaces.build_trees import is_layer
@@ -22,24 +23,32 @@ from engine.operations.context import EngineContext
 from engine.operations.image.manager import ImageManager
 
 if TYPE_CHECKING:
-    from engine.builder.service import Builds
-    from engine.builder.solver.step_networks import FindGuests
+    from engine.builder.facade import Builder
 
 NAME = "build"
 CLEAN_EVERY_S = 600.0
 
+LoadBuilder = Callable[[], "type[Builder]"]
+"""Imports the builder, which takes long enough to be called in a thread."""
 
-class Builder:
+
+class BuilderLoader:
     """Call `recover` at the start, then start `run` in the root nursery. `processes.ended` must be called with the
     exits of steps."""
 
     def __init__(
-        self, context: EngineContext, images: ImageManager, network: ContainerNetwork, guests: FindGuests
+        self,
+        context: EngineContext,
+        images: ImageManager,
+        network: ContainerNetwork,
+        guests: FindGuests,
+        load_builder: LoadBuilder,
     ) -> None:
+        self._load_builder = load_builder
         self._context = context
         self._images = images
         self._trees = context.drivers.build_trees
-        self._builds: Builds | None = None
+        self._builder: Builder | None = None
         self.processes = StepProcesses(context, self._later, network, guests)
 
     async def recover(self) -> None:
@@ -70,17 +79,17 @@ class Builder:
             run_forever(self._nursery, "build cache", self._keep_clean)
             task_status.started()
 
-    async def service(self) -> Builds:
+    async def load(self) -> Builder:
         """Return the builder itself."""
-        if self._builds is None:
-            builds_class = await trio.to_thread.run_sync(_import_builder)
-            if self._builds is None:  # another request may have been faster
-                self._builds = builds_class(self._context, self._images, self.processes, self._nursery, self._later)
-        return self._builds
+        if self._builder is None:
+            builder_class = await trio.to_thread.run_sync(self._load_builder)
+            if self._builder is None:  # another request may have been faster
+                self._builder = builder_class(self._context, self._images, self.processes, self._nursery, self._later)
+        return self._builder
 
     async def has_cache(self) -> bool:
         """Whether any build may have left something. Raises DriverError."""
-        return bool(self._builds or self._context.views.steps.all() or await self._trees.cache_mounts())
+        return bool(self._builder or self._context.views.steps.all() or await self._trees.cache_mounts())
 
     async def _keep_clean(self) -> None:
         while True:
@@ -89,7 +98,7 @@ class Builder:
 
     async def _clean_up(self) -> None:
         if await self.has_cache():
-            await (await self.service()).cache.clean_up()
+            await (await self.load()).collect_garbage()
 
     def _later(self, key: str, work: Callable[[], Awaitable[object]]) -> None:
         """Run a clean-up after a build, and repeat it until it succeeds."""
@@ -99,10 +108,3 @@ class Builder:
 
         # `wanted`: a sweep that is asked for while one runs must follow it, because that one may have looked too early
         self._tasks.begin(key, until_done, wanted=lambda: True)
-
-
-def _import_builder() -> type[Builds]:
-    """Call this in a thread, so that other requests are served meanwhile."""
-    from engine.builder.service import Builds
-
-    return Builds

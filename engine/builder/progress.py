@@ -6,13 +6,16 @@ limited to 2 MiB, and its end follows when the vertex completes, as in BuildKit.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import contextmanager
 
 import msgspec
 import trio
 from msgspec.structs import replace
 
 from engine.aggregates.values.ids import Digest
+from engine.clock import Clock
+from engine.concurrency.waiting import Notifier
 from engine.dockerfile.interface import LintWarning
 
 OUTPUT_BYTES_MAX = 2 << 20
@@ -83,7 +86,7 @@ class Progress:
         self._written: dict[Digest, int] = {}
         self._tails: dict[Digest, dict[int, bytearray]] = {}
         """The latest clipped output of running vertices, by stream."""
-        self._more = trio.Event()
+        self._more = Notifier()
         self._ended = trio.Event()
         self.size = 0
         """Bytes of memory, roughly."""
@@ -128,17 +131,18 @@ class Progress:
         elif isinstance(item, Warned):
             self.size += len(repr(item))
         self._items.append(item)
-        self._wake()
+        self._more.notify()
 
     def end(self) -> None:
         self._ended.set()
-        self._wake()
+        self._more.notify()
 
     async def follow(self, pause_s: float = 0) -> AsyncIterator[tuple[Item, ...]]:
         """Yield everything from the beginning, in batches, until the end. pause_s: between batches."""
         position = 0
         while True:
-            batch, more = tuple(self._items[position : position + BATCH_MAX]), self._more
+            more = self._more.next
+            batch = tuple(self._items[position : position + BATCH_MAX])
             position += len(batch)
             if batch:
                 yield batch
@@ -150,6 +154,45 @@ class Progress:
             else:
                 await more.wait()
 
-    def _wake(self) -> None:
-        self._more.set()
-        self._more = trio.Event()
+
+class Shown:
+    """A vertex for an action whose parts are reported one after the other."""
+
+    def __init__(self, progress: Progress, digest: Digest, clock: Clock) -> None:
+        self._progress = progress
+        self._digest = digest
+        self._clock = clock
+        self._layers: dict[str, Transferred] = {}
+
+    @contextmanager
+    def action(self, words: str) -> Iterator[None]:
+        """Show an action within it during the block."""
+        now = self._clock.now_ns()
+        action = Transferred(id=words, vertex=self._digest, started_at=now, at=now)
+        self._progress.show(action)
+        yield
+        now = self._clock.now_ns()
+        self._progress.show(replace(action, at=now, completed_at=now))
+
+    def done(self, actions: Iterable[str]) -> None:
+        """Show actions that took no time."""
+        for words in actions:
+            with self.action(words):
+                continue
+
+    def write(self, stream: int, data: bytes) -> None:
+        self._progress.show(Output(vertex=self._digest, stream=stream, data=data, at=self._clock.now_ns()))
+
+    def warn(self, warning: LintWarning) -> None:
+        self._progress.show(Warned(vertex=self._digest, warning=warning))
+
+    async def transfer(self, message: object) -> None:
+        """Show one of Docker's messages about a layer of a pull or a push."""
+        now = self._clock.now_ns()
+        match message:
+            case {"id": str(layer), "progressDetail": {"current": int(current), "total": int(total)}}:
+                begun = self._layers.get(layer) or Transferred(id=f"layer {layer}", vertex=self._digest, started_at=now)
+                self._layers[layer] = replace(begun, current=current, total=total, at=now)
+                self._progress.show(self._layers[layer])
+            case {"id": str(layer), "status": "Pushed" | "Pull complete"} if layer in self._layers:
+                self._progress.show(replace(self._layers.pop(layer), at=now, completed_at=now))

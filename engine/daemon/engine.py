@@ -31,6 +31,7 @@ from engine.api.http.app import EngineApp, Middleware
 from engine.api.operations.create_container import NewContainer, erased_on_failure
 from engine.api.operations.disk_usage import Sizes
 from engine.api.operations.stats_sampler import Sampling
+from engine.builder.loader import LoadBuilder
 from engine.clock import Clock
 from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.concurrency.waiting import Notifier
@@ -106,8 +107,10 @@ class Engine:
         clock: Clock,
         entropy: Entropy,
         *,
+        load_builder: LoadBuilder,
         load_tracer: Callable[[], type[Tracer]] | None = None,
     ) -> None:
+        self._load_builder = load_builder
         self.config = config
         self._drivers = drivers
         self._host_profile = host_profile
@@ -208,7 +211,7 @@ class Engine:
             engine_id=engine_id(self.config.data_root, self._entropy),
         )
         self._first_position = log.position
-        self._reactors = Reactors(self.reactor_context, self._describe_node, self._create_container)
+        self._reactors = Reactors(self.reactor_context, self._describe_node, self._create_container, self._load_builder)
         self.conditions = self._monitor_conditions(self.reactor_context)
 
     def _monitor_conditions(self, context: EngineContext) -> ConditionMonitor:

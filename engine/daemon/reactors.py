@@ -13,7 +13,7 @@ from typing import Protocol
 import trio
 
 from engine.aggregates.values.swarm.cluster import NodeDescription
-from engine.builder.loader import Builder
+from engine.builder.loader import BuilderLoader, LoadBuilder
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.drift import Inspector
 from engine.drivers.interfaces.runtime import Exit
@@ -45,14 +45,18 @@ class Reactors:
     """See the module. `start` runs them."""
 
     def __init__(
-        self, context: EngineContext, describe_node: Callable[[], NodeDescription], create: ContainerMaker
+        self,
+        context: EngineContext,
+        describe_node: Callable[[], NodeDescription],
+        create: ContainerMaker,
+        load_builder: LoadBuilder,
     ) -> None:
         """describe_node, create: see `TaskSupport`."""
         self._context = context
         self.mounts = VolumeMounts(context)
         self.images = ImageManager(context)
         network = ContainerNetwork(context)
-        self.builds = Builder(context, self.images, network, lambda: self.swarm.guests)
+        self.builds = BuilderLoader(context, self.images, network, lambda: self.swarm.guests, load_builder)
         self.plugins = PluginManager(context, self.images.host_platform)
         self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), self._other_processes)
         self.reconcile = Reconcile(context, network, self.drift)

@@ -21,6 +21,7 @@ import h2.exceptions
 import h2.settings
 import trio
 
+from engine.concurrency.waiting import Notifier
 from engine.rpc.frame_joining import Joiner
 
 STREAM_WINDOW_BYTES = 4 << 20
@@ -79,7 +80,7 @@ class Stream:
         self.held = 0
         self.is_accepted = False
         """Whether a service has taken the stream over. From then on, only the connection's limits apply to it."""
-        self._changed = trio.Event()
+        self._changed = Notifier()
         self.ended = False
         """Whether the other side has ended the stream."""
         self.reset_code: int | None = None
@@ -145,7 +146,7 @@ class Stream:
             raise StreamClosedError(f"stream reset, code {self.reset_code}", self.reset_code)
         if self._connection.closed:
             raise StreamClosedError("the connection is closed")
-        await self._changed.wait()
+        await self._changed.next.wait()
 
     # -- called by the connection --------------------------------------------------------------------------------------
 
@@ -156,8 +157,7 @@ class Stream:
         self.wake()
 
     def wake(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
+        self._changed.notify()
 
 
 Serve = Callable[[Stream], Awaitable[None]]
@@ -183,8 +183,9 @@ class Connection:
         self._streams: dict[int, Stream] = {}
         self._unread = self._held = self._withheld = 0
         """Bytes, of all streams; and the part of the connection's window that is to be returned later."""
-        self._has_frames, self._taken = trio.Event(), trio.Event()
-        """Set while frames wait for the writer; set when the writer has taken them."""
+        self._has_frames = trio.Event()
+        """Set while frames wait for the writer."""
+        self._frames_taken = Notifier()
         self._unanswered = 0
         self._joiner = Joiner(_PREFACE_BYTES if serve else 0)
         self._header_block_bytes = 0
@@ -243,7 +244,7 @@ class Connection:
     async def drained(self) -> None:
         """Wait until the writer has taken the queued frames, so that a slow peer slows its senders down."""
         while self._has_frames.is_set() and not self.closed:
-            await self._taken.wait()
+            await self._frames_taken.next.wait()
 
     def give_back(self, size: int, stream_id: int) -> None:
         with suppress(StreamClosedError, KeyError):
@@ -294,8 +295,7 @@ class Connection:
                 await self._has_frames.wait()
                 data, self._unanswered = self._frames.data_to_send(), 0
                 self._has_frames = trio.Event()
-                self._taken.set()
-                self._taken = trio.Event()
+                self._frames_taken.notify()
                 if data:  # inside another connection it would be an empty message, which ends BuildKit's sessions.
                     await self._transport.send_all(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -303,7 +303,7 @@ class Connection:
 
     def _close(self) -> None:
         self.closed = True
-        self._taken.set()
+        self._frames_taken.notify()
         for stream in list(self._streams.values()):
             stream.wake()
             stream.scope.cancel()

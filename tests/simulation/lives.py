@@ -29,6 +29,7 @@ from engine.aggregates.values.image.descriptor import OCI_CONFIG, Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.api.http.app import EngineApp
 from engine.api.http.peer import Peer
+from engine.builder.facade import Builder
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon.engine import Engine
 from engine.errors import DriverError
@@ -181,7 +182,14 @@ class Lives:
 
     def _compose(self) -> Engine:
         drivers = simulated_drivers(self._machine, self._gate, self._faults)
-        return Engine(DaemonConfig(data_root=str(self.disk)), drivers, HOST_PROFILE, SimulatedClock(), self._entropy)
+        return Engine(
+            DaemonConfig(data_root=str(self.disk)),
+            drivers,
+            HOST_PROFILE,
+            SimulatedClock(),
+            self._entropy,
+            load_builder=lambda: Builder,
+        )
 
     def die(self, *, views_lost: bool = False) -> None:
         """Kill the engine in one step, as with kill -9. views_lost: derived state was not on the disk."""

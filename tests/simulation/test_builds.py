@@ -28,7 +28,7 @@ def test_a_build_does_not_lend_its_session_for_ever(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await world.ask("GET", "/networks", status=200)
         assert world.lives.engine is not None
-        builds = await world.lives.engine._reactors.builds.service()
+        builds = await world.lives.engine._reactors.builds.load()
         ours, theirs = trio.testing.memory_stream_pair()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(builds.serve_grpc, theirs, b"", CAUSE)
@@ -50,7 +50,7 @@ def test_a_session_whose_client_is_frozen_is_given_up(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await world.ask("GET", "/networks", status=200)
         assert world.lives.engine is not None
-        builds = await world.lives.engine._reactors.builds.service()
+        builds = await world.lives.engine._reactors.builds.load()
         _, frozen = trio.testing.memory_stream_pair()
         with trio.fail_after(2 * SILENCE_S):
             await builds.serve_session("frozen", "", (), frozen, b"")

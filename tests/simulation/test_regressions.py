@@ -460,7 +460,7 @@ def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp
     async def story(world: World) -> None:
         await world.ask("GET", "/networks", status=200)
         assert world.lives.engine is not None
-        builds = await world.lives.engine._reactors.builds.service()
+        builds = await world.lives.engine._reactors.builds.load()
         assert (
             await cancel_everywhere(
                 lambda: builds.build_archive(wish, once(context), ignore, CAUSE), world.wait_until_settled

@@ -14,7 +14,7 @@ import trio
 
 from engine.aggregates.builder.cache import DiscardResults
 from engine.aggregates.decider import Cause
-from engine.builder.sources.source_cache import KeptSources
+from engine.builder.session.source_cache import KeptSources
 from engine.config.builder import BuilderConfig
 from engine.drivers.interfaces.build_trees import BuildTrees, is_layer
 from engine.operations.context import EngineContext
@@ -89,12 +89,12 @@ class BuildCache:
         self._sizes = {part: size for part, size in self._sizes.items() if part in parts}
         self._sizes |= await self._trees.usages(sorted(parts - self._sizes.keys()))
 
-    async def prune(self, wanted: Prune, why: str, cause: Cause) -> tuple[Record, ...]:
+    async def prune(self, wanted: Prune, cause: Cause) -> tuple[Record, ...]:
         """Remove the records that `wanted` selects, and return them. Raises Rejected(INVALID) for an unknown filter."""
         async with self._pruning:
             records = await self.records()
             gone = chosen(records, wanted, await self._trees.disk(), self._context.clock.now_ns())
-            await self._discard(gone, why, cause)
+            await self._discard(gone, "a prune of the cache of builds", cause)
             return gone
 
     async def clean_up(self) -> None:

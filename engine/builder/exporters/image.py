@@ -22,10 +22,11 @@ from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor
 from engine.aggregates.values.image.layers import chain_id
 from engine.aggregates.values.image.manifest import ImageConfig, parse_image_config
 from engine.aggregates.values.image.reference import Reference
-from engine.builder.cache.stores import Content
+from engine.builder.build import Build
+from engine.builder.concurrency import together
+from engine.builder.content.stores import Content
 from engine.builder.documents.cache_format import FIELD, CachedStep
 from engine.builder.exporters.image_document import Made, with_layers
-from engine.builder.results import Build, together
 from engine.clock import SECOND_NS
 from engine.dockerfile.interface import BuiltImage
 from engine.drivers.interfaces.build_trees import SnapshotID, Tree, is_layer

@@ -16,16 +16,21 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command
 from engine.aggregates.image.image import AddImage, ImageState, RecordCompressedLayer, RecordIndex, with_blobs
 from engine.aggregates.values.image.descriptor import GZIP, codec_of
-from engine.builder.cache.stores import ClientStore, closed_after
+from engine.aggregates.values.image.reference import Reference
+from engine.builder.build import Build
+from engine.builder.concurrency import together
+from engine.builder.content.stores import ClientStore, Content, closed_after
 from engine.builder.documents.manifests import Attestation, Image, Layout, entry, platform_json
 from engine.builder.documents.outputs import STORED, Output
-from engine.builder.exporters.image import Packed, Product
-from engine.builder.results import Build, Shown, together
-from engine.builder.service import Builds
+from engine.builder.exporters.image import Exporters, Packed, Product
+from engine.builder.progress import Shown
+from engine.builder.session.sessions import Sessions
 from engine.clock import SECOND_NS
 from engine.drivers.interfaces.build_trees import is_layer
 from engine.drivers.interfaces.storage import LoadedLayer, SavedImage, SavedIndex
 from engine.gocompat.rfc3339 import fixed_time_of
+from engine.operations.context import EngineContext
+from engine.operations.image.manager import ImageManager
 from engine.operations.image.push_targets import Target
 from engine.operations.image.registrar import SourceIndex
 from engine.planning.image.requests import PushRequest
@@ -42,56 +47,56 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     by_platform: bool
 
 
-class ImageOutput:
-    """One output of one build."""
+class ImageExporter:
+    """Writes the results of builds as images."""
 
-    def __init__(self, builds: Builds, build: Build, output: Output) -> None:
-        self._builds = builds
-        self._build = build
-        self._output = output
-        self._names = () if output.by_digest else output.names
-        self._is_special = bool(output.annotations or output.oci_types or output.codec != GZIP)
-        """Whether the manifest differs from the one that `docker push` would write."""
+    def __init__(
+        self, context: EngineContext, images: ImageManager, content: Content, sessions: Sessions, packer: Exporters
+    ) -> None:
+        self._context = context
+        self._images = images
+        self._content = content
+        self._sessions = sessions
+        self._packer = packer
 
-    async def write(self, built: Built, *, is_last: bool) -> Mapping[str, str]:
+    async def write(self, build: Build, output: Output, built: Built, *, is_last: bool) -> Mapping[str, str]:
         """Return the fields for the client's response. is_last: the build ends with it. Raises Rejected,
         DriverError."""
-        output, exporters = self._output, self._builds.exporters
-        products = [self._timed(product) for product in built.products]
+        products = [_timed(output, product) for product in built.products]
         with_default = output.with_provenance and output.oci_types is not False
         is_index = built.by_platform or any(
             with_default or not one.is_default for each in built.attestations for one in each
         )
         named = {"image.name": ",".join(map(str, output.names))} if output.names else {}
-        if output.kind in STORED and not (is_index or output.push or self._is_special):
-            image_id = await exporters.to_image(self._build, products[0], self._names, is_last=is_last)
+        if output.kind in STORED and not (is_index or output.push or _has_custom_manifest(output)):
+            image_id = await self._packer.to_image(build, products[0], _tags(output), is_last=is_last)
             return named | {DIGEST: image_id, CONFIG_DIGEST: image_id}
         title = "exporting to image" if output.kind in STORED else f"exporting to {output.kind} image format"
-        async with self._build.showing(title, self._builds.clock) as shown:
+        async with build.showing(title, self._context.clock) as shown:
             with shown.action("exporting layers"):
-                packed = [await exporters.pack_image(self._build, product) for product in products]
-                images = [await self._compressed(*each) for each in zip(packed, built.attestations, strict=True)]
+                packed = [await self._packer.pack_image(build, product) for product in products]
+                images = [
+                    await self._compressed(build, output, *each)
+                    for each in zip(packed, built.attestations, strict=True)
+                ]
             layout = Layout(images, output, is_index=is_index)
             with shown.action(f"exporting manifest{' list' * is_index} {layout.top.digest}"):
                 for blob, body in layout.documents.items():
-                    await self._builds.content.add(body, blob.media_type, self._build.hold)
+                    await self._content.add(body, blob.media_type, build.hold)
             if output.kind in STORED:
-                await self._store(layout, packed, shown)
+                await self._store(build, output, layout, packed, shown)
             else:
                 with shown.action("sending tarball" if output.as_tar else "sending blobs"):
-                    await self._send(layout, packed)
+                    await self._send(build, output, layout, packed)
         platform = None if is_index else platform_json(images[0].platform)
         top = msgspec.json.encode(entry(layout.top, annotations=layout.annotations, platform=platform))
         response = named | {DIGEST: layout.top.digest, "containerimage.descriptor": base64.b64encode(top).decode()}
         return response | ({CONFIG_DIGEST: images[0].config.digest} if len(images) == 1 else {})
 
-    def _timed(self, product: Product) -> Product:
-        epoch_s = self._output.epoch(product.image.epoch_s)
-        latest_s = epoch_s if self._output.rewrite_times else None
-        return replace(product, image=replace(product.image, epoch_s=epoch_s), latest_s=latest_s)
-
-    async def _compressed(self, packed: Packed, attestations: tuple[Attestation, ...]) -> Image:
-        compress = partial(self._builds.images.compression.encoded, codec=self._output.codec, hold=self._build.hold)
+    async def _compressed(
+        self, build: Build, output: Output, packed: Packed, attestations: tuple[Attestation, ...]
+    ) -> Image:
+        compress = partial(self._images.compression.encoded, codec=output.codec, hold=build.hold)
         layers = await together(compress, [layer.blob for layer in packed.layers])
         platform, latest_s = packed.product.image.platform, packed.product.latest_s
         own = [blob for part, blob in zip(packed.product.tree, layers, strict=True) if not is_layer(part)]
@@ -105,20 +110,22 @@ class ImageOutput:
 
     # -- the store and registries --------------------------------------------------------------------------------------
 
-    async def _store(self, layout: Layout, packed: Sequence[Packed], shown: Shown) -> None:
+    async def _store(
+        self, build: Build, output: Output, layout: Layout, packed: Sequence[Packed], shown: Shown
+    ) -> None:
         """All platforms are added in one transaction. The names belong to the one that fits the host best."""
-        build, registrar = self._build, self._builds.images.registrar
-        adds = [await self._builds.exporters.stacked(build, one) for one in packed]
-        if layout.index is None and self._is_special:
+        registrar = self._images.registrar
+        adds = [await self._packer.stacked(build, one) for one in packed]
+        if layout.index is None and _has_custom_manifest(output):
             adds = [replace(adds[0], manifest=layout.top, layers=with_blobs(adds[0].layers, layout.images[0].layers))]
         best = min(range(len(adds)), key=lambda number: registrar.rank(adds[number].platform))
         source_index = (
             SourceIndex(index=layout.top, manifest=layout.manifests[best], manifests={}) if layout.index else None
         )
-        first = [command for number, add in enumerate(adds) for command in self._commands(layout, number, add)]
-        await registrar.add(adds[best], cause=build.cause, names=self._names, first=first, source_index=source_index)
+        first = [command for number, add in enumerate(adds) for command in _commands(output, layout, number, add)]
+        await registrar.add(adds[best], cause=build.cause, names=_tags(output), first=first, source_index=source_index)
         build.images += [add.image_id for add in adds]
-        shown.done(f"naming to {name}" for name in self._names)
+        shown.done(f"naming to {name}" for name in _tags(output))
         states = [
             ImageState(image_id=add.image_id, config=add.config, layers=with_blobs(add.layers, image.layers))
             for add, image in zip(adds, layout.images, strict=True)
@@ -129,38 +136,23 @@ class ImageOutput:
             index=layout.index,
             attestations=tuple(filter(None, layout.attestations)),
         )
-        for name in self._output.names if self._output.push else ():
-            request = PushRequest(reference=name, credentials=await self._builds.sources.credentials(build, name))
+        for name in output.names if output.push else ():
+            request = PushRequest(reference=name, credentials=await self._sessions.credentials(build, name))
             with shown.action(f"pushing manifest for {name}@{layout.top.digest}"):
-                await self._builds.images.push(request, shown.transfer, build.cause, target)
-
-    def _commands(self, layout: Layout, number: int, add: AddImage) -> list[Command]:
-        """Return the commands that add an image, and keep the blobs with which it can be pushed later."""
-        blobs = layout.images[number].layers
-        commands: list[Command] = [add]
-        if self._output.codec == GZIP:
-            commands += [
-                RecordCompressedLayer(image_id=add.image_id, layer=layer.blob.digest, blob=blob)
-                for layer, blob in zip(add.layers, blobs, strict=True)
-                if codec_of(layer.blob) == "uncompressed"
-            ]
-        if layout.index is not None:
-            member = RecordIndex(image_id=add.image_id, index=layout.index, manifest=layout.manifests[number])
-            commands.append(replace(member, layers=blobs, attestations=layout.attestations[number]))
-        return commands
+                await self._images.push(request, shown.transfer, build.cause, target)
 
     # -- the client ----------------------------------------------------------------------------------------------------
 
-    async def _send(self, layout: Layout, packed: Sequence[Packed]) -> None:
-        builds, epoch_s = self._builds, packed[0].product.image.epoch_s
-        created_at = builds.clock.now_ns() if epoch_s is None else epoch_s * SECOND_NS
+    async def _send(self, build: Build, output: Output, layout: Layout, packed: Sequence[Packed]) -> None:
+        epoch_s = packed[0].product.image.epoch_s
+        created_at = self._context.clock.now_ns() if epoch_s is None else epoch_s * SECOND_NS
         layout.annotations.setdefault("org.opencontainers.image.created", f"{fixed_time_of(created_at)[:19]}Z")
-        if not self._output.as_tar:
-            store = ClientStore(await builds.sessions.get(self._build.session), "export")
+        if not output.as_tar:
+            store = ClientStore(await self._sessions.get(build.session), "export")
             blobs = [*layout.documents, *(blob for image in layout.images for blob in (image.config, *image.layers))]
-            await together(partial(builds.content.send, store), {blob.digest: blob for blob in blobs}.values())
+            await together(partial(self._content.send, store), {blob.digest: blob for blob in blobs}.values())
             return
-        names = tuple(map(str, self._names))
+        names = tuple(map(str, _tags(output)))
         images = [
             SavedImage(
                 config=image.config,
@@ -177,5 +169,36 @@ class ImageOutput:
         ]
         attestations = tuple(blob for blobs in layout.attestations for blob in blobs)
         index = SavedIndex(index=layout.top, references=names, blobs=attestations, annotations=layout.annotations)
-        async with closed_after(builds.archives.save(images, [index] if layout.index else [])) as chunks:
-            await builds.sessions.send_stream(self._build, chunks, self._output.number)
+        async with closed_after(self._context.drivers.archives.save(images, [index] if layout.index else [])) as chunks:
+            await self._sessions.send_stream(build, chunks, output.number)
+
+
+def _timed(output: Output, product: Product) -> Product:
+    epoch_s = output.epoch(product.image.epoch_s)
+    latest_s = epoch_s if output.rewrite_times else None
+    return replace(product, image=replace(product.image, epoch_s=epoch_s), latest_s=latest_s)
+
+
+def _commands(output: Output, layout: Layout, number: int, add: AddImage) -> list[Command]:
+    """Return the commands that add an image, and keep the blobs with which it can be pushed later."""
+    blobs = layout.images[number].layers
+    commands: list[Command] = [add]
+    if output.codec == GZIP:
+        commands += [
+            RecordCompressedLayer(image_id=add.image_id, layer=layer.blob.digest, blob=blob)
+            for layer, blob in zip(add.layers, blobs, strict=True)
+            if codec_of(layer.blob) == "uncompressed"
+        ]
+    if layout.index is not None:
+        member = RecordIndex(image_id=add.image_id, index=layout.index, manifest=layout.manifests[number])
+        commands.append(replace(member, layers=blobs, attestations=layout.attestations[number]))
+    return commands
+
+
+def _tags(output: Output) -> tuple[Reference, ...]:
+    return () if output.by_digest else output.names
+
+
+def _has_custom_manifest(output: Output) -> bool:
+    """Return whether the manifest differs from the one that `docker push` would write."""
+    return bool(output.annotations or output.oci_types or output.codec != GZIP)

@@ -10,23 +10,26 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 
+import msgspec
 import trio
 
 from engine.aggregates.values.ids import Digest
-from engine.builder.cache.transfers import CacheTransfers
+from engine.builder.build import Build
+from engine.builder.cache.import_export import CacheTransfers
+from engine.builder.concurrency import Once, together
+from engine.builder.decoding import REQUEST_BYTES_MAX, decoded, read_graph, read_request
 from engine.builder.documents.frontend_results import refs_of, result_of
 from engine.builder.documents.outputs import Exporter, attestations_of, invalid
 from engine.builder.documents.programs import SPDX, scan
+from engine.builder.frontends.builtin import Frontend
+from engine.builder.frontends.gateway import Gateway
 from engine.builder.progress import Warned
-from engine.builder.results import Build, Once, together
-from engine.builder.server.requests import REQUEST_BYTES_MAX, decoded, read_graph, read_request
 from engine.builder.server.statuses import status_of_failure
-from engine.builder.service import Builds
 from engine.builder.session.policy_sessions import check_meta_request, remote_meta
 from engine.builder.session.sessions import bare_id, check_named, is_named
-from engine.builder.solver.gateway import run_frontend
-from engine.builder.solver.solver import Failed
+from engine.builder.solver.solver import Failed, Solver
 from engine.builder.sources.sources import IMAGE, LAYOUT, REMOTE, layout_of
+from engine.builder.worker import Worker
 from engine.concurrency.bulkhead import Bulkhead
 from engine.dockerfile.frontend import is_own
 from engine.dockerfile.interface import (
@@ -40,7 +43,8 @@ from engine.dockerfile.interface import (
     ResolvedImage,
     Unresolved,
 )
-from engine.drivers.interfaces.build_trees import Tree
+from engine.drivers.interfaces.build_trees import BuildTrees, Tree
+from engine.entropy import Entropy
 from engine.errors import DriverError, Reason, Rejected
 from engine.llb.graph import Graph, Range, SourceFile, to_definition, with_sources
 from engine.llb.operations import Exec, Platform, Source, Stat
@@ -87,12 +91,26 @@ GRAPH_CAPABILITIES = (
 `soruce` is BuildKit's spelling."""
 
 
+class BridgeDependencies(msgspec.Struct, frozen=True, kw_only=True):
+    """The components that answer the calls of a bridge."""
+
+    worker: Worker
+    frontend: Frontend
+    gateway: Gateway
+    solver: Solver
+    caches: CacheTransfers
+    trees: BuildTrees
+    entropy: Entropy
+
+
 class Bridge:
     """inputs: graphs by name, for the caller. is_image: the caller is a frontend's image, and not the client."""
 
-    def __init__(self, builds: Builds, build: Build, inputs: Mapping[str, bytes], *, is_image: bool = False) -> None:
+    def __init__(
+        self, dependencies: BridgeDependencies, build: Build, inputs: Mapping[str, bytes], *, is_image: bool = False
+    ) -> None:
         self._is_image = is_image
-        self._builds = builds
+        self._dependencies = dependencies
         self._build = build
         self._inputs = inputs
         self._graphs: dict[str, Graph] = {}
@@ -126,9 +144,9 @@ class Bridge:
         self, image: BuiltImage, options: Mapping[str, str], parameters: Mapping[str, str]
     ) -> pb.Attestation:
         """Return the SBOM of an image, which is not solved yet."""
-        request = Request(options=options, session=self._build.session, platform=self._builds.host)
+        request = Request(options=options, session=self._build.session, platform=self._dependencies.worker.platform)
         scanning = scan(request, parameters, image.id, image.graph, image.scanned)
-        ref = self._refer(await self._builds.frontend.answer(self._build, scanning))
+        ref = self._refer(await self._dependencies.frontend.answer(self._build, scanning))
         return pb.Attestation(kind=BUNDLE, ref=ref, predicate_type=SPDX, metadata={"reason": b"sbom"})
 
     async def answer(self, call: Call) -> bytes | None:
@@ -162,7 +180,9 @@ class Bridge:
         if not all(inputs.values()):
             raise invalid("invalid nil input definition to definition op")
         graphs = {name: await self._graph(body) for name, body in inputs.items()}
-        request = Request(options=options, session=build.session, platform=self._builds.host, inputs=graphs)
+        request = Request(
+            options=options, session=build.session, platform=self._dependencies.worker.platform, inputs=graphs
+        )
         if not self._is_image:
             build.frontend, build.options = frontend, options
         self._admit_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
@@ -170,7 +190,7 @@ class Bridge:
         await self._import([Exporter(type="registry", attributes={"ref": name}) for name in names])
         if frontend == GATEWAY and source != DOCKERFILE and not is_own(source):
             return await self._external(request, inputs)
-        outcome = await self._builds.frontend.run(build, request)
+        outcome = await self._dependencies.frontend.run(build, request)
         if isinstance(outcome, ExternalFrontend):
             return await self._forward(outcome, inputs)
         sbom = attestations_of(options).get("sbom")
@@ -194,12 +214,12 @@ class Bridge:
     async def _external(self, request: Request, inputs: Mapping[str, bytes]) -> pb.Result:
         if self._build.running_frontends >= FRONTENDS_MAX:
             raise invalid(f"more than {FRONTENDS_MAX} frontends run at once")
-        inner = Bridge(self._builds, self._build, inputs, is_image=True)
+        inner = Bridge(self._dependencies, self._build, inputs, is_image=True)
         inner._is_open.set()
         serve = grpc.server(dict.fromkeys(METHODS, inner.answer), status_of)
         self._build.running_frontends += 1
         try:
-            exit_code = await run_frontend(self._builds, self._build, request, serve)
+            exit_code = await self._dependencies.gateway.run(self._build, request, serve)
         finally:
             self._build.running_frontends -= 1
         result = _returned(said) if (said := inner._returned.settled) else None
@@ -212,7 +232,7 @@ class Bridge:
     async def _import(self, places: Sequence[Exporter]) -> None:
         """Imported results enter the cache of all builds, so only the client may name them, not a frontend's image."""
         if not self._is_image:
-            await CacheTransfers(self._builds, self._build).load(places)
+            await self._dependencies.caches.load(self._build, places)
 
     async def _graph(self, definition: bytes, policies: Sequence[Policy] = ()) -> Graph:
         """Read a graph of the caller, apply its policies for this graph, and admit the sessions that it names."""
@@ -240,7 +260,7 @@ class Bridge:
         allowed = ("", self._build.options.get("cgroup-parent", ""))
         if self._is_image and any(one and one.cgroup_parent not in allowed for one in processes):
             raise Rejected(Reason.FORBIDDEN, "only the client may choose a cgroup parent")
-        ref = pb.Ref(id=self._builds.new_id(), definition=to_definition(graph))
+        ref = pb.Ref(id=self._dependencies.entropy.hex_id(), definition=to_definition(graph))
         self._build.graph_bytes += len(ref.definition) + _VERTEX_BYTES * len(graph.vertices)
         if self._build.graph_bytes > GRAPH_BYTES_MAX:
             raise invalid(f"the graphs of the build are larger than {GRAPH_BYTES_MAX} bytes")
@@ -248,12 +268,12 @@ class Bridge:
         return ref
 
     async def _tree(self, ref: str) -> Tree:
-        return await self._builds.solver.solve(self._build, self.graph_of(ref))
+        return await self._dependencies.solver.solve(self._build, self.graph_of(ref))
 
     # -- calls ---------------------------------------------------------------------------------------------------------
 
     async def _ping(self, call: Call) -> bytes:
-        return pong(self._builds)
+        return pong(self._dependencies.worker)
 
     async def _solve(self, call: Call) -> bytes:
         request = await read_request(call, pb.BridgeSolveRequest)
@@ -301,7 +321,9 @@ class Bridge:
             response.source.identifier = f"{kind}://{found.reference}"
             response.image.CopyFrom(pb.ImageMeta(digest=found.digest, config=found.config))
         elif kind in REMOTE:
-            response = remote_meta(source, await self._builds.frontend.pin(self._build, source, asked.name), asked)
+            response = remote_meta(
+                source, await self._dependencies.frontend.pin(self._build, source, asked.name), asked
+            )
         return encode(response)
 
     async def _image(
@@ -311,12 +333,12 @@ class Bridge:
             self._admit_sessions([layout[0]])
         query = ImageQuery(
             reference=name,
-            platform=platform or self._builds.host,
+            platform=platform or self._dependencies.worker.platform,
             mode=mode or "default",
             name=shown or f"resolve image config for {name}",
             layout=layout,
         )
-        found = await self._builds.frontend.resolve(self._build, query)
+        found = await self._dependencies.frontend.resolve(self._build, query)
         if isinstance(found, Unresolved) and found.converted:
             raise NotAnImageError(name, found.converted)
         if isinstance(found, Unresolved):
@@ -330,7 +352,7 @@ class Bridge:
             raise invalid(f"invalid range of {request.path}")
         length = min(part.length or grpc.MESSAGE_BYTES_MAX, grpc.MESSAGE_BYTES_MAX)
         async with self._reading:  # until it is sent, so that a caller that does not read cannot fill the memory
-            found = await self._builds.trees.read(tree, (request.path,), part.offset, length)
+            found = await self._dependencies.trees.read(tree, (request.path,), part.offset, length)
             if request.path not in found:
                 raise Status(grpc.UNKNOWN, f"open {request.path}: no such file or directory")
             if len(found[request.path]) == grpc.MESSAGE_BYTES_MAX:
@@ -341,12 +363,12 @@ class Bridge:
         request = await read_request(call, pb.ReadDirectoryRequest)
         tree = await self._tree(request.ref)
         async with self._reading:
-            entries = await self._builds.trees.entries(tree, request.path, inside=True, pattern=request.pattern)
+            entries = await self._dependencies.trees.entries(tree, request.path, inside=True, pattern=request.pattern)
             await call.send(await trio.to_thread.run_sync(_encode_directory, entries))
 
     async def _stat(self, call: Call) -> bytes:
         request = await read_request(call, pb.StatRequest)
-        (found,) = await self._builds.trees.entries(await self._tree(request.ref), request.path, inside=False)
+        (found,) = await self._dependencies.trees.entries(await self._tree(request.ref), request.path, inside=False)
         return encode(pb.StatResponse(stat=to_message(found, llb_pb2.Stat)))
 
     async def _evaluate(self, call: Call) -> bytes:
@@ -365,6 +387,9 @@ class Bridge:
         self._build.progress.show(Warned(vertex=Digest(said.digest), warning=warning, level=said.level))
         return b""
 
+
+NewBridge = Callable[[Build, Mapping[str, bytes]], Bridge]
+"""Creates the bridge for the client of a build, from the build and its inputs."""
 
 SERVICE = "/moby.buildkit.v1.frontend.LLBBridge"
 METHODS: Mapping[str, Callable[[Bridge, Call], Awaitable[bytes | None]]] = {
@@ -388,9 +413,9 @@ _CAPABILITIES = encode(
 )
 
 
-def pong(builds: Builds) -> bytes:
+def pong(worker: Worker) -> bytes:
     """Return the capabilities and the worker. Two protobuf messages after each other are read as one."""
-    return _CAPABILITIES + encode(pb.Pong(workers=(builds.worker(),)))
+    return _CAPABILITIES + encode(pb.Pong(workers=(worker.describe(),)))
 
 
 def status_of(error: Exception) -> Status:

@@ -17,19 +17,24 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.traceparent import EXPORT_SPANS, traceparent
-from engine.builder.cache.stores import CONTENT
+from engine.builder.build import Settings
+from engine.builder.cache.pruning import BuildCache
+from engine.builder.content.stores import CONTENT
+from engine.builder.decoding import read_request
+from engine.builder.lifecycle import BuildLifecycle
 from engine.builder.progress import Progress
-from engine.builder.results import Settings
-from engine.builder.server.bridge import METHODS, SERVICE, Bridge, pong, status_of
-from engine.builder.server.history import Details
-from engine.builder.server.jobs import Job
-from engine.builder.server.requests import read_request
+from engine.builder.server.bridge import METHODS, SERVICE, Bridge, NewBridge, pong, status_of
+from engine.builder.server.history import Details, History
+from engine.builder.server.jobs import Job, NewJob
 from engine.builder.server.statuses import status_response
-from engine.builder.service import VERSION, Builds
-from engine.builder.solver.steps import entitlements_of
+from engine.builder.session.sessions import Sessions
+from engine.builder.solver.executor import entitlements_of
+from engine.builder.worker import VERSION, Worker
+from engine.concurrency.waiting import Notifier
 from engine.dockerfile.interface import DOCKERFILE
 from engine.errors import DriverError, Rejected
 from engine.llb.source_policy import read_policies
+from engine.operations.context import EngineContext
 from engine.planning.builder.cache_policy import CACHE_MOUNT, Prune, Record, matcher
 from engine.rpc import grpc
 from engine.rpc.grpc import Call, Status
@@ -46,12 +51,30 @@ LINGER_S = 600.0
 
 
 class Control:
-    def __init__(self, builds: Builds) -> None:
-        self._builds = builds
+    """Serves BuildKit's `Control` service, and passes the calls of `LLBBridge` to their builds."""
+
+    def __init__(
+        self,
+        context: EngineContext,
+        lifecycle: BuildLifecycle,
+        worker: Worker,
+        sessions: Sessions,
+        cache: BuildCache,
+        new_job: NewJob,
+        new_bridge: NewBridge,
+    ) -> None:
+        self._context = context
+        self._lifecycle = lifecycle
+        self._worker = worker
+        self._sessions = sessions
+        self._cache = cache
+        self._new_job = new_job
+        self._new_bridge = new_bridge
+        self._history = History(context)
         self._progress: dict[str, Progress] = {}
         self._bridges: dict[str, Bridge] = {}
         """The progress and the bridge of each running build, by its reference."""
-        self._changed = trio.Event()
+        self._changed = Notifier()
 
     async def serve(self, transport: ByteStream, early: bytes, cause: Cause) -> None:
         """Serve one client's connection until it disconnects."""
@@ -67,22 +90,22 @@ class Control:
             "Session": self._session,
             "DiskUsage": self._disk_usage,
             "Prune": partial(self._prune, cause),
-            **self._builds.history.methods(cause),
+            **self._history.methods(cause),
         }
         methods: dict[str, grpc.Method] = {
             **{f"/moby.buildkit.v1.Control/{name}": method for name, method in control.items()},
             **dict.fromkeys(METHODS, self._to_bridge),
             f"{SERVICE}/Ping": self._ping,
-            f"{CONTENT}/Info": self._builds.history.describe_blob,
-            f"{CONTENT}/List": self._builds.history.list_blobs,
-            f"{CONTENT}/Read": self._builds.history.read_blob,
+            f"{CONTENT}/Info": self._history.describe_blob,
+            f"{CONTENT}/List": self._history.list_blobs,
+            f"{CONTENT}/Read": self._history.read_blob,
             EXPORT_SPANS: self._take_spans,
         }
         return grpc.server(methods, status_of)
 
     async def _take_spans(self, call: Call) -> bytes:
         request = await call.messages.one()
-        for read in self._builds.span_readers:
+        for read in self._context.span_readers:
             read(request)
         return b""
 
@@ -91,24 +114,20 @@ class Control:
         if not ref:
             raise Status(grpc.INVALID, "no build reference")
         with trio.move_on_after(BEGIN_S):
-            while ref not in self._bridges and ref not in self._builds.history.details:
-                await self._changed.wait()
+            while ref not in self._bridges and ref not in self._history.details:
+                await self._changed.next.wait()
             return
         raise Status(grpc.NOT_FOUND, f"no such job {ref}")
 
-    def _wake(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
-
     async def _ping(self, call: Call) -> bytes:
-        return pong(self._builds)
+        return pong(self._worker)
 
     async def _to_bridge(self, call: Call) -> bytes | None:
         ref = call.metadata.get("buildkit-controlapi-buildid", "")
         await self._until_begun(ref)
         if ref not in self._bridges:
             # Clients show the first error that they get, so it is that of `Solve`.
-            failure = self._builds.history.details[ref].failure or pb.Failure(
+            failure = self._history.details[ref].failure or pb.Failure(
                 code=grpc.NOT_FOUND, message=f"no such job {ref}"
             )
             raise Status(failure.code, failure.message)
@@ -117,7 +136,7 @@ class Control:
     # -- Control -------------------------------------------------------------------------------------------------------
 
     async def _workers(self, call: Call) -> bytes:
-        return encode(pb.Workers(record=(self._builds.worker(),)))
+        return encode(pb.Workers(record=(self._worker.describe(),)))
 
     async def _info(self, call: Call) -> bytes:
         return encode(pb.Info(version=VERSION))
@@ -126,7 +145,7 @@ class Control:
         """Serve a session inside this connection (bake, buildctl)."""
         metadata = call.metadata
         call.begin()
-        await self._builds.sessions.serve(
+        await self._sessions.serve(
             metadata.get("x-docker-expose-session-uuid", ""),
             metadata.get("x-docker-expose-session-sharedkey", ""),
             call.values("x-docker-expose-session-grpc-method"),
@@ -145,7 +164,7 @@ class Control:
         progress = self._progress[request.ref] = Progress()
         details = Details(progress=progress)
         try:
-            job = Job(self._builds, request)
+            job = self._new_job(request)
             response = await self._run(job, request, progress, cause)
             details = Details(progress=progress, response=response, provenances=job.provenances)
         except (Rejected, DriverError) as error:
@@ -156,21 +175,21 @@ class Control:
         finally:
             self._progress.pop(request.ref).end()
             self._bridges.pop(request.ref, None)
-            self._builds.history.keep(request.ref, details)
-            self._wake()
+            self._history.keep(request.ref, details)
+            self._changed.notify()
         with trio.move_on_after(LINGER_S):
             while any(bridge.reads_from(request.session) for bridge in self._bridges.values()):
-                await self._changed.wait()
+                await self._changed.next.wait()
         return encode(pb.SolveResponse(exporter_response=response))
 
     async def _run(self, job: Job, request: pb.SolveRequest, progress: Progress, cause: Cause) -> Mapping[str, str]:
         settings = Settings(
-            entitlements=entitlements_of(tuple(request.entitlements), self._builds.config),
-            platform=self._builds.host,
+            entitlements=entitlements_of(tuple(request.entitlements), self._context.config.builder),
+            platform=self._worker.platform,
             policy=read_policies([request.policy])[0],
             policy_session=request.policy_session,
         )
-        begun = self._builds.begun(
+        begun = self._lifecycle.open_build(
             settings,
             cause,
             frontend=request.frontend or ("" if request.HasField("definition") else DOCKERFILE),
@@ -182,15 +201,16 @@ class Control:
         )
         async with (
             begun as build,
-            aclosing(Bridge(self._builds, build, sorted_dict(request.frontend_inputs))) as bridge,
+            aclosing(self._new_bridge(build, sorted_dict(request.frontend_inputs))) as bridge,
         ):
             build.session = request.session
             self._bridges[request.ref] = bridge
-            self._wake()
+            self._changed.notify()
             return await job.run(build, bridge)
 
     async def _status(self, call: Call) -> None:
-        ref, history = (await read_request(call, pb.StatusRequest)).ref, self._builds.history
+        ref = (await read_request(call, pb.StatusRequest)).ref
+        history = self._history
         if ref not in self._progress and ref not in history.details and history.find(ref):
             raise Status(grpc.NOT_FOUND, f"the output of build {ref} is not kept; `replay why-rebuilt` shows its steps")
         call.begin()
@@ -200,7 +220,7 @@ class Control:
 
     async def _disk_usage(self, call: Call) -> bytes:
         asked = await read_request(call, pb.UsageRequest)
-        found = filter(matcher(tuple(asked.filter)), await self._builds.cache.records())
+        found = filter(matcher(tuple(asked.filter)), await self._cache.records())
         return encode(pb.UsageResponse(record=tuple(map(_usage, found))))
 
     async def _prune(self, cause: Cause, call: Call) -> None:
@@ -214,7 +234,7 @@ class Control:
             max_used=asked.max_used_space,
             min_free=asked.min_free_space,
         )
-        for record in await self._builds.prune(wanted, cause):
+        for record in await self._cache.prune(wanted, cause):
             await call.send(encode(_usage(record)))
 
 

@@ -13,8 +13,8 @@ import msgspec
 
 from engine.aggregates.builder.cache import ForgetBuilds
 from engine.aggregates.decider import Cause
+from engine.builder.decoding import read_request
 from engine.builder.progress import Progress
-from engine.builder.server.requests import read_request
 from engine.llb.graph import digest_of
 from engine.operations.context import EngineContext
 from engine.projections.builds import KEPT, PastBuild

@@ -6,13 +6,16 @@ and caches are written. Source: moby/buildkit solver/llbsolver/solver.go.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
-from engine.builder.cache.transfers import INLINE, CacheTransfers, check_cache_output
+from engine.builder.build import Build
+from engine.builder.cache.import_export import INLINE, CacheTransfers, check_cache_output
+from engine.builder.concurrency import together
+from engine.builder.decoding import decoded
 from engine.builder.documents.frontend_results import images_of, platform_warning, refs_of, texts_of
 from engine.builder.documents.manifests import Attestation
 from engine.builder.documents.outputs import (
@@ -27,15 +30,15 @@ from engine.builder.documents.outputs import (
 )
 from engine.builder.documents.programs import SPDX
 from engine.builder.documents.provenance import Invocation, Parameters, parameters_of, provenance
-from engine.builder.exporters.file_outputs import write_files
-from engine.builder.exporters.image import Product
-from engine.builder.exporters.image_outputs import Built, ImageOutput
-from engine.builder.results import Build, together
+from engine.builder.exporters.file_outputs import FileExporter
+from engine.builder.exporters.image import Exporters, Product
+from engine.builder.exporters.image_outputs import Built, ImageExporter
 from engine.builder.server.bridge import BUNDLE, Bridge
-from engine.builder.server.requests import decoded
-from engine.builder.service import Builds
+from engine.builder.solver.solver import Solver
 from engine.dockerfile.interface import BuiltImage, LintWarning
 from engine.errors import Reason, Rejected
+from engine.llb.operations import Platform
+from engine.operations.context import EngineContext
 from engine.rpc.messages import sorted_dict, to_value
 from engine.rpc.proto import buildkit_pb2 as pb
 
@@ -53,10 +56,28 @@ class _Statement(msgspec.Struct, frozen=True, rename="camel"):
 class Job:
     """Raises Rejected for a request that cannot be fulfilled, before anything is built."""
 
-    def __init__(self, builds: Builds, request: pb.SolveRequest) -> None:
+    def __init__(
+        self,
+        request: pb.SolveRequest,
+        *,
+        context: EngineContext,
+        host: Platform,
+        solver: Solver,
+        caches: CacheTransfers,
+        packer: Exporters,
+        image_exporter: ImageExporter,
+        file_exporter: FileExporter,
+    ) -> None:
         if request.proxy_network:
             raise Rejected(Reason.NOT_IMPLEMENTED, "policies for the network traffic of steps are not supported")
-        self._builds = builds
+        self._clock = context.clock
+        self._trees = context.drivers.build_trees
+        self._host = host
+        self._solver = solver
+        self._caches = caches
+        self._packer = packer
+        self._image_exporter = image_exporter
+        self._file_exporter = file_exporter
         self._request = request
         self._options = sorted_dict(request.frontend_attributes)
         exporters = tuple(to_value(exporter, Exporter) for exporter in request.exporters)
@@ -74,7 +95,7 @@ class Job:
         attest = attestations_of(self._options)
         self._sbom = attest.get("sbom")
         self._provenance = parameters_of(attest["provenance"]) if "provenance" in attest else None
-        self._started_at = builds.clock.now_ns()
+        self._started_at = self._clock.now_ns()
         self._attested_bytes = 0
         self.names = tuple(str(name) for output in self._outputs for name in output.names)
         self.provenances: dict[str, bytes] = {}
@@ -82,12 +103,11 @@ class Job:
 
     async def run(self, build: Build, bridge: Bridge) -> Mapping[str, str]:
         """Return the response of the exporters. Raises Rejected, DriverError, Failed, or a frontend's Status."""
-        caches = CacheTransfers(self._builds, build)
-        await caches.load(self._cache_imports)
+        await self._caches.load(build, self._cache_imports)
         result = await bridge.result_of(self._request)
         if self._request.internal and not self._outputs and result == pb.Result():
             return {}  # the client has only asked for the capabilities
-        images = images_of(result, bridge.graph_of, self._builds.host)
+        images = images_of(result, bridge.graph_of, self._host)
         products = await together(partial(self._product, build), images)
         attestations = [await self._attestations(build, bridge, result, image, images) for image in images]
         built = Built(products=tuple(products), attestations=tuple(attestations), by_platform=result.HasField("refs"))
@@ -97,12 +117,13 @@ class Job:
         annotations = annotations_of(texts_of(result, "annotation"))
         for output in self._outputs:
             if output.kind in FILES:
-                await write_files(self._builds, build, output, built)
+                await self._file_exporter.write(build, output, built)
                 continue
-            writer = ImageOutput(self._builds, build, replace(output, annotations=annotations + output.annotations))
-            response |= await writer.write(built, is_last=output is self._outputs[-1] and not separate)
+            annotated = replace(output, annotations=annotations + output.annotations)
+            is_last = output is self._outputs[-1] and not separate
+            response |= await self._image_exporter.write(build, annotated, built, is_last=is_last)
         for one in separate:
-            response |= await caches.save(one, products)
+            response |= await self._caches.save(build, one, products)
         return response
 
     async def _verify_platforms(self, build: Build, result: pb.Result, images: Sequence[BuiltImage]) -> None:
@@ -112,16 +133,14 @@ class Job:
         # Older clients give their options only to the frontend.
         requested = self._options.get("platform") or build.options.get("platform", "")
         built = [image.platform for image in images]
-        if warning := platform_warning(requested, built, self._builds.host, is_by_platform=result.HasField("refs")):
-            async with build.showing("Verifying build result", self._builds.clock) as shown:
+        if warning := platform_warning(requested, built, self._host, is_by_platform=result.HasField("refs")):
+            async with build.showing("Verifying build result", self._clock) as shown:
                 shown.warn(LintWarning(short=warning))
 
     async def _product(self, build: Build, image: BuiltImage) -> Product:
         is_cache = any(one.place.type == INLINE for one in self._cache_outputs)
         is_stored = any(one.kind in STORED and not one.rewrite_times for one in self._outputs)
-        tree = await self._builds.solver.solve(
-            build, image.graph, self._builds.exporters.ahead(build) if is_stored else None
-        )
+        tree = await self._solver.solve(build, image.graph, self._packer.ahead(build) if is_stored else None)
         return Product(image=image, tree=tree, cache="all" if is_cache else "")
 
     async def _attestations(
@@ -141,9 +160,9 @@ class Job:
             options=build.options,
             graph=image.graph,
             sources=tuple((pin.vertex, pin.digest) for digest, pin in build.pins.items() if digest not in elsewhere),
-            host=self._builds.host,
+            host=self._host,
             started_at=self._started_at,
-            finished_at=self._builds.clock.now_ns(),
+            finished_at=self._clock.now_ns(),
         )
         # Version 0.2, because older clients read no other in the history.
         platform = image.id if result.HasField("refs") else ""
@@ -152,23 +171,26 @@ class Job:
 
     async def _read(self, build: Build, bridge: Bridge, given: pb.Attestation, at_most: int) -> list[Attestation]:
         """Return the predicate in a file, or the statements in a folder."""
-        trees = self._builds.trees
-        tree = await self._builds.solver.solve(build, bridge.graph_of(given.ref.id))
+        tree = await self._solver.solve(build, bridge.graph_of(given.ref.id))
         is_bundle, found = given.kind == BUNDLE, []
-        files = await trees.entries(tree, given.path, inside=is_bundle)
+        files = await self._trees.entries(tree, given.path, inside=is_bundle)
         self._attested_bytes += sum(file.size for file in files)
         if len(files) > at_most or self._attested_bytes > ATTESTED_BYTES_MAX:
             raise invalid(f"attestations are limited to {ATTESTATIONS_MAX} files and {ATTESTED_BYTES_MAX} bytes")
         for file in files:
             path = f"{given.path}/{file.path}" if is_bundle else given.path
             pieces = [
-                await trees.read(tree, (path,), start, _PIECE_BYTES) for start in range(0, file.size, _PIECE_BYTES)
+                await self._trees.read(tree, (path,), start, _PIECE_BYTES)
+                for start in range(0, file.size, _PIECE_BYTES)
             ]
             body = b"".join(piece.get(path, b"") for piece in pieces)
             found.append(await decoded(body, partial(_attestation, given, file.path, body)))
         if not found:
             raise invalid(f"the {'scanner' if given.predicate_type == SPDX else 'frontend'} has written no attestation")
         return sorted(found, key=lambda one: not one.file.startswith("sbom."))
+
+
+NewJob = Callable[[pb.SolveRequest], Job]
 
 
 def _attestation(given: pb.Attestation, name: str, body: bytes) -> Attestation:

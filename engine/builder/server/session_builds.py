@@ -13,16 +13,19 @@ from collections.abc import AsyncIterator, Mapping
 import trio
 
 from engine.aggregates.decider import Cause
+from engine.builder.build import Build, Settings
 from engine.builder.exporters.image_outputs import DIGEST
-from engine.builder.results import Build, Settings
-from engine.builder.server.bridge import Bridge
-from engine.builder.server.jobs import Job
+from engine.builder.lifecycle import BuildLifecycle
+from engine.builder.server.bridge import Bridge, NewBridge
+from engine.builder.server.jobs import Job, NewJob
 from engine.builder.server.statuses import status_response
-from engine.builder.service import Builds
+from engine.builder.solver.executor import HOST_NETWORK, entitlements_of
 from engine.builder.solver.solver import Failed
-from engine.builder.solver.steps import HOST_NETWORK, entitlements_of
+from engine.concurrency.waiting import Notifier
 from engine.dockerfile.interface import DOCKERFILE
 from engine.errors import DriverError, Reason, Rejected
+from engine.llb.operations import Platform
+from engine.operations.context import EngineContext
 from engine.operations.image.content.layers import Emit
 from engine.planning.builder.requests import UPLOAD, ArchiveBuild
 from engine.rpc.grpc import Status
@@ -34,34 +37,42 @@ UPLOAD_S = 30.0
 
 
 class SessionBuilds:
-    def __init__(self, builds: Builds) -> None:
-        self._builds = builds
+    """Serves `POST /build?version=2`."""
+
+    def __init__(
+        self, context: EngineContext, lifecycle: BuildLifecycle, host: Platform, new_job: NewJob, new_bridge: NewBridge
+    ) -> None:
+        self._context = context
+        self._lifecycle = lifecycle
+        self._host = host
+        self._new_job = new_job
+        self._new_bridge = new_bridge
         self._uploads: dict[str, tuple[AsyncIterator[bytes], trio.Event]] = {}
         """Bodies that wait for their builds, by the client's id, each with the event that it was read."""
-        self._arrived = trio.Event()
+        self._arrived = Notifier()
 
     async def serve(self, wish: ArchiveBuild, body: AsyncIterator[bytes], emit: Emit, cause: Cause) -> None:
         """Serve a build, or the request with its context. Raises Rejected or DriverError."""
         if wish.build_id.startswith(f"{UPLOAD}:"):
             await self._offer(wish.build_id.partition(":")[2], body)
             return
-        builds, job = self._builds, Job(self._builds, _request(wish))
+        job = self._new_job(_request(wish))
         is_host = wish.options.get("force-network-mode") == "host"
         settings = Settings(
             network=wish.network,
             pull=wish.pull,
-            entitlements=entitlements_of([HOST_NETWORK] * is_host, builds.config),
+            entitlements=entitlements_of([HOST_NETWORK] * is_host, self._context.config.builder),
             credentials=wish.credentials,
-            platform=builds.host,
+            platform=self._host,
         )
-        begun = builds.begun(
+        begun = self._lifecycle.open_build(
             settings, cause, frontend=DOCKERFILE, options=wish.options, names=job.names, client_id=wish.build_id
         )
         async with begun as build:
             build.session = wish.session
             if wish.remote in ("", UPLOAD):
                 await self._receive(build, wish, body)
-            response = await _reported(builds, build, job, emit)
+            response = await _reported(build, job, self._new_bridge(build, {}), emit)
         if DIGEST in response:
             await emit({"id": "moby.image.id", "aux": {"ID": response[DIGEST]}})
             if wish.quiet:  # the client prints this, and writes it to --iidfile
@@ -69,8 +80,7 @@ class SessionBuilds:
 
     async def _offer(self, build_id: str, body: AsyncIterator[bytes]) -> None:
         upload = self._uploads[build_id] = (body, trio.Event())
-        self._arrived.set()
-        self._arrived = trio.Event()
+        self._arrived.notify()
         try:
             with trio.move_on_after(UPLOAD_S):
                 await upload[1].wait()
@@ -86,13 +96,13 @@ class SessionBuilds:
         if wish.remote == UPLOAD:
             with trio.move_on_after(UPLOAD_S):
                 while wish.build_id not in self._uploads:
-                    await self._arrived.wait()
+                    await self._arrived.next.wait()
             if wish.build_id not in self._uploads:
                 raise Rejected(Reason.INVALID, "the context of the build was not uploaded")
             body, is_read = self._uploads.pop(wish.build_id)
-        part = build.temporary_part(self._builds.new_id())
+        part = build.temporary_part(self._context.entropy.hex_id())
         try:
-            await self._builds.trees.receive(part, body)
+            await self._context.drivers.build_trees.receive(part, body)
         finally:
             is_read.set()
         build.contexts = {"context": (part,), "dockerfile": (part,)}
@@ -115,13 +125,13 @@ def _request(wish: ArchiveBuild) -> pb.SolveRequest:
     )
 
 
-async def _reported(builds: Builds, build: Build, job: Job, emit: Emit) -> Mapping[str, str]:
+async def _reported(build: Build, job: Job, bridge: Bridge, emit: Emit) -> Mapping[str, str]:
     """Run the job, and send all of its progress, also if it fails."""
     failure: Exception
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_report, build, emit, name="build status")
         try:
-            return await job.run(build, Bridge(builds, build, {}))
+            return await job.run(build, bridge)
         except Failed as failed:
             failure = failed.error
         except Status as status:

@@ -15,6 +15,7 @@ import trio
 
 from engine.aggregates.values.ids import Digest
 from engine.builder.progress import Output, Progress, VertexShown
+from engine.concurrency.waiting import Notifier
 from engine.dockerfile.interface import BuiltImage, Listed
 from engine.llb.operations import Source
 
@@ -28,7 +29,7 @@ class _Vertices:
     def __init__(self) -> None:
         self.shown: dict[Digest, VertexShown] = {}
         self.outputs: dict[Digest, list[Output]] = {}
-        self.changed = trio.Event()
+        self.changed = Notifier()
         self.over = False
         self.all_found = True
         """Whether all steps so far came from the cache."""
@@ -41,28 +42,24 @@ class _Vertices:
                     self.shown[item.digest] = item
                 elif isinstance(item, Output):
                     self.outputs.setdefault(item.vertex, []).append(item)
-            self._wake()
+            self.changed.notify()
         self.over = True
-        self._wake()
-
-    def _wake(self) -> None:
-        self.changed.set()
-        self.changed = trio.Event()
+        self.changed.notify()
 
     async def is_found(self, digest: Digest | None) -> bool:
         """Return whether the result of a vertex was in the cache, as soon as this is known."""
         while digest is not None and not self.over:
-            shown, changed = self.shown.get(digest), self.changed
+            shown = self.shown.get(digest)
             if shown is not None and (shown.missed or shown.completed_at):
                 return shown.cached
-            await changed.wait()
+            await self.changed.next.wait()
         return self.all_found
 
     async def output_of(self, digest: Digest) -> AsyncIterator[Output]:
         """Yield the output of a vertex until it has ended; only once, though two stages may have the same step."""
         position = 0
         while True:
-            written, changed = self.outputs.get(digest, []), self.changed
+            written = self.outputs.get(digest, [])
             if position < len(written):
                 yield written[position]
                 position += 1
@@ -71,7 +68,7 @@ class _Vertices:
             if self.over or (shown is not None and shown.completed_at):
                 self.outputs.pop(digest, None)
                 return
-            await changed.wait()
+            await self.changed.next.wait()
 
 
 async def transcript(

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from engine.builder.results import Build, Pin
+from engine.builder.build import Build
+from engine.builder.results import Pin
 from engine.builder.session.sessions import Session, Sessions, answered
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb import source_policy

@@ -18,10 +18,12 @@ from google.protobuf.message import Message
 from engine.aggregates.builder.build import ChangedFiles
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
+from engine.builder.build import Build
 from engine.builder.progress import Transferred
-from engine.builder.results import Build, Result
-from engine.builder.sources.source_cache import KeptSource, KeptSources
+from engine.builder.results import Result
+from engine.builder.session.source_cache import KeptSource, KeptSources
 from engine.clock import Clock
+from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.drivers.interfaces.registry import Credentials
 from engine.entropy import Entropy
@@ -105,13 +107,13 @@ def check_named(build: Build, session_id: str) -> None:
 
 
 class Sessions:
-    def __init__(self, trees: BuildTrees, clock: Clock, entropy: Entropy) -> None:
+    def __init__(self, trees: BuildTrees, source_cache: KeptSources, clock: Clock, entropy: Entropy) -> None:
         self._trees = trees
         self._clock = clock
         self._entropy = entropy
         self._here: dict[str, Session] = {}
-        self._arrived = trio.Event()
-        self.kept = KeptSources(trees, clock)
+        self._arrived = Notifier()
+        self._source_cache = source_cache
 
     async def serve(
         self, session_id: str, shared_key: str, methods: Sequence[str], transport: ByteStream, early: bytes = b""
@@ -127,8 +129,7 @@ class Sessions:
             caller=grpc.Caller(connection),
         )
         self._here[session_id] = session
-        self._arrived.set()
-        self._arrived = trio.Event()
+        self._arrived.notify()
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_cancel_when_silent, session.caller, nursery.cancel_scope, name="session health")
@@ -145,7 +146,7 @@ class Sessions:
         session_id = bare_id(session_id)
         with trio.move_on_after(ARRIVAL_S):
             while session_id not in self._here:
-                await self._arrived.wait()
+                await self._arrived.next.wait()
         if session_id not in self._here:
             raise DriverError("session", f"no active session for {session_id}", kind=ErrorKind.UNAVAILABLE)
         return self._here[session_id]
@@ -169,6 +170,9 @@ class Sessions:
             raise DriverError("session", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
 
     async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
+        """Return the client's credentials for a registry, from its request or else from its session."""
+        if credentials := _credentials_in_request(build, reference):
+            return credentials
         host = _HUB_HOST if reference.domain == DEFAULT_DOMAIN else reference.domain
         try:
             answer = await self.call(build, _CREDENTIALS, encode(pb.CredentialsRequest(host=host)))
@@ -259,7 +263,7 @@ class Sessions:
         async with self._transfer(session, _FILES, metadata) as peer:
             part, began = self._entropy.hex_id(), self._clock.now_ns()
             is_incremental = source.attributes.get("local.differ") != "none"
-            last = self.kept.take(build, key) if is_incremental else None
+            last = self._source_cache.take(build, key) if is_incremental else None
             # Without a shared key, the last transfer may be of another folder. It is replaced, but not trusted.
             is_trusted = session.shared_key and build.options.get("no-cache") != ""
             previous = last.part if last and is_trusted else None
@@ -283,7 +287,7 @@ class Sessions:
             if not is_incremental:
                 build.temporary_part(part)
             elif received.is_new:
-                self.kept.keep(build, key, KeptSource(part=part))
+                self._source_cache.keep(build, key, KeptSource(part=part))
             else:
                 assert previous is not None, "only what was there can be unchanged"
                 part = previous
@@ -404,3 +408,12 @@ def listed(source: Source, name: str) -> tuple[str, ...]:
         return () if text in ("", "null") else bounded_json.decode_as(text.encode(), tuple[str, ...])
     except msgspec.MsgspecError as error:
         raise Rejected(Reason.INVALID, f"invalid {name}: {error}") from error
+
+
+def _credentials_in_request(build: Build, reference: Reference) -> Credentials | None:
+    """Return the credentials for the registry, by its host name; Docker Hub has three."""
+    given = build.settings.credentials
+    names = [reference.domain]
+    if reference.domain == "docker.io":
+        names += ["https://index.docker.io/v1/", "index.docker.io"]
+    return next((given[name] for name in names if name in given), None)

@@ -6,9 +6,10 @@ Owns the environment of such a process, and its removal: the files in /etc, the 
 from __future__ import annotations
 
 import contextlib
+import errno
 from collections.abc import Awaitable, Callable, Mapping
-from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 import msgspec
 import trio
@@ -21,6 +22,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network.drivers import HOST
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
+from engine.builder.solver.step_networks import FindGuests, StepNetworks
 from engine.drivers.interfaces.runtime import Exit, Launch, LogSpec, RootFilesystem, Stdio
 from engine.errors import DriverError
 from engine.oci import spec as oci
@@ -29,9 +31,6 @@ from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.oci_process import ProcessInput, process_spec
 from engine.operations.context import EngineContext
 from engine.rpc.http2 import ByteStream
-
-if TYPE_CHECKING:
-    from engine.builder.solver.step_networks import FindGuests, StepNetworks
 
 DRAIN_S, END_S = 2.0, 10.0
 HOSTNAME = "buildkitsandbox"
@@ -73,21 +72,14 @@ class StepProcesses:
     it succeeds; takes a key and the work."""
 
     def __init__(self, context: EngineContext, later: Later, network: ContainerNetwork, guests: FindGuests) -> None:
-        self._network, self._guests = network, guests
+        self.networks = StepNetworks(context, network, guests, self._now_or_later)
         self._context = context
         self._later = later
-        self._ports = context.drivers
+        self._drivers = context.drivers
         self._config = context.config
         self._host_profile = context.host_profile
         self._exits: dict[str, Exit] = {}
         self._waiting: dict[str, trio.Event] = {}
-
-    @cached_property
-    def networks(self) -> StepNetworks:
-        """Loaded for the first step."""
-        from engine.builder.solver.step_networks import StepNetworks
-
-        return StepNetworks(self._context, self._network, self._guests, self._now_or_later)
 
     @property
     def running(self) -> tuple[str, ...]:
@@ -125,7 +117,7 @@ class StepProcesses:
                     sources_fd=run.sources_fd,
                 )
                 return await run_attached(
-                    self._ports.streams,
+                    self._drivers.streams,
                     launch.container_id,
                     partial(self._to_its_end, launch),
                     partial(self._listen, run, on_output),
@@ -137,7 +129,7 @@ class StepProcesses:
             del self._waiting[run.step_id]
             self._exits.pop(run.step_id, None)
             with trio.CancelScope(shield=True):
-                discard = partial(self._ports.folders.discard, ContainerID(run.step_id))
+                discard = partial(self._drivers.folders.discard, ContainerID(run.step_id))
                 await self._now_or_later(f"folder {run.step_id}", discard)
 
     async def run_alone(self, run: Run, on_output: OnOutput, cause: Cause) -> Exit:
@@ -164,7 +156,7 @@ class StepProcesses:
                 await self._waiting[run.step_id].wait()
             if run.step_id not in self._exits:  # it has broken the protocol, and would wait for ever
                 with contextlib.suppress(DriverError):
-                    await self._ports.runtime.signal(run.step_id, SIGKILL)
+                    await self._drivers.runtime.signal(run.step_id, SIGKILL)
         while data := await pipes.receive_some(_READ_BYTES):
             on_output(_STDOUT, data)
 
@@ -184,7 +176,7 @@ class StepProcesses:
         return {owner.pid: owner.container_id}
 
     async def _spec(self, run: Run, endpoints: tuple[Endpoint, ...], netns_path: str) -> dict[str, Any]:
-        folder = await self._ports.folders.write(ContainerID(run.step_id), self._etc(run, endpoints))
+        folder = await self._drivers.folders.write(ContainerID(run.step_id), self._etc(run, endpoints))
         cgroupns = self._config.default_cgroupns_mode or ("private" if self._host_profile.traits.cgroup_v2 else "host")
         given = ProcessInput(
             owner_id=run.step_id,
@@ -236,20 +228,20 @@ class StepProcesses:
     # -- the process itself --------------------------------------------------------------------------------------------
 
     async def _to_its_end(self, launch: Launch) -> Exit:
-        runtime, step_id = self._ports.runtime, launch.container_id
+        runtime, step_id = self._drivers.runtime, launch.container_id
         has_started = True  # also if it is cancelled now, because the process may run then
         try:
             try:
                 await runtime.start(launch)
             except DriverError as error:
                 has_started = False
-                if "exec format error" in error.message:
+                if error.errno == errno.ENOEXEC:
                     hint = "a program for another platform needs an emulator on the host (qemu-user-static)"
                     raise DriverError("build", f"{error.message}: {hint}") from error
                 raise
             await self._waiting[step_id].wait()
             with trio.move_on_after(DRAIN_S):
-                await self._ports.streams.drained(step_id, launch.run)
+                await self._drivers.streams.drained(step_id, launch.run)
             return self._exits[step_id]
         finally:
             with trio.CancelScope(shield=True):

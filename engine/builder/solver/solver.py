@@ -25,14 +25,16 @@ from msgspec.structs import replace
 
 from engine.aggregates.builder.build import BeginStep, ReportStepDone, ReportStepFailed, ReportStepsFound, Step
 from engine.aggregates.values.ids import Digest
+from engine.builder.build import Build
+from engine.builder.cache.input_digests import announce_readings
+from engine.builder.cache.step_cache import StepCache
+from engine.builder.concurrency import Once, together
+from engine.builder.decoding import read_graph
 from engine.builder.documents.cache_format import bases
 from engine.builder.documents.redaction import without_arguments
 from engine.builder.progress import OUTPUT_BYTES_MAX, Output, VertexShown
-from engine.builder.results import Build, Deferred, Imported, Once, Result, Solved, together
-from engine.builder.server.requests import read_graph
-from engine.builder.solver.processes import StepProcesses
-from engine.builder.solver.step_inputs import Readings, announce_readings
-from engine.builder.solver.steps import (
+from engine.builder.results import Deferred, Imported, Result, Solved
+from engine.builder.solver.executor import (
     Restore,
     Steps,
     Task,
@@ -42,12 +44,13 @@ from engine.builder.solver.steps import (
     needs_its_client,
     network_of,
 )
+from engine.builder.solver.processes import StepProcesses
 from engine.builder.sources.sources import Sources
-from engine.drivers.interfaces.build_trees import BuildTrees, Tree, is_layer
+from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.entropy import Entropy
 from engine.errors import DriverError, Reason, Rejected
 from engine.llb.graph import Excerpt, Graph, Vertex
-from engine.llb.keys import Ingredients, Key, recipe, settings
+from engine.llb.keys import Key
 from engine.llb.operations import NONE, Exec, File, Passthrough, Source
 from engine.llb.operations import Build as Nested
 from engine.operations.context import EngineContext
@@ -150,7 +153,7 @@ class Solver:
         self._nursery = nursery
         self._places = trio.CapacityLimiter(parallel)
         self._runs: dict[tuple[str, bool], _Run] = {}
-        self._readings = Readings(trees)
+        self._cache = StepCache(context, trees)
         self.writing: set[str] = set()
         """Parts that steps are writing."""
 
@@ -267,16 +270,13 @@ class Solver:
             check_entitlements(visit.vertex.operation, build.settings.entitlements)
         elif isinstance(visit.vertex.operation, File):
             check_owners(visit.vertex.operation)
-        solved = await self._keyed(visit)
+        solved = await self._cache.describe(build, visit.graph, visit.vertex, visit.inputs)
         step = solved.step
         build.keys[digest] = step.key
-        kept = None if step.run else self._kept(build, step.key)
-        if kept is not None:
-            # Mark it as used before the first pause, so that a prune cannot remove it.
-            build.parts |= {part for tree in kept.outputs for part in tree}
-            if all([await self._trees.has(tree) for tree in kept.outputs]):
-                build.found.append(replace(kept, name=step.name))
-                return _noted(visit, solved, kept), True
+        cached = None if step.run else await self._cache.lookup(build, step.key)
+        if cached is not None:
+            build.found.append(replace(cached, name=step.name))
+            return _noted(visit, solved, cached), True
         imported = None if step.run else build.imported.get(step.key)
         if imported is None:
             return await self._make(visit, solved), False
@@ -284,44 +284,6 @@ class Solver:
         build.found.append(solved.step)
         deferred = Deferred(partial(self._fetch_or_make, visit, solved, imported))
         return replace(_noted(visit, solved, solved.step), deferred=deferred), True
-
-    async def _keyed(self, visit: _Visit) -> Solved:
-        """Return the step with its key, and without a result."""
-        build, vertex, made_of = visit.build, visit.vertex, recipe(visit.vertex)
-        noted: dict[str, str] = {}
-        read = [
-            await self._readings.of(build, reading, result, each, noted)
-            for reading, result, each in zip(made_of.readings, visit.inputs, vertex.inputs, strict=True)
-        ]
-        if build.settings.network and isinstance(vertex.operation, Exec):
-            read.append(f"network {build.settings.network}")
-        metadata = visit.graph.metadata.get(vertex.digest)
-        step = Step(
-            key=Ingredients(operation=made_of.operation, inputs=tuple(read)).key,
-            name=without_arguments(visit.shown.name, build.options),
-            operation=made_of.operation,
-            inputs=tuple(read),
-            files=tuple(" ".join(one.path for one in reading.selections) for reading in made_of.readings),
-            run=self._context.entropy.hex_id()[:16] if metadata is not None and metadata.ignore_cache else "",
-            settings=settings(vertex),
-        )
-        return Solved(step=step, readings=noted)
-
-    def _kept(self, build: Build, key: str) -> Step | None:
-        """Return a result of the engine's own cache. With `--cache-from` of `POST /build`, only results that belong to
-        the named images are used."""
-        steps, allowed = self._context.views.steps, build.settings.cache_from
-        if allowed is not None and not any(key in steps.of_image(image_id) for image_id in allowed):
-            return None
-        kept = steps.get(key)
-        if kept is None or kept.step.parts:
-            return kept.step if kept else None
-        # A merge is valid only as long as the results that it joins.
-        return (
-            kept.step
-            if all(is_layer(one) or steps.of_part(one) for tree in kept.step.outputs for one in tree)
-            else None
-        )
 
     async def _make(self, visit: _Visit, solved: Solved) -> Result:
         build, metadata = visit.build, visit.graph.metadata.get(visit.vertex.digest)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
@@ -29,13 +29,22 @@ from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.context import EngineContext
 from engine.operations.network.joins import joins, needs_gateway
 
-if TYPE_CHECKING:
-    from engine.reactors.swarm.agent.attachments import Guests
-
 HOST, NO_NETWORK = "host", "none"
 _DEFAULT = ("", "default")
-FindGuests = Callable[[], "Guests | None"]
-"""Returns None outside of a cluster."""
+
+
+class SwarmAttachments(Protocol):
+    """Attaches processes that are not tasks to the attachable networks of a swarm."""
+
+    def attaching(
+        self, container_id: str, network: str, config: EndpointConfig, /
+    ) -> AbstractAsyncContextManager[dict[str, EndpointConfig]]:
+        """Yield the endpoints that the swarm has allocated, by network name."""
+        ...
+
+
+FindGuests = Callable[[], SwarmAttachments | None]
+"""Returns None outside of a swarm."""
 Insist = Callable[[str, Callable[[], Awaitable[object]]], Awaitable[None]]
 """Takes a key and some work, which is repeated later if it fails."""
 

@@ -16,9 +16,10 @@ from urllib.parse import unquote, urlsplit
 
 from msgspec.structs import replace
 
-from engine.builder.results import Build, Pin, Result
+from engine.builder.build import Build
+from engine.builder.results import Pin, Result
 from engine.builder.session.sessions import Sessions
-from engine.builder.sources.source_cache import KeptSource
+from engine.builder.session.source_cache import KeptSource, KeptSources
 from engine.clock import SECOND_NS
 from engine.drivers.interfaces.build_trees import BuildTrees, NewFile, Permissions
 from engine.drivers.interfaces.registry import Registry, WebContent, WebRequest, WebStatusError
@@ -39,10 +40,17 @@ _DEFAULT_MODE = 0o600
 
 class RemoteSources:
     def __init__(
-        self, trees: BuildTrees, sessions: Sessions, registry: Registry, repositories: Repositories, entropy: Entropy
+        self,
+        trees: BuildTrees,
+        sessions: Sessions,
+        source_cache: KeptSources,
+        registry: Registry,
+        repositories: Repositories,
+        entropy: Entropy,
     ) -> None:
         self._trees = trees
         self._sessions = sessions
+        self._source_cache = source_cache
         self._registry = registry
         self._repositories = repositories
         self._entropy = entropy
@@ -68,7 +76,7 @@ class RemoteSources:
 
     async def _download(self, build: Build, source: Source, headers: Mapping[str, str]) -> KeptSource:
         key = digest_of(repr((source, headers)).encode())
-        last = self._sessions.kept.take(build, key)
+        last = self._source_cache.take(build, key)
         if last is not None and last.digest == source.attributes.get("http.checksum"):
             return last
         if last is not None and last.etag:
@@ -94,7 +102,7 @@ class RemoteSources:
             raise DriverError("download", message, kind=error.kind) from error
         if file.etag or file.digest == source.attributes.get("http.checksum"):
             build.temporary.remove(file.part)
-            self._sessions.kept.keep(build, key, file)
+            self._source_cache.keep(build, key, file)
         return file
 
     async def _save(self, build: Build, source: Source, content: WebContent) -> KeptSource:

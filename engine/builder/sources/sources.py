@@ -15,14 +15,16 @@ from engine.aggregates.values.image.manifest import Manifest, choose, parse_imag
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
 from engine.aggregates.values.image.reference import parse as parse_reference
-from engine.builder.cache.stores import ClientStore, Content, read_document
-from engine.builder.results import Build, Imported, Pin, Result, Shown, together
+from engine.builder.build import Build
+from engine.builder.concurrency import together
+from engine.builder.content.stores import ClientStore, Content, read_document
+from engine.builder.progress import Shown
+from engine.builder.results import Imported, Pin, Result
 from engine.builder.session.policy_sessions import allowed_source, check_meta_request, remote_meta
 from engine.builder.session.sessions import Sessions, listed
 from engine.builder.sources.remote import RemoteSources
 from engine.dockerfile.interface import ImageQuery, ResolvedImage
 from engine.drivers.interfaces.build_trees import Tree
-from engine.drivers.interfaces.registry import Credentials
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.gocompat import regexp
 from engine.llb.graph import Vertex
@@ -197,10 +199,6 @@ class Sources:
         async with build.showing(f"loading cached layers of {name}", self._context.clock):
             return tuple([tuple(await together(fetch, output)) for output in imported.step.layers])
 
-    async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
-        """Return the client's for a registry."""
-        return _credentials_in_request(build, reference) or await self._sessions.credentials(build, reference)
-
     async def resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
         """Return an image's configuration for a frontend. Afterwards an image of a registry is present. Raises Rejected
         or DriverError."""
@@ -259,7 +257,7 @@ class Sources:
         state, base = last
         if reference.digest:
             return state, base.digest
-        credentials = await self.credentials(build, reference)
+        credentials = await self._sessions.credentials(build, reference)
         try:
             digest = await self._context.drivers.registry.manifest_digest(reference, credentials)
         except DriverError as error:
@@ -277,7 +275,7 @@ class Sources:
         request = PullRequest(
             reference=reference,
             platform=platform,
-            credentials=await self.credentials(build, reference),
+            credentials=await self._sessions.credentials(build, reference),
             is_preferred=True,
             is_base=not build.settings.is_classic,
         )
@@ -347,12 +345,3 @@ def _digest_in(state: ImageState, reference: Reference) -> str:
         return reference.digest
     prefix = f"{reference.repository}@"
     return next((name.removeprefix(prefix) for name in sorted(state.repository_digests) if name.startswith(prefix)), "")
-
-
-def _credentials_in_request(build: Build, reference: Reference) -> Credentials | None:
-    """Return the credentials for the registry, by its host name; Docker Hub has three."""
-    given = build.settings.credentials
-    names = [reference.domain]
-    if reference.domain == "docker.io":
-        names += ["https://index.docker.io/v1/", "index.docker.io"]
-    return next((given[name] for name in names if name in given), None)

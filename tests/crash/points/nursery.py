@@ -81,7 +81,7 @@ def serve(all_asked: IO[str]) -> None:
     from tests.crash.points.control import VARIABLE, Control
     from tests.crash.points.engine import with_points
 
-    importlib.import_module("engine.builder.server.control")
+    importlib.import_module("engine.builder.facade")
     with_points(Control(os.environ[VARIABLE]))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     for asked in all_asked:

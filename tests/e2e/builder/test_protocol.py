@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import trio
 
-from engine.builder.cache.stores import CONTENT
+from engine.builder.content.stores import CONTENT
 from engine.builder.server.bridge import SERVICE
 from engine.builder.solver.solver import DEFINITION
 from engine.dockerfile.steps import Output, Step, assemble

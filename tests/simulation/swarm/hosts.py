@@ -27,6 +27,7 @@ from engine.api.routes import networks, volumes
 from engine.api.routes.container import lifecycle
 from engine.api.routes.swarm import nodes, secrets, services, swarm
 from engine.api.routes.system import diagnosis
+from engine.builder.facade import Builder
 from engine.config.daemon import DaemonConfig
 from engine.daemon.engine import Engine
 from engine.errors import Rejected
@@ -76,7 +77,14 @@ class Host(Lives):
         self.peers = SimulatedPeers(self._switch, self.address, self.clock)
         drivers = simulated_drivers(self._machine, self._gate, self._faults)
         drivers = replace(drivers, peers=self.peers, host=SimulatedHost(self.name))
-        return Engine(DaemonConfig(data_root=str(self.disk)), drivers, HOST_PROFILE, self.clock, self._entropy)
+        return Engine(
+            DaemonConfig(data_root=str(self.disk)),
+            drivers,
+            HOST_PROFILE,
+            self.clock,
+            self._entropy,
+            load_builder=lambda: Builder,
+        )
 
     async def ask(self, method: str, path: str, body: Any = None) -> Answer:
         token = CURRENT.set(self)

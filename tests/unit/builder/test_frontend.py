@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from engine.builder.solver.frontend import Frontend
+from engine.builder.frontends.builtin import Frontend
 from engine.dockerfile.interface import Request
 from engine.llb.operations import Platform
 

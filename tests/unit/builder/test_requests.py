@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from engine.builder.server.requests import REQUEST_BYTES_MAX, read_request
+from engine.builder.decoding import REQUEST_BYTES_MAX, read_request
 from engine.rpc import grpc
 from engine.rpc.grpc import Call, Status
 from engine.rpc.messages import ELEMENTS_MAX

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 import trio
 
-from engine.builder.results import Result, together
-from engine.builder.solver.step_inputs import Readings, announce_readings
+from engine.builder.cache.input_digests import Readings, announce_readings
+from engine.builder.concurrency import together
+from engine.builder.results import Result
 from engine.errors import DriverError
 from engine.llb.graph import vertex
 from engine.llb.keys import Selection, recipe

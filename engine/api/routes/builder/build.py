@@ -102,7 +102,7 @@ def _prune_of(query: Query, request: EngineRequest, now_ns: int) -> Prune:
 async def service_of(context: ApiContext) -> BuildService:
     if context.builds is None:
         raise Rejected(Reason.UNAVAILABLE, "this engine only reads: it can not build images")
-    return await context.builds.service()
+    return await context.builds.load()
 
 
 def _refuse_what_is_missing(query: Query, *, experimental: bool) -> None:

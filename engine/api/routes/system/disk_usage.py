@@ -144,7 +144,7 @@ class DiskUsage:
     async def build_cache(self, *, legacy: bool, verbose: bool) -> dict[str, Any]:
         """The build cache. Results that an image also uses are not reclaimable."""
         builds = self._context.builds
-        records = await (await builds.service()).cached() if builds is not None and await builds.has_cache() else ()
+        records = await (await builds.load()).cached() if builds is not None and await builds.has_cache() else ()
         usage = {
             "ActiveCount": sum(record.in_use for record in records),
             "TotalCount": len(records),

@@ -14,7 +14,8 @@ from engine.aggregates.catalog import BUILD
 from engine.aggregates.image.transfer import TransferStatus
 from engine.aggregates.values.image.commit import CommitRequest
 from engine.aggregates.values.image.reference import parse
-from engine.builder.loader import Builder
+from engine.builder.facade import Builder
+from engine.builder.loader import BuilderLoader
 from engine.operations.image.content.leases import transfers, used
 from engine.planning.builder.requests import ArchiveBuild
 from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest
@@ -37,9 +38,10 @@ async def ignore(_message: object) -> None:
 
 
 async def build(engine: TestEngine, nursery: trio.Nursery) -> Operation:
-    builder = Builder(engine.reactor_context, engine.images, None, lambda: None)  # Without RUN it needs no network.
+    # Without RUN it needs no network.
+    builder = BuilderLoader(engine.reactor_context, engine.images, None, lambda: None, lambda: Builder)
     await nursery.start(builder.run, 0)
-    builds = await builder.service()
+    builds = await builder.load()
     context = layer_of({"Dockerfile": b"FROM scratch\nCOPY f /f\nCOPY f /g\n", "f": b"text"})
     wish = ArchiveBuild(options={"filename": "Dockerfile"}, names=(NAME,))
     return lambda: builds.build_archive(wish, once(context), ignore, CAUSE)

@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
 from functools import partial
+from http import HTTPStatus
 
 import msgspec
 
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.builder.cache.stores import Chunks, chunks_of, read_small
+from engine.builder.content.stores import Chunks, chunks_of, read_small
 from engine.builder.documents.outputs import invalid
-from engine.drivers.interfaces.registry import Registry, WebRequest
+from engine.drivers.interfaces.registry import Registry, WebRequest, WebStatusError
 from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
@@ -30,6 +32,10 @@ class _Answer(msgspec.Struct, frozen=True):
     ok: bool = False
     signed_upload_url: str = ""
     signed_download_url: str = ""
+
+
+class _EntryExistsError(DriverError):
+    """The cache service has answered `already_exists`, which Twirp sends with status 409."""
 
 
 class ActionsStore:
@@ -55,11 +61,8 @@ class ActionsStore:
         return (await self._call("GetCacheEntryDownloadURL", key=f"ishmael-blob-{blob.digest}")).ok
 
     async def write(self, blob: Descriptor, chunks: Chunks) -> None:
-        try:
+        with suppress(_EntryExistsError):  # another job writes the same blob
             await self._save(f"ishmael-blob-{blob.digest}", blob.size, chunks)
-        except DriverError as error:
-            if "already_exists" not in error.message:  # another job writes the same blob
-                raise
 
     async def publish(self, manifest: Descriptor, body: bytes) -> None:
         await self._save(self._prefix + self._export_id, len(body), partial(chunks_of, body))
@@ -95,4 +98,6 @@ class ActionsStore:
                 async for chunk in content.chunks:
                     yield chunk
         except DriverError as error:
-            raise DriverError("cache", error.message.replace(url, url.partition("?")[0]), kind=error.kind) from None
+            is_conflict = isinstance(error, WebStatusError) and error.status == HTTPStatus.CONFLICT
+            error_type = _EntryExistsError if is_conflict and url.startswith(f"{self._url}/{_SERVICE}") else DriverError
+            raise error_type("cache", error.message.replace(url, url.partition("?")[0]), kind=error.kind) from None

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from engine.builder.results import Build
+from engine.builder.build import Build
 from engine.clock import Clock
 from engine.drivers.interfaces.build_trees import BuildTrees, SnapshotID
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.container.config import HostConfig, Ulimit
-from engine.builder.results import Build
+from engine.builder.build import Build
 from engine.builder.session.sessions import Sessions
 from engine.builder.solver.processes import OnOutput, Run, StepProcesses
 from engine.concurrency.keyed_tasks import Turns

@@ -10,7 +10,8 @@ import msgspec
 import trio
 
 from engine.aggregates.values.ids import Digest
-from engine.builder.results import Build, Pin, Result
+from engine.builder.build import Build
+from engine.builder.results import Pin, Result
 from engine.builder.session.sessions import listed
 from engine.concurrency.keyed_tasks import Turns
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree

@@ -14,8 +14,10 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.values.ids import Digest
+from engine.builder.build import Build
+from engine.builder.concurrency import together
 from engine.builder.progress import Warned
-from engine.builder.results import Build, Pin, together
+from engine.builder.results import Pin
 from engine.builder.solver.solver import Failed, Solver
 from engine.builder.sources.sources import Sources
 from engine.clock import SECOND_NS, Clock

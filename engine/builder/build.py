@@ -1,0 +1,126 @@
+"""The state of one build while it runs."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.builder.build import ChangedFiles, Step
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.image import ImageLayer
+from engine.aggregates.values.ids import ChainID, Digest, ImageID
+from engine.aggregates.values.image.platform import Platform as ImagePlatform
+from engine.builder.concurrency import Once
+from engine.builder.progress import Progress, Shown, VertexShown
+from engine.builder.results import Imported, Pin, Result, Solved
+from engine.clock import Clock
+from engine.drivers.interfaces.build_trees import Tree
+from engine.drivers.interfaces.registry import Credentials
+from engine.drivers.interfaces.storage import ImportedLayer
+from engine.errors import DriverError, Rejected
+from engine.llb.graph import digest_of
+from engine.llb.keys import Selection
+from engine.llb.operations import Input, Platform
+from engine.llb.source_policy import PolicyRule
+from engine.operations.image.content.holds import Hold
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """The client's settings besides the graph. network: of steps that name none. pull: ask the registry for existing
+    images. cache_from: images; only results of their steps may be used; None for all. is_classic: as with
+    Docker's classic builder, a base image that is pulled gets its name, and a step is an ordinary container."""
+
+    network: str = ""
+    pull: bool = False
+    is_classic: bool = False
+    cache_from: tuple[ImageID, ...] | None = None
+    entitlements: frozenset[str] = frozenset()
+    credentials: Mapping[str, Credentials] = {}
+    platform: Platform = Platform()
+    policy: tuple[PolicyRule, ...] = ()
+    policy_session: str = ""
+    """The session whose client decides about each source, or ""."""
+
+
+class Build:
+    """One build: its name in the log, its progress, and its results."""
+
+    def __init__(
+        self, build_id: str, cause: Cause, settings: Settings, hold: Hold, progress: Progress | None = None
+    ) -> None:
+        self.build_id = build_id
+        self.reference = build_id
+        """Its name in the history of builds."""
+        self.cause = cause
+        self.settings = settings
+        self.progress = progress or Progress()
+        self.found: list[Step] = []
+        """Steps from the cache that are not in the log yet."""
+        self.changed: list[ChangedFiles] = []
+        """Changed files of the client that are not in the log yet."""
+        self.resolved: dict[tuple[str, ImagePlatform, bool], tuple[ImageID, str]] = {}
+        """The image and the digest for a name, a platform and the mode `pull`; the same for all stages."""
+        self.vertices: dict[Digest, Once[Result]] = {}
+        self.keys: dict[Digest, str] = {}
+        """The keys of solved steps."""
+        self.selections: dict[Input, set[Selection]] = {}
+        """The files that steps will read of each input, until their digests are computed."""
+        self.contexts: Mapping[str, Tree] = {}
+        """Trees for `local://` names that were sent with the request."""
+        self.temporary: list[str] = []
+        """Parts that are discarded after the build."""
+        self.parts: set[str] = set()
+        """Parts of the results that this build uses. They are not discarded before it ends."""
+        self.caches: set[str] = set()
+        self.imported: dict[str, Imported] = {}
+        self.imported_readings: dict[str, str] = {}
+        """The names of the caches of `--cache-from`, their steps by key, and what these have read."""
+        self.cleared: set[str] = set()
+        """Cache mounts that it has emptied."""
+        self.contexts_used: list[str] = []
+        """See source_cache.py."""
+        self.session = ""
+        """The session of a client with BuildKit's protocol."""
+        self.named_sessions: set[str] = set()
+        """Other sessions that the client has named, as `buildx bake` does for contexts that builds share."""
+        self.hold = hold
+        """Protects the blobs and layers that it uses or makes. Those of no image are discarded after it."""
+        self.layers: dict[ChainID, ImageLayer] = {}
+        """Of its sources, and those that it has stored."""
+        self.packed: dict[tuple[str, int | None], ImportedLayer] = {}
+        """The held blobs of parts, by part and the limit of its times."""
+        self.ran: set[Digest] = set()
+        self.pins: dict[Digest, Pin] = {}
+        self.downloads: dict[Digest, tuple[Result, Pin]] = {}
+        """Repositories and URLs by the digest of their source: a build uses what its policy has seen."""
+        self.solved: dict[Digest, Solved] = {}
+        self.images: list[ImageID] = []
+        self.frontend = ""
+        self.options: Mapping[str, str] = {}
+        """Of the frontend that the client has called."""
+        self.running_frontends = self.graph_bytes = 0
+        """The running images of frontends, and the size of the graphs with references, for their limits."""
+
+    @asynccontextmanager
+    async def showing(self, name: str, clock: Clock) -> AsyncIterator[Shown]:
+        """Show an action as a separate vertex during the block."""
+        digest = digest_of(f"{self.build_id} {name}".encode())
+        vertex = VertexShown(digest=digest, name=name, started_at=clock.now_ns())
+        self.progress.show(vertex)
+        error = "context canceled"
+        try:
+            yield Shown(self.progress, digest, clock)
+            error = ""
+        except (Rejected, DriverError) as failure:
+            error = failure.message
+            raise
+        finally:
+            self.progress.show(replace(vertex, completed_at=clock.now_ns(), error=error))
+
+    def temporary_part(self, part: str) -> str:
+        """Register a part that is discarded after the build."""
+        self.temporary.append(part)
+        return part

@@ -1,0 +1,76 @@
+"""Decides whether a step, such as a COPY or a RUN, is in the engine's cache.
+
+The key of a step is a digest of its operation (engine/llb/keys.py) and of what it reads from each input
+(input_digests.py). For a COPY that is the digest of the copied files; for a RUN, the key of the step before it. The
+cache itself is the `steps` view of the event log, which maps keys to the snapshots that the steps wrote.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from engine.aggregates.builder.build import Step
+from engine.builder.build import Build
+from engine.builder.cache.input_digests import Readings
+from engine.builder.documents.redaction import without_arguments
+from engine.builder.results import Result, Solved
+from engine.drivers.interfaces.build_trees import BuildTrees, is_layer
+from engine.llb.graph import Graph, Vertex
+from engine.llb.keys import Ingredients, recipe, settings
+from engine.llb.operations import Exec
+from engine.operations.context import EngineContext
+
+
+class StepCache:
+    """Computes the cache keys of steps, and finds their results."""
+
+    def __init__(self, context: EngineContext, trees: BuildTrees) -> None:
+        self._context = context
+        self._trees = trees
+        self._readings = Readings(trees)
+
+    async def describe(self, build: Build, graph: Graph, vertex: Vertex, inputs: Sequence[Result]) -> Solved:
+        """Return the step with its key, and without a result."""
+        made_of = recipe(vertex)
+        noted: dict[str, str] = {}
+        read = [
+            await self._readings.of(build, reading, result, each, noted)
+            for reading, result, each in zip(made_of.readings, inputs, vertex.inputs, strict=True)
+        ]
+        if build.settings.network and isinstance(vertex.operation, Exec):
+            read.append(f"network {build.settings.network}")
+        metadata = graph.metadata.get(vertex.digest)
+        step = Step(
+            key=Ingredients(operation=made_of.operation, inputs=tuple(read)).key,
+            name=without_arguments(graph.name(vertex.digest), build.options),
+            operation=made_of.operation,
+            inputs=tuple(read),
+            files=tuple(" ".join(one.path for one in reading.selections) for reading in made_of.readings),
+            run=self._context.entropy.hex_id()[:16] if metadata is not None and metadata.ignore_cache else "",
+            settings=settings(vertex),
+        )
+        return Solved(step=step, readings=noted)
+
+    async def lookup(self, build: Build, key: str) -> Step | None:
+        """Return the cached step with this key, if its files still exist. They are then kept until the build ends."""
+        step = self._recorded(build, key)
+        if step is None:
+            return None
+        # Mark it as used before the first checkpoint, so that a prune cannot remove it.
+        build.parts |= {part for tree in step.outputs for part in tree}
+        return step if all([await self._trees.has(tree) for tree in step.outputs]) else None
+
+    def _recorded(self, build: Build, key: str) -> Step | None:
+        """Return the step in the log. `--cache-from` of `POST /build` allows only the steps of the named images."""
+        steps = self._context.views.steps
+        allowed_images = build.settings.cache_from
+        if allowed_images is not None and not any(key in steps.of_image(image_id) for image_id in allowed_images):
+            return None
+        entry = steps.get(key)
+        if entry is None:
+            return None
+        if entry.step.parts:
+            return entry.step
+        # A merge is valid only as long as the results that it joins.
+        merged = (part for tree in entry.step.outputs for part in tree)
+        return entry.step if all(is_layer(part) or steps.of_part(part) for part in merged) else None

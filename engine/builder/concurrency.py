@@ -1,0 +1,61 @@
+"""Helpers for the concurrent tasks of a build."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Generic, TypeVar
+
+import trio
+
+from engine.operations.image.content.transfers import first_failure
+
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+class Once(Generic[T]):
+    """The outcome of an action that runs once, for all tasks that need it."""
+
+    def __init__(self) -> None:
+        self._done = trio.Event()
+        self._result: T | None = None
+        self._error: Exception | None = None
+
+    def settle(self, result: T | None, error: Exception | None = None) -> None:
+        """Set either the result or the error."""
+        self._result, self._error = result, error
+        self._done.set()
+
+    @property
+    def settled(self) -> T | None:
+        """None while there is no result."""
+        return self._result
+
+    async def get(self) -> T:
+        """Raises the error if it failed."""
+        await self._done.wait()
+        if self._error is not None:
+            raise self._error.with_traceback(None)
+        assert self._result is not None, "settled with a result or an error"
+        return self._result
+
+
+async def together(work: Callable[[U], Awaitable[T]], items: Iterable[U]) -> list[T]:
+    """Do the work for all items concurrently, and return the results in their order. The first error cancels the rest,
+    and is raised by itself."""
+    results: dict[int, T] = {}
+    errors: list[BaseException] = []
+
+    async def one(number: int, item: U) -> None:
+        try:
+            results[number] = await work(item)
+        except Exception as error:
+            errors.append(first_failure(error))
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for number, item in enumerate(items):
+            nursery.start_soon(one, number, item)
+    if errors:
+        raise errors[0]
+    return [results[number] for number in range(len(results))]

@@ -1,0 +1,1 @@
+"""Moves blobs between the engine and registries, clients and GitHub Actions."""

@@ -1,0 +1,153 @@
+"""The builder as the API sees it, and the place where its components are put together."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from functools import partial
+
+import trio
+
+from engine.aggregates.decider import Cause
+from engine.builder.cache.import_export import CacheTransfers
+from engine.builder.cache.pruning import BuildCache
+from engine.builder.content.stores import Content
+from engine.builder.exporters.file_outputs import FileExporter
+from engine.builder.exporters.image import Exporters
+from engine.builder.exporters.image_outputs import ImageExporter
+from engine.builder.frontends.builtin import Frontend
+from engine.builder.frontends.gateway import Gateway
+from engine.builder.lifecycle import BuildLifecycle
+from engine.builder.server.bridge import Bridge, BridgeDependencies
+from engine.builder.server.classic import ClassicBuilds
+from engine.builder.server.control import Control
+from engine.builder.server.jobs import Job
+from engine.builder.server.session_builds import SessionBuilds
+from engine.builder.session.sessions import Sessions
+from engine.builder.session.source_cache import KeptSources
+from engine.builder.solver.executor import Steps
+from engine.builder.solver.processes import Later, StepProcesses
+from engine.builder.solver.solver import Solver
+from engine.builder.sources.remote import RemoteSources
+from engine.builder.sources.sources import Sources
+from engine.builder.worker import Worker
+from engine.operations.context import EngineContext
+from engine.operations.image.manager import ImageManager
+from engine.planning.builder.cache_policy import Prune, Record
+from engine.planning.builder.requests import ArchiveBuild
+from engine.rpc.http2 import ByteStream, Stream
+
+
+class Builder:
+    """Serves `POST /build`, BuildKit's gRPC protocol and the build cache.
+
+    Args:
+        nursery: Runs the steps, which several builds may share.
+        later: Runs a clean-up in the background until it succeeds.
+    """
+
+    def __init__(
+        self,
+        context: EngineContext,
+        images: ImageManager,
+        processes: StepProcesses,
+        nursery: trio.Nursery,
+        later: Later,
+    ) -> None:
+        drivers = context.drivers
+        trees = drivers.build_trees
+        worker = Worker(context, processes.host_gateway)
+        content = Content(drivers.blobs, drivers.layers)
+        source_cache = KeptSources(trees, context.clock)
+        self._sessions = sessions = Sessions(trees, source_cache, context.clock, context.entropy)
+        self._cache = BuildCache(context, trees, source_cache, self._in_use, context.config.builder)
+        self._lifecycle = BuildLifecycle(
+            context, images.staging, source_cache, partial(later, "sweep", self._cache.sweep)
+        )
+
+        remote = RemoteSources(trees, sessions, source_cache, drivers.registry, drivers.repositories, context.entropy)
+        sources = Sources(context, images, content, sessions, remote)
+        self._executor = Steps(trees, processes, sessions)
+        parallelism = len(context.host_profile.rules.cpus) or 1
+        self._solver = solver = Solver(context, trees, sources, self._executor, processes, nursery, parallelism)
+        frontend = Frontend(solver, sources, trees, context.clock)
+        gateway = Gateway(context, frontend, solver, processes, worker)
+
+        packer = Exporters(context, content, images.registrar)
+        caches = CacheTransfers(context, content, sessions, packer, images.compression)
+
+        new_bridge = partial(
+            Bridge,
+            BridgeDependencies(
+                worker=worker,
+                frontend=frontend,
+                gateway=gateway,
+                solver=solver,
+                caches=caches,
+                trees=trees,
+                entropy=context.entropy,
+            ),
+        )
+        new_job = partial(
+            Job,
+            context=context,
+            host=worker.platform,
+            solver=solver,
+            caches=caches,
+            packer=packer,
+            image_exporter=ImageExporter(context, images, content, sessions, packer),
+            file_exporter=FileExporter(trees, sessions, context.clock, context.entropy),
+        )
+        self._classic_builds = ClassicBuilds(
+            context, self._lifecycle, worker.platform, frontend, solver, caches, packer
+        )
+        self._session_builds = SessionBuilds(context, self._lifecycle, worker.platform, new_job, new_bridge)
+        self._control = Control(context, self._lifecycle, worker, sessions, self._cache, new_job, new_bridge)
+
+    async def build_archive(
+        self,
+        request: ArchiveBuild,
+        context: AsyncIterator[bytes],
+        emit: Callable[[object], Awaitable[None]],
+        cause: Cause,
+    ) -> None:
+        """Serve `POST /build`, whose body is `context`."""
+        server = self._session_builds if request.is_buildkit else self._classic_builds
+        await server.serve(request, context, emit, cause)
+
+    def cancel(self, client_id: str) -> None:
+        """Cancel a build by the id that its client chose. Nothing happens if there is none."""
+        self._lifecycle.cancel(client_id)
+
+    async def serve_grpc(self, transport: ByteStream, early: bytes, cause: Cause) -> None:
+        """Serve BuildKit's protocol until the client disconnects."""
+        await self._control.serve(transport, early, cause)
+
+    async def serve_call(self, call: Stream, cause: Cause) -> None:
+        """Serve one call of BuildKit's protocol that arrived on the API's own connection."""
+        await self._control.server(cause)(call)
+
+    async def serve_session(
+        self, session_id: str, shared_key: str, methods: Sequence[str], transport: ByteStream, early: bytes
+    ) -> None:
+        """Serve a session, in which the client provides what its builds need."""
+        await self._sessions.serve(session_id, shared_key, methods, transport, early)
+
+    async def cached(self) -> Sequence[Record]:
+        """Return the records of the build cache."""
+        return await self._cache.records()
+
+    async def prune(self, selection: Prune, cause: Cause) -> Sequence[Record]:
+        """Remove records from the build cache, and return them."""
+        return await self._cache.prune(selection, cause)
+
+    async def collect_garbage(self) -> None:
+        """Keep the build cache within the limits of its policy."""
+        await self._cache.clean_up()
+
+    def _in_use(self) -> Iterator[str]:
+        """Yield the snapshots and the names of the cache mounts that builds currently use."""
+        yield from self._solver.writing
+        yield from self._executor.caches.names()
+        for build in self._lifecycle.active:
+            yield from build.parts
+            yield from build.temporary

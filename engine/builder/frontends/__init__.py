@@ -1,0 +1,1 @@
+"""Runs frontends, which produce the graphs of builds."""

@@ -1,0 +1,100 @@
+"""Runs the image of a frontend (`# syntax=`): a process that speaks gRPC on its stdin and stdout.
+
+It is confined like a step, and has no privileges whatever the build has. Its options are in its environment. What it
+writes to stderr is shown in the progress. Source: moby/buildkit frontend/gateway/gateway.go.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from engine.aggregates.values.container.config import HostConfig
+from engine.builder.build import Build
+from engine.builder.documents.manifests import platform_json
+from engine.builder.documents.outputs import flag
+from engine.builder.documents.programs import Program, find_program
+from engine.builder.frontends.builtin import Frontend
+from engine.builder.solver.executor import SHM_BYTES, bind_mount
+from engine.builder.solver.processes import Run, StepProcesses
+from engine.builder.solver.solver import Solver
+from engine.builder.solver.step_networks import NO_NETWORK
+from engine.builder.worker import Worker
+from engine.dockerfile.interface import Request
+from engine.errors import Reason, Rejected
+from engine.llb.graph import to_definition
+from engine.llb.operations import Platform
+from engine.operations.context import EngineContext
+from engine.rpc.http2 import Connection, Serve
+from engine.rpc.messages import sorted_dict, to_value
+from engine.rpc.proto import buildkit_pb2 as pb
+
+_LABEL = "moby.buildkit.frontend."
+_OWN_GRAPH = "/run/config/buildkit/metadata/frontend.bin"
+
+
+class Gateway:
+    """Runs the frontends that are images."""
+
+    def __init__(
+        self, context: EngineContext, frontend: Frontend, solver: Solver, processes: StepProcesses, worker: Worker
+    ) -> None:
+        self._context = context
+        self._frontend = frontend
+        self._solver = solver
+        self._processes = processes
+        self._worker = worker
+
+    async def run(self, build: Build, request: Request, serve: Serve) -> int:
+        """Run the image in the option `source` to its end, and return its exit code. serve: answers its calls. Raises
+        Rejected, DriverError or Failed."""
+        source = request.options.get("source")
+        if not source:
+            raise Rejected(Reason.INVALID, "no source specified for gateway")
+        program = await self._frontend.answer(build, find_program(request, source))
+        _check_capabilities(program, request)
+        tree = await self._solver.solve(build, program.graph)
+        trees = self._context.drivers.build_trees
+        part = build.temporary_part(self._context.entropy.hex_id())
+        files = build.temporary_part(self._context.entropy.hex_id())
+        await trees.write(files, {"graph": to_definition(program.graph)})
+        run = Run(
+            step_id=part,
+            args=program.config.entrypoint or ("/run",),
+            env=(*(program.config.env or ()), *_environment(self._worker.describe(), request)),
+            directory=program.config.working_dir or "/",
+            user="",
+            hostname="",
+            network=NO_NETWORK if flag(program.config.labels or {}, f"{_LABEL}network.none") else "",
+            rootfs=await trees.begin(part, tree),
+            mounts=(bind_mount(f"{trees.directories((files,))[0]}/graph", _OWN_GRAPH, readonly=True),),
+            host=HostConfig(ipc_mode="private", shm_size=SHM_BYTES),
+            talk=lambda pipes: Connection(pipes, serve).run(),
+        )
+        async with build.showing(f"[internal] run frontend {source}", self._context.clock) as shown:
+            return (await self._processes.run_alone(run, shown.write, build.cause)).exit_code
+
+
+def _check_capabilities(program: Program, request: Request) -> None:
+    offered = (program.config.labels or {}).get(f"{_LABEL}caps", "").split(",")
+    needed = [one.partition("+")[0] for one in request.options.get("frontend.caps", "").split(",") if one]
+    for name in needed + [f"{_LABEL}inputs"] * bool(request.inputs):
+        if name not in offered:
+            raise Rejected(Reason.NOT_IMPLEMENTED, f"unsupported frontend capability {name}")
+
+
+def _environment(worker: pb.Worker, request: Request) -> list[str]:
+    workers = [
+        {
+            "id": worker.id,
+            "labels": sorted_dict(worker.labels),
+            "platforms": [platform_json(to_value(platform, Platform)) for platform in worker.platforms],
+        }
+    ]
+    # The engine has imported the caches already, and their addresses may contain tokens.
+    options = [f"{name}={value}" for name, value in request.options.items() if name != "cache-imports"]
+    return [
+        *(f"BUILDKIT_FRONTEND_OPT_{number}={option}" for number, option in enumerate(options)),
+        f"BUILDKIT_SESSION_ID={request.session}",
+        f"BUILDKIT_WORKERS={msgspec.json.encode(workers).decode()}",
+        "BUILDKIT_EXPORTEDPRODUCT=ishmael",
+    ]

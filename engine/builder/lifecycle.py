@@ -1,0 +1,136 @@
+"""The life cycle of a build.
+
+A build is in the log before anything is done for it. However it ends, its end is recorded and its temporary snapshots
+are discarded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+
+import trio
+
+from engine.aggregates.builder.build import BeginBuild, ReportBuildFailed, ReportBuildFinished
+from engine.aggregates.decider import Cause, Command
+from engine.builder.build import Build, Settings
+from engine.builder.documents.redaction import without_arguments, without_values
+from engine.builder.progress import Progress
+from engine.builder.session.source_cache import KeptSources
+from engine.errors import DriverError
+from engine.operations.context import EngineContext
+from engine.operations.image.content.staging import StagingArea
+from engine.operations.image.content.transfers import first_failure
+
+
+class BuildLifecycle:
+    """Starts, cancels and ends builds.
+
+    Args:
+        schedule_sweep: Starts the removal of unused snapshots in the background.
+
+    Attributes:
+        active: The running builds.
+    """
+
+    def __init__(
+        self,
+        context: EngineContext,
+        staging: StagingArea,
+        source_cache: KeptSources,
+        schedule_sweep: Callable[[], None],
+    ) -> None:
+        self._context = context
+        self._staging = staging
+        self._source_cache = source_cache
+        self._schedule_sweep = schedule_sweep
+        self.active: list[Build] = []
+        self._cancel_scopes: dict[str, trio.CancelScope] = {}
+        """By the client's id, for `/build/cancel`."""
+
+    def cancel(self, client_id: str) -> None:
+        """Cancel a build by the id that its client chose. Nothing happens if there is none."""
+        scope = self._cancel_scopes.get(client_id)
+        if scope is not None:
+            scope.cancel()
+
+    @asynccontextmanager
+    async def open_build(
+        self,
+        settings: Settings,
+        cause: Cause,
+        *,
+        frontend: str,
+        options: Mapping[str, str],
+        names: Sequence[str],
+        client_id: str = "",
+        reference: str = "",
+        is_recorded: bool = True,
+        progress: Progress | None = None,
+    ) -> AsyncIterator[Build]:
+        """Record a build in the log, and its end after the block. If the client disconnects, the build is cancelled.
+        client_id: for cancelling it; reference: in the history. is_recorded: False for a client's query in the form
+        of a build."""
+        begin = BeginBuild(
+            build_id=self._context.entropy.hex_id(),
+            at=self._context.clock.now_ns(),
+            frontend=frontend,
+            options=without_values(options),
+            names=tuple(names),
+            reference=reference or client_id,
+        )
+        async with self._staging.hold() as hold:
+            build = Build(begin.build_id, cause, settings, hold, progress)
+            build.options, build.reference = options, begin.reference or begin.build_id
+            await self._record(build, begin, is_recorded=is_recorded)
+            async with self._running(build, client_id, is_recorded=is_recorded):
+                yield build
+
+    @asynccontextmanager
+    async def _running(self, build: Build, client_id: str, *, is_recorded: bool) -> AsyncIterator[None]:
+        self.active.append(build)
+        scope = trio.CancelScope()
+        if client_id:
+            self._cancel_scopes[client_id] = scope
+        try:
+            with scope:
+                yield
+            if scope.cancelled_caught:
+                _raise_cancelled()
+            now = self._context.clock.now_ns()
+            finished = ReportBuildFinished(build_id=build.build_id, at=now, images=tuple(build.images))
+            await self._record(build, finished, is_recorded=is_recorded)
+        except BaseException as error:
+            await self._record(build, self._failed(build, error, scope), is_recorded=is_recorded)
+            raise
+        finally:
+            self._cancel_scopes.pop(client_id, None)
+            self.active.remove(build)
+            with trio.CancelScope(shield=True):
+                with suppress(DriverError):  # the sweep tries again.
+                    await self._source_cache.release(build)
+                    for part in build.temporary:
+                        await self._context.drivers.build_trees.discard(part)
+            if is_recorded or build.vertices:
+                self._schedule_sweep()  # replaced results, and what could not be discarded
+
+    async def _record(self, build: Build, command: Command, *, is_recorded: bool) -> None:
+        if is_recorded:
+            with trio.CancelScope(shield=True):
+                await self._context.application.execute(command, cause=build.cause)
+
+    def _failed(self, build: Build, error: BaseException, scope: trio.CancelScope) -> ReportBuildFailed:
+        failure = first_failure(error)
+        cancelled = scope.cancelled_caught or isinstance(failure, trio.Cancelled)
+        words = "cancelled by the client" if cancelled else str(failure) or type(failure).__name__
+        return ReportBuildFailed(
+            build_id=build.build_id,
+            at=self._context.clock.now_ns(),
+            error=without_arguments(words, build.options),
+            cancelled=cancelled,
+        )
+
+
+def _raise_cancelled() -> None:
+    """`/build/cancel` was called: the waiting client gets the reason."""
+    raise DriverError("build", "build cancelled")

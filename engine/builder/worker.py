@@ -1,0 +1,49 @@
+"""The engine as a BuildKit worker: the platforms, labels and version that it reports to clients and frontends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from engine.dockerfile.interface import DOCKERFILE_VERSION
+from engine.llb.operations import Platform as WirePlatform
+from engine.operations.context import EngineContext
+from engine.rpc.messages import to_message
+from engine.rpc.proto import buildkit_pb2 as pb
+from engine.rpc.proto import llb_pb2
+
+_LABEL = "org.mobyproject.buildkit.worker."
+VERSION = pb.Version(package="ishmael", version="v0.13.0", dockerfile=DOCKERFILE_VERSION)
+"""The version of BuildKit whose protocol is implemented."""
+
+
+class Worker:
+    """Describes the engine to BuildKit's clients.
+
+    Args:
+        host_gateway: Returns the addresses for which `host-gateway` stands.
+
+    Attributes:
+        platform: The host's platform.
+    """
+
+    def __init__(self, context: EngineContext, host_gateway: Callable[[], Sequence[str]]) -> None:
+        self._context = context
+        self._host_gateway = host_gateway
+        host = context.host_profile.platform
+        self.platform = WirePlatform(os=host.os, architecture=host.architecture, variant=host.variant)
+
+    def describe(self) -> pb.Worker:
+        """Describe the engine to clients. Without the label `snapshotter`, buildx refuses several platforms,
+        attestations, OCI archives and separate caches."""
+        labels = {"hostname": "ishmael"}
+        if not self._context.config.classic_store:
+            labels["snapshotter"] = "overlayfs"
+        if addresses := self._host_gateway():
+            labels["moby.host-gateway-ip"] = addresses[0]
+        emulated = (WirePlatform(os="linux", architecture=name) for name in self._context.drivers.host.emulated())
+        return pb.Worker(
+            id="ishmael",
+            labels={_LABEL + name: value for name, value in labels.items()},
+            platforms=[to_message(platform, llb_pb2.Platform) for platform in (self.platform, *emulated)],
+            version=VERSION,
+        )
