@@ -56,7 +56,7 @@ from engine.drivers.linux.logging.reading import FileLogs
 from engine.drivers.linux.logging.table import LOG_DRIVERS
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.firewall.ruleset import Policy
-from engine.drivers.linux.network.state import NetworkingOptions
+from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from engine.drivers.linux.network.uplink import Uplink
 from engine.drivers.linux.peers import TlsNetwork

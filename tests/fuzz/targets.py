@@ -85,7 +85,7 @@ def dns(data: bytes) -> None:
     """A container's query."""
     try:
         question = questions.read_question(data)
-    except questions.MalformedQuestion as malformed:
+    except questions.MalformedQueryError as malformed:
         if malformed.code >= 0:
             questions.failure(data, malformed.code)
         return

@@ -1,8 +1,8 @@
-"""Port: the file trees of builds. A tree is a stack of snapshots. A snapshot is what one step wrote.
+"""The interface to the file trees of builds. A tree is a stack of snapshots, each of which is what one step wrote.
 
-Results stay where they were written. A step creates a snapshot on top of a tree; when the snapshot is committed, the
-tree with the new snapshot is the step's result. Nothing is packed or copied between steps. Committed snapshots never
-change. The log's events decide which snapshots are kept (engine/aggregates/builder/build.py).
+A step creates a snapshot on top of a tree. Once that is committed, the extended tree is the step's result, so nothing
+is packed or copied between steps. Committed snapshots never change. The log's events decide which of them are kept
+(engine/aggregates/builder/build.py).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def is_layer(snapshot: SnapshotID) -> bool:
 
 
 class Disk(msgspec.Struct, frozen=True, kw_only=True):
-    """Of a file system, in bytes."""
+    """The capacity of a file system, in bytes."""
 
     total: int
     free: int
@@ -62,8 +62,14 @@ class Peer(Protocol):
 
 
 class Received(msgspec.Struct, frozen=True, kw_only=True):
-    """What a client sent. is_new: False when everything was there already; then no snapshot was made. changed: how many
-    files are not as in the earlier snapshot, 0 without one; names: of the first of them. size: bytes that were sent."""
+    """The result of a file transfer from a client.
+
+    Attributes:
+        is_new: False if nothing had changed. No snapshot was created then.
+        size: The number of bytes transferred.
+        changed: The number of files that differ from the previous snapshot; 0 without one.
+        names: The paths of the first few of them.
+    """
 
     is_new: bool
     size: int = 0
@@ -72,7 +78,7 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NewFile(msgspec.Struct, frozen=True, kw_only=True):
-    """A file that is made. name: without slashes. mode: its permissions."""
+    """The name (without slashes) and the attributes of a file to create."""
 
     name: str
     mode: int = 0o644
@@ -111,13 +117,22 @@ class SecretDirectory(Protocol):
 
 
 class BuildTrees(Protocol):
-    """A method that fails or is cancelled while making a snapshot leaves nothing of it."""
+    """Creates, reads and packs snapshots. A call that fails or is cancelled leaves no partial snapshot behind."""
 
     async def begin(
         self, snapshot: SnapshotID, below: Tree, *, bare: bool = False, dockerenv: bool = False
     ) -> RootFilesystem:
-        """Create an empty snapshot on top of a tree, for a process to write to. bare: without the mount points of a
-        container's root. dockerenv: with /.dockerenv. Raises DriverError(NOT_FOUND) if the tree no longer exists."""
+        """Create an empty snapshot on top of the tree `below`, for a process to write to.
+
+        Args:
+            snapshot: The id of the new snapshot.
+            below: The tree that it extends.
+            bare: Omit the mount points that a container's root has.
+            dockerenv: Include /.dockerenv.
+
+        Raises:
+            DriverError: NOT_FOUND if the tree no longer exists.
+        """
         ...
 
     def directories(self, tree: Tree) -> tuple[str, ...]:
@@ -127,25 +142,30 @@ class BuildTrees(Protocol):
     async def commit(
         self, snapshot: SnapshotID, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
     ) -> None:
-        """Finish a snapshot; it must not be written to any more. stubs: mount points that were used. Those that are
-        empty and not in the tree `below` it are removed; with_parents: also such parents."""
+        """Finish a snapshot, which must not be written to afterwards.
+
+        Args:
+            snapshot: The result of `begin`.
+            stubs: Mount points that the process used. Those that are empty and not in `below` are removed.
+            below: The tree that the snapshot extends.
+            with_parents: Also remove their parents, on the same condition.
+        """
         ...
 
     async def cache_directory(self, name: str, tree: Tree, selector: str) -> str:
-        """Return the path of a named directory that outlives builds. A new one starts with the tree's content at
-        `selector`."""
+        """Return the path of a cache mount. A new one starts with the tree's content at `selector`."""
         ...
 
     async def cache_mounts(self) -> tuple[CacheMount, ...]:
-        """All such directories, measured."""
+        """Return all cache mounts, with their sizes."""
         ...
 
     async def discard_cache(self, name: str) -> bool:
-        """Whether it was there."""
+        """Delete a cache mount, and return whether it existed."""
         ...
 
     async def disk(self) -> Disk:
-        """Of the file system that holds everything."""
+        """Return the capacity of the file system that holds the snapshots."""
         ...
 
     def secret_directory(self) -> AbstractContextManager[SecretDirectory]:
@@ -155,8 +175,13 @@ class BuildTrees(Protocol):
     async def edit(
         self, snapshot: SnapshotID, below: Tree, actions: Sequence[FileAction], sources: Sequence[Tree]
     ) -> None:
-        """Make a committed snapshot by file operations on a tree, in order. Their inputs are indexes: -1 for the tree
-        itself, otherwise into `sources`. Raises DriverError in BuildKit's words."""
+        """Create a committed snapshot by applying file actions to a tree, in order.
+
+        The inputs of an action are indexes into `sources`, or -1 for the tree itself.
+
+        Raises:
+            DriverError: An action failed. The message is BuildKit's.
+        """
         ...
 
     async def receive(
@@ -166,10 +191,9 @@ class BuildTrees(Protocol):
         progress: Progress | None = None,
         preload: Sequence[str] = (),
     ) -> None:
-        """Make a committed snapshot from a tar, compressed or not. All files belong to root.
+        """Create a committed snapshot from a tar, compressed or not. All files belong to root.
 
-        Args:
-            preload: Paths that the caller is going to `read`. This only makes reading them faster.
+        `preload` names the paths that the caller is going to `read`. It only makes reading them faster.
         """
         ...
 
@@ -181,12 +205,17 @@ class BuildTrees(Protocol):
         progress: Progress | None = None,
         preload: Sequence[str] = (),
     ) -> Received:
-        """A snapshot out of what a client sends by BuildKit's file protocol; committed. What is the same in an earlier
-        snapshot is not asked for again. Raises DriverError, also when the client goes. preload: as in `receive`."""
+        """Create a committed snapshot from the files that a client sends with BuildKit's file protocol.
+
+        Files that are unchanged since `previous` are not requested again. For `preload`, see `receive`.
+
+        Raises:
+            DriverError: The transfer failed, or the client disconnected.
+        """
         ...
 
     async def send(self, tree: Tree, peer: Peer) -> None:
-        """Send a tree to a client with the same protocol."""
+        """Send a tree to a client with BuildKit's file protocol."""
         ...
 
     def archive(self, tree: Tree) -> AsyncIterator[bytes]:
@@ -194,12 +223,11 @@ class BuildTrees(Protocol):
         ...
 
     async def save(self, snapshot: SnapshotID, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
-        """A snapshot with one file; committed. Returns the digest of its content."""
+        """Create a committed snapshot with one file, and return the digest of its content."""
         ...
 
     def populate(self, snapshot: SnapshotID) -> AbstractAsyncContextManager[str]:
-        """A snapshot that another driver fills, for the length of the block: the path of an empty directory. It is
-        committed behind the block."""
+        """Yield the empty directory of a new snapshot for another driver to fill, and commit it after the block."""
         ...
 
     async def write(
@@ -209,22 +237,32 @@ class BuildTrees(Protocol):
         ...
 
     async def digests(self, tree: Tree, selections: Sequence[Selection]) -> tuple[str, ...]:
-        """Return the digest of each selection's files: contents and attributes, without times. "" if nothing is
-        selected."""
+        """Return a digest for each selection, or "" if it selects nothing.
+
+        It covers the contents and attributes of the files, but not their times.
+        """
         ...
 
     async def read(self, tree: Tree, paths: Sequence[str], offset: int = 0, length: int = 0) -> Mapping[str, bytes]:
-        """Return existing files by path. length: 0 for the whole file, at most 64 MiB."""
+        """Return the contents of the files that exist, by path. A `length` of 0 reads to the end, up to 64 MiB."""
         ...
 
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
-        """Return the attributes of a file, or of the files inside a directory, sorted; their paths are last names.
-        pattern: for these names. Raises DriverError(NOT_FOUND)."""
+        """Return the attributes of a file, or with `inside` those of a directory's entries that match `pattern`.
+
+        The results are sorted, and their paths are base names.
+
+        Raises:
+            DriverError: NOT_FOUND if the path does not exist.
+        """
         ...
 
     async def attest(self, snapshot: SnapshotID, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
-        """Make a committed snapshot with a file for each in-toto statement, named by its index. statements: the text
-        before and after the subjects. Those are the tree's regular files, without a leading slash."""
+        """Create a committed snapshot with a file for each in-toto statement, named by its index.
+
+        A statement is given as the text before and the text after its subjects. The subjects are the tree's regular
+        files, without a leading slash.
+        """
         ...
 
     async def opaque_snapshots(self, snapshots: Sequence[SnapshotID]) -> frozenset[SnapshotID]:
@@ -244,36 +282,38 @@ class BuildTrees(Protocol):
         ...
 
     async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: ImportedLayer) -> None:
-        """Make a committed snapshot with the files of a layer. imported: its blob, which the caller holds. `pack`
-        returns it as long as it exists."""
+        """Create a committed snapshot with the files of a layer.
+
+        The caller must hold a lease on the blob of `imported`. `pack` returns that blob as long as it exists.
+        """
         ...
 
     async def pack(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
     ) -> list[ImportedLayer]:
-        """Return the blob of each snapshot, which is made only once.
+        """Return the blob of each snapshot, writing those that do not exist yet.
 
         One call writes its blobs one after the other, which is cheapest for small snapshots. Calls may be concurrent.
-
-        Args:
-            latest_s: Replaces later times of files.
+        File times later than `latest_s` (Unix time) are replaced by it.
         """
         ...
 
     async def store(self, snapshot: SnapshotID, imported: ImportedLayer, parent: ChainID | None) -> Layer:
-        """Store a snapshot in the layer store, on top of `parent`. imported: from `pack`. The caller holds the layer
-        first, because it may exist although this call is cancelled. The snapshot is unchanged."""
+        """Add a snapshot to the layer store, on top of `parent`. The snapshot does not change.
+
+        `imported` is the result of `pack`. The caller must lease the layer first, because it may exist even if this
+        call is cancelled.
+        """
         ...
 
     async def has(self, tree: Tree) -> bool: ...
 
     async def discard(self, snapshot: SnapshotID) -> None:
-        """Renamed at once, deleted in the background. No error if it does not exist."""
+        """Remove a snapshot, if it exists. Its files are deleted in the background."""
         ...
 
     async def recover(self) -> tuple[SnapshotID, ...]:
-        """Call first after a start: discard snapshots that a power failure may have damaged. Returns the remaining
-        ones."""
+        """Discard the snapshots that a power failure may have damaged, and return the others. Call it first."""
         ...
 
     async def snapshots(self) -> tuple[SnapshotID, ...]:

@@ -1,4 +1,4 @@
-"""Port: the storage behind cluster volumes, by the CSI plugins of this host."""
+"""The interface to the storage behind cluster volumes, which the CSI plugins of this host provide."""
 
 from __future__ import annotations
 
@@ -10,17 +10,22 @@ from engine.aggregates.values.swarm.cluster_volume import CsiVolume, VolumeInfo
 
 
 class MountedVolume(NamedTuple):
-    """path: on the host; its last part is the volume's id. is_device: it is a block device and not a folder."""
+    """A cluster volume that is available on this node.
+
+    Attributes:
+        path: On the host. Its last component is the volume's id.
+        is_device: Whether it is a block device instead of a directory.
+    """
 
     path: str
     is_device: bool = False
 
 
 class ClusterStorage(Protocol):
-    """All calls are idempotent, and have a deadline. A step that a plugin does not need is skipped.
+    """Calls CSI plugins. All calls are idempotent and have a deadline; steps that a plugin does not need are skipped.
 
-    They raise DriverError, with the fault INVALID if the plugin has refused the call and done nothing. After any other
-    error, and after a cancellation, the call may have had its effect.
+    They raise DriverError, of the kind INVALID if the plugin has rejected the call and done nothing. After any other
+    error, and after a cancellation, the call may have taken effect.
     """
 
     def plugins(self) -> Sequence[str]:
@@ -28,7 +33,7 @@ class ClusterStorage(Protocol):
         ...
 
     async def create(self, volume: CsiVolume) -> VolumeInfo:
-        """The volume's name identifies it."""
+        """Create a volume, which is identified by its name."""
         ...
 
     async def delete(self, volume: CsiVolume) -> None: ...
@@ -40,13 +45,13 @@ class ClusterStorage(Protocol):
     async def detach(self, volume: CsiVolume, csi_node_id: str) -> None: ...
 
     async def describe(self, plugin: str) -> CsiNode | None:
-        """Return what a plugin says of this node; None if it is only a controller."""
+        """Return a plugin's description of this node, or None if the plugin is only a controller."""
         ...
 
     async def mount(self, volume: CsiVolume, context: Mapping[str, str]) -> MountedVolume:
-        """Once for all containers of this node."""
+        """Mount a volume, once for all containers of this node."""
         ...
 
     async def unmount(self, volume: CsiVolume) -> None:
-        """Needs no secrets."""
+        """Undo `mount`. The volume's secrets are not needed."""
         ...

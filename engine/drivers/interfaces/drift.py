@@ -1,5 +1,7 @@
-"""Port: compares one part of the system with the log, and repairs it. The driver that made the objects inspects them,
-because only it knows what it requested from the kernel."""
+"""The interface of inspectors, which compare one subsystem with the log and repair it.
+
+The driver that created the objects inspects them, because only it knows what it requested from the kernel.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +25,13 @@ class LiveEndpoint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ExpectedContainer(msgspec.Struct, frozen=True, kw_only=True):
-    """A container as the kernel should have it. lives: its process runs, or is about to. rests: no operation is in
-    progress, so everything that it should have must exist. begun: it was started once, so it has a read-write layer."""
+    """A container as the kernel should have it.
+
+    Attributes:
+        alive: Its process runs, or is about to.
+        settled: No operation is in progress, so everything that it should have must exist.
+        has_been_started: It was started at least once, so it has a read-write layer.
+    """
 
     container_id: ContainerID
     run: int
@@ -37,9 +44,16 @@ class ExpectedContainer(msgspec.Struct, frozen=True, kw_only=True):
 class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     """What must exist according to the log, and what may exist because an operation is in progress.
 
-    networks: must exist; changing: may exist. endpoints: of running containers without an operation, must exist;
-    leased: endpoint ids that may. ports: may be published. volumes: with their options; mounted: used by a running
-    container; in_use: may be mounted. recovering: no operation is in progress except those that an earlier engine left.
+    Attributes:
+        networks: Networks that must exist.
+        changing: Networks that may exist.
+        endpoints: Endpoints that must exist: those of running containers without an operation in progress.
+        leased: The ids of endpoints that may exist.
+        ports: Ports that may be published.
+        volumes: The options of each volume.
+        mounted: Volumes that a running container uses.
+        in_use: Volumes that may be mounted.
+        recovering: No operation is in progress, except those that an earlier engine left unfinished.
     """
 
     networks: tuple[NetworkSpec, ...] = ()
@@ -62,8 +76,10 @@ class Inspector(Protocol):
     """Compares one part of the system with the log."""
 
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
-        """Return all differences; those on which others depend come first. Changes nothing. The result may include
-        changes in progress, so the caller checks twice."""
+        """Return all differences, each before those that depend on it. Changes nothing.
+
+        The result may include changes in progress, so the caller checks twice.
+        """
         ...
 
     async def repair(self, difference: Difference, ledger: Ledger) -> None:
@@ -75,5 +91,5 @@ class WatchingInspector(Inspector, Protocol):
     """An inspector that notices when another program changes its part of the system."""
 
     async def wait_for_change(self) -> None:
-        """Return when a look may find a new difference. A change since the last call is not missed."""
+        """Return when `inspect` may find a new difference. A change since the last call is not missed."""
         ...

@@ -1,6 +1,6 @@
-"""Port: networks and endpoints in the kernel. Their names derive from ids, so the owner of each object can be found.
+"""The interfaces to networks, endpoints and DNS. Kernel objects are named after ids, which identify their owners.
 
-The driver allocates nothing: addresses and ports come from the log (aggregates/network, aggregates/ports).
+The driver allocates nothing: addresses and ports come from the log (aggregates/network).
 """
 
 from __future__ import annotations
@@ -31,8 +31,14 @@ class PortInUseError(DriverError):
 
 
 class NetworkSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A network to create. driver: its name. subnets: CIDR. gateways: addresses. options: Docker's names
-    (`com.docker.network.bridge.name`, ...). of_plugin: a plugin makes the network and its endpoints' interfaces."""
+    """A network to create.
+
+    Attributes:
+        of_plugin: A plugin creates the network and the interfaces of its endpoints.
+        subnets: In CIDR notation.
+        gateways: The gateway address of each subnet.
+        options: By Docker's names, such as `com.docker.network.bridge.name`.
+    """
 
     network_id: NetworkID
     name: str
@@ -52,10 +58,16 @@ class Opening(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Join(msgspec.Struct, frozen=True, kw_only=True):
-    """One endpoint to join to a sandbox. interface: `eth0`... default_route: this endpoint carries it. endpoint_name:
-    the container's name, for error messages. fixed: the user chose the interface's name. sysctls: of the interface,
-    whose name in them is IFNAME. openings: ports that this endpoint may reach on a network that isolates its containers
-    (`enable_icc=false`); otherwise empty."""
+    """An endpoint to join to a sandbox.
+
+    Attributes:
+        interface: Its name in the sandbox, such as `eth0`.
+        default_route: Whether the default route leads through this endpoint.
+        endpoint_name: The container's name, for error messages.
+        fixed: Whether the user chose the interface's name.
+        sysctls: The interface's settings, in which IFNAME stands for its name.
+        openings: The ports that it may reach on a network with `enable_icc=false`; empty on other networks.
+    """
 
     network: NetworkSpec
     endpoint: Endpoint
@@ -86,14 +98,23 @@ class Join(msgspec.Struct, frozen=True, kw_only=True):
         endpoint = self.endpoint
         gateways = (endpoint.ipv4_gateway, endpoint.ipv6_gateway) if self.default_route else (self.second_gateway,)
         return [
-            *((it.destination, it.next_hop) for it in endpoint.routes if it.is_default and self.default_route),
+            *(
+                (route.destination, route.next_hop)
+                for route in endpoint.routes
+                if route.is_default and self.default_route
+            ),
             *(("::/0" if ":" in gateway else "0.0.0.0/0", gateway) for gateway in gateways if gateway),
         ]
 
 
 class NetworkInventory(msgspec.Struct, frozen=True, kw_only=True):
-    """The engine's objects in the kernel: network ids (first 12 digits) of bridges, endpoint ids (first 7) of veths,
-    published ports, ids of containers with a sandbox."""
+    """The engine's network objects in the kernel.
+
+    Attributes:
+        bridges: The first 12 digits of their networks' ids.
+        veths: The first 7 digits of their endpoints' ids.
+        sandboxes: The ids of their containers.
+    """
 
     bridges: tuple[str, ...] = ()
     veths: tuple[str, ...] = ()
@@ -126,12 +147,11 @@ class Networks(Protocol):
 
     @property
     def drivers(self) -> Mapping[str, NetworkDriver]:
-        """Those that there are, by name."""
+        """The available network drivers, by name."""
         ...
 
     async def prepare(self) -> None:
-        """Prepare the host for networks (static rules, forwarding). Called once per start, before the first network.
-        Idempotent."""
+        """Write the static firewall rules and enable forwarding. Call it before the first network. Idempotent."""
         ...
 
     async def teardown(self) -> None:
@@ -173,15 +193,33 @@ class Sandboxes(Protocol):
         remapped: bool = False,
         userns_pid: int = 0,
     ) -> int:
-        """Create a network namespace with lo up and return its fd, which the caller closes. The namespace exists as
-        long as a process or fd holds it, so an engine that dies before the start leaves nothing. joined: endpoints
-        follow. remapped: create a user namespace with this engine's id map for it. beside: use the user namespace of
-        this process instead."""
+        """Create a network namespace with loopback up.
+
+        It exists as long as a process or a descriptor holds it, so an engine that dies before the container's start
+        leaves nothing behind.
+
+        Args:
+            container_id: The container or build step that will use it.
+            sysctls: `net.*` settings to write in it.
+            pooled: Take a prepared namespace. The caller must then call `join` or `leave`, even without endpoints,
+                because the driver holds the namespace until then.
+            remapped: Let it belong to a new user namespace with the engine's id map.
+            userns_pid: Let it belong to the user namespace of this process instead; 0 for none.
+
+        Returns:
+            A file descriptor, which the caller closes.
+
+        Raises:
+            DriverError: The kernel refused a sysctl.
+        """
         ...
 
     async def enter(self, container_id: ContainerID, pid: int) -> int:
-        """Return an fd of the namespace of a running container's first process. The caller closes it. Raises
-        DriverError if the process has ended."""
+        """Open the network namespace of a running container, and return a descriptor that the caller closes.
+
+        Raises:
+            DriverError: The process has ended.
+        """
         ...
 
     def hold(self, container_id: ContainerID, endpoint_id: str, netns_fd: int) -> str:
@@ -189,23 +227,34 @@ class Sandboxes(Protocol):
         ...
 
     async def free_interface(self, container_id: ContainerID, pid: int, prefix: str = DEFAULT_PREFIX) -> str:
-        """Return the first free name `<prefix>N` in a running container's namespace. Names that a disconnect freed are
-        reused. Raises DriverError if the process has ended."""
+        """Return the first unused interface name `<prefix>N` in a running container's namespace.
+
+        Raises:
+            DriverError: The process has ended.
+        """
         ...
 
     async def join(self, container_id: ContainerID, netns_fd: int, joins: Sequence[Join]) -> None:
-        """Join endpoints and publish their ports, all or none. Raises DriverError(`Bind for 0.0.0.0:80 failed: port is
-        already allocated`) if another process uses a host port."""
+        """Join endpoints and publish their ports, all or none.
+
+        Raises:
+            DriverError: With moby's message, for example if another process uses a host port.
+        """
         ...
 
     async def leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
-        """Undo `join`. sandbox_gone: the namespace has ended with its processes, and the veth with it. Otherwise other
-        containers that share the namespace lose the interface too."""
+        """Undo `join`.
+
+        With `sandbox_gone`, the namespace has ended with its processes and taken its veths along. Otherwise the
+        interfaces are deleted, also for other containers that share the namespace.
+        """
         ...
 
     async def route(self, container_id: ContainerID, netns_fd: int, join: Join) -> None:
-        """Move the default routes of a running sandbox to this endpoint. They are removed with the endpoint that
-        carried them, and not replaced automatically. Idempotent."""
+        """Move the default routes of a running sandbox to this endpoint. Idempotent.
+
+        Default routes disappear with their endpoint, and are not replaced automatically.
+        """
         ...
 
     async def publish(self, container_id: ContainerID, join: Join) -> None:
@@ -217,8 +266,10 @@ class Sandboxes(Protocol):
         ...
 
     async def open_between(self, join: Join) -> None:
-        """Let a joined endpoint reach exactly `join.openings`, replacing the previous ones. Does nothing on a network
-        whose containers can reach each other. Idempotent; `leave` undoes it."""
+        """Let a joined endpoint reach exactly `join.openings`, replacing the previous ones.
+
+        Does nothing on a network whose containers can reach each other anyway. Idempotent; `leave` undoes it.
+        """
         ...
 
     async def adopt(self, container_id: ContainerID, pid: int, joins: Sequence[Join]) -> None:
@@ -239,7 +290,16 @@ class Resolver(Protocol):
         *,
         inside: bool = False,
     ) -> None:
-        """inside: send queries to the upstreams from the container's namespace instead of the engine's."""
+        """Answer DNS queries in a sandbox. A second call for a container updates its networks, links and upstreams.
+
+        Args:
+            container_id: The sandbox's container.
+            netns_fd: Its network namespace, which stays alive until `stop_serving`.
+            networks: The networks whose names it can resolve, in the order of the search.
+            upstreams: The addresses of the servers for all other names. The first three are used.
+            links: Additional names that only this container can resolve.
+            inside: Query the upstreams from the container's namespace instead of the engine's.
+        """
         ...
 
     def watch(self, container_id: ContainerID, pid: int) -> None:
@@ -262,9 +322,8 @@ class Resolver(Protocol):
         ...
 
     def publish(self, network_id: NetworkID, records: Sequence[NameRecord], *, remote: bool = False) -> None:
-        """Replace one of the two parts of a network's DNS zone. Until then, that of an earlier engine stays in force.
+        """Replace the local records of a network's DNS zone. Until then, those of an earlier engine stay in force.
 
-        Args:
-            remote: The part that a swarm adds (services, containers of other nodes), instead of the local containers.
+        With `remote`, replace the records that a swarm adds instead: services, and containers of other nodes.
         """
         ...

@@ -1,4 +1,4 @@
-"""Port: git repositories on other machines, as sources of builds."""
+"""The interface to remote git repositories, as sources of builds."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ import msgspec
 
 
 class Repository(msgspec.Struct, frozen=True, kw_only=True):
-    """A repository's address and credentials.
+    """A repository's address and credentials. Host keys of ssh servers are not checked, as in BuildKit.
 
-    url: with a scheme, or `user@host:path`. authorization: the value of an HTTP header, a secret. agent: the path of an
-    ssh agent's socket. Host keys of ssh servers are not checked, as in BuildKit.
+    Attributes:
+        url: With a scheme, or `user@host:path`.
+        authorization: The value of the HTTP header. It is a secret.
+        agent: The path of an ssh agent's socket.
     """
 
     url: str
@@ -25,8 +27,11 @@ class Repository(msgspec.Struct, frozen=True, kw_only=True):
 class Checkout(msgspec.Struct, frozen=True, kw_only=True):
     """What to check out.
 
-    reference: a branch, a tag or a commit; "" for the default branch. checksum: the expected commit, or its first
-    digits. keep_git: keep the directory `.git`. commit_times: set the files' times to the time of the commit.
+    Attributes:
+        reference: A branch, a tag or a commit; "" for the default branch.
+        checksum: The expected commit id, or a prefix of it.
+        keep_git: Keep the directory `.git`.
+        commit_times: Set the files' times to the time of the commit.
     """
 
     reference: str = ""
@@ -37,8 +42,16 @@ class Checkout(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Commit(msgspec.Struct, frozen=True, kw_only=True):
-    """id: hexadecimal. time_s: of its committer. text: git's object. reference: the full name by which it was found.
-    tag_id, tag_text: of that name's tag object, if it is an annotated tag."""
+    """The commit that was checked out.
+
+    Attributes:
+        id: Hexadecimal.
+        time_s: The committer's Unix time.
+        text: The raw commit object.
+        reference: The full name by which it was found.
+        tag_id: The id of that name's tag object, if it is an annotated tag.
+        tag_text: The raw tag object.
+    """
 
     id: str
     time_s: int
@@ -49,7 +62,12 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Repositories(Protocol):
-    async def check_out(self, repository: Repository, wanted: Checkout, directory: str) -> Commit:
-        """Check out into an empty directory and return the commit. Raises DriverError with git's message, without
-        secrets, also if the server sends nothing for a minute."""
+    """Fetches git repositories."""
+
+    async def check_out(self, repository: Repository, checkout: Checkout, directory: str) -> Commit:
+        """Check out into an empty directory, and return the commit.
+
+        Raises:
+            DriverError: Git failed, or the server sent nothing for a minute. The message contains no secrets.
+        """
         ...

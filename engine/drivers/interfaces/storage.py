@@ -1,7 +1,6 @@
-"""Port: layers, root filesystems and the files in them. Content-addressed, so every method is idempotent.
+"""The interfaces to blobs, layers, root file systems and the files in them. Every method is idempotent.
 
-The store has blobs (`sha256:...`, as received, verified) and unpacked layers by ChainID. Image events decide what is
-kept.
+The store has verified blobs by digest, and unpacked layers by ChainID. Image events decide what is kept.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ that they are not discarded meanwhile."""
 
 
 class Layer(msgspec.Struct, frozen=True, kw_only=True):
-    """An unpacked layer. size: bytes of its files."""
+    """An unpacked layer, with the total size of its files in bytes."""
 
     chain_id: ChainID
     diff_id: DiffID
@@ -35,7 +34,7 @@ class Layer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PathStat(msgspec.Struct, frozen=True, kw_only=True):
-    """Docker's container path stat: mode is Go's os.FileMode, mtime RFC 3339."""
+    """Docker's stat of a path in a container. `mode` is Go's os.FileMode, and `mtime` is in RFC 3339."""
 
     name: str
     size: int
@@ -45,14 +44,14 @@ class PathStat(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """kind: 0 modified, 1 added, 2 deleted."""
+    """An entry of `docker diff`. `kind` is 0 for modified, 1 for added and 2 for deleted."""
 
     path: str
     kind: int
 
 
 class StorageInventory(msgspec.Struct, frozen=True, kw_only=True):
-    """partial: incomplete blobs (`BlobStore.ingest` with resume)."""
+    """Everything in the store. `partial` lists the incomplete blobs of `BlobStore.ingest` with `resume`."""
 
     blobs: tuple[Digest, ...] = ()
     partial: tuple[Digest, ...] = ()
@@ -72,11 +71,19 @@ class BlobStore(Protocol):
         progress: Progress | None = None,
         resume: bool = False,
     ) -> Descriptor:
-        """Store a stream; it becomes visible after verification. size: from the descriptor; a longer stream is refused.
-        Raises DriverError(INVALID) on a mismatch and DriverError(DISK_FULL); nothing is stored then.
+        """Store a stream as a blob, which becomes visible once it is verified.
 
-        resume: the stream starts after the first `partial(expected)` bytes. If it breaks off, the received bytes are
-        kept until `discard` or a mismatch, also after a crash. One call at a time per digest.
+        Args:
+            source: The content.
+            expected: The digest that it must have.
+            size: Its size according to the descriptor. A longer stream is rejected.
+            progress: Called as the content arrives.
+            resume: The stream starts after the first `partial(expected)` bytes. If it breaks off, the received bytes
+                are kept until `discard` or a mismatch, even across a crash. Only one such call per digest may run at a
+                time.
+
+        Raises:
+            DriverError: INVALID on a mismatch, or DISK_FULL. Nothing is stored then.
         """
         ...
 
@@ -97,7 +104,7 @@ class BlobStore(Protocol):
         ...
 
     async def discard(self, digest: Digest) -> None:
-        """Also removes an incomplete blob."""
+        """Remove a blob, complete or not."""
         ...
 
     async def discard_partial(self, digest: Digest) -> None:
@@ -111,8 +118,11 @@ class LayerStore(Protocol):
     async def unpack(
         self, blob: Digest, media_type: str, diff_id: DiffID, parent: ChainID | None, progress: Progress | None = None
     ) -> Layer:
-        """Decompress a blob, verify its DiffID and unpack it on top of `parent`. Raises DriverError(INVALID) for a
-        corrupt or malicious archive; nothing is stored then."""
+        """Decompress a blob, verify its DiffID, and unpack it on top of `parent`.
+
+        Raises:
+            DriverError: INVALID for a corrupt or malicious archive. Nothing is stored then.
+        """
         ...
 
     def unpacking_ahead(self, blob: Descriptor, diff_id: DiffID) -> AbstractAsyncContextManager[None]:
@@ -136,17 +146,18 @@ class RootFilesystems(Protocol):
     async def prepare(
         self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
     ) -> RootFilesystem:
-        """Create the container's read-write layer on top of the layers, lowest first, or return the existing one.
-        limit_bytes: its size limit, 0 for none; an existing layer keeps its own."""
+        """Create a container's read-write layer on top of `chain` (lowest first), or return the existing one.
+
+        `limit_bytes` limits the size of a new layer; 0 means no limit.
+        """
         ...
 
     async def discard_rootfs(self, container_id: ContainerID) -> None:
-        """Renamed at once, deleted in the background."""
+        """Remove a read-write layer. Its files are deleted in the background."""
         ...
 
     def lowers(self, chain: Sequence[ChainID]) -> tuple[str, ...]:
-        """Return the directories of layers, topmost first. The layers are given lowest first. Reads nothing from
-        disk."""
+        """Return the directories of layers, topmost first, for a chain that is lowest first. Does no I/O."""
         ...
 
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
@@ -154,8 +165,10 @@ class RootFilesystems(Protocol):
         ...
 
     async def usages(self, container_ids: Sequence[ContainerID]) -> Mapping[ContainerID, int]:
-        """Return the bytes in read-write layers: 0 for a missing one; those that cannot be measured are omitted. Takes
-        as long as reading all their directories."""
+        """Return the size of each read-write layer in bytes, which requires reading all of its directories.
+
+        A missing layer has the size 0. One that cannot be measured is omitted.
+        """
         ...
 
     async def changes(self, container_id: ContainerID) -> tuple[Change, ...]: ...
@@ -166,8 +179,7 @@ class RootFilesystems(Protocol):
 
 
 class Files(Protocol):
-    """Files inside a container, running (pid > 0: through /proc/<pid>/root) or not. Symlinks are resolved inside its
-    root."""
+    """Access to the files of a container, running or not. Symlinks are resolved inside its root."""
 
     async def stat(self, root: FilesRoot, path: str) -> PathStat: ...
 
@@ -184,19 +196,28 @@ class Files(Protocol):
         no_overwrite_dir_non_dir: bool,
         copy_uid_gid: bool,
     ) -> None:
-        """Unpack a tar (compressed or not) into a directory. Raises DriverError: NOT_FOUND, INVALID if the path is not
-        a directory or is read-only, or if the data is not an archive."""
+        """Unpack a tar, compressed or not, into a directory.
+
+        Raises:
+            DriverError: NOT_FOUND; or INVALID if the path is read-only or no directory, or the data is no archive.
+        """
         ...
 
     def export(self, root: FilesRoot) -> AsyncIterator[bytes]:
-        """Yield a tar of the whole tree. A root without pid and mounts excludes volumes; this also works for a running
-        container's read-write layer."""
+        """Yield a tar of the whole tree.
+
+        A root without `pid` and `mounts` excludes the volumes. That also works while the container runs.
+        """
         ...
 
 
 class FilesMount(msgspec.Struct, frozen=True, kw_only=True):
-    """A volume, bind or image that is mounted in a stopped container's root. subpath: the part of it to mount; links
-    cannot leave it. lowers: the directories of an image, topmost first."""
+    """A volume, bind or image to mount in a stopped container's root.
+
+    Attributes:
+        subpath: The path inside the source to mount. Symlinks cannot lead out of the source.
+        lowers: The directories of an image, topmost first.
+    """
 
     source: str
     destination: str
@@ -208,11 +229,18 @@ class FilesMount(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FilesRoot(msgspec.Struct, frozen=True, kw_only=True):
-    """A container's file tree. pid: its first process, or 0; then `rootfs` and `mounts` are mounted. remapped: whether
-    the container has a user namespace, if the engine uses them; volumes then have the owners that the container sees.
-    user: the container's `User`, who owns extracted files with `copy_uid_gid`. called: the name that the client used,
-    for error messages. working_directory: created if missing, or "". running: the pid of the container whose root is
-    `rootfs`, or 0. Its mount is used then, because the layers must not be mounted twice."""
+    """A container's file tree.
+
+    Attributes:
+        called: The name by which the client referred to the container, for error messages.
+        pid: The process through whose /proc/<pid>/root the tree is reached. With 0, `rootfs` and `mounts` are mounted.
+        user: The container's `User`, who owns extracted files with `copy_uid_gid`.
+        working_directory: A directory to create if it is missing, or "".
+        running: The pid of the running container whose root is `rootfs`, or 0. Its mount is used then, because the
+            layers must not be mounted twice.
+        remapped: Whether the container has a user namespace, if the engine uses them. Volumes then have the owners that
+            the container sees.
+    """
 
     container_id: ContainerID
     called: str = ""
@@ -236,9 +264,14 @@ class LoadedLayer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoadedImage(msgspec.Struct, frozen=True, kw_only=True):
-    """An image of an archive, with all its blobs in the store. references: canonical, with tags. layers: lowest first.
-    index: the index that the references stand for, if the image came with one. attestations: their manifest in that
-    index, then its blobs."""
+    """An image of an archive, all of whose blobs are in the store.
+
+    Attributes:
+        layers: Lowest first.
+        references: Its canonical names, with tags.
+        index: The index that the references stand for, if the image came with one.
+        attestations: The attestation manifest in that index, followed by its blobs.
+    """
 
     config: Descriptor
     manifest: Descriptor
@@ -249,16 +282,21 @@ class LoadedImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImportedLayer(msgspec.Struct, frozen=True, kw_only=True):
-    """A root file system, or a container's changes, as a layer. It is stored uncompressed, so the blob's digest is the
-    DiffID."""
+    """A root file system or a set of changes as a layer. The blob is uncompressed, so its digest is the DiffID."""
 
     diff_id: DiffID
     blob: Descriptor
 
 
 class SavedImage(msgspec.Struct, frozen=True, kw_only=True):
-    """An image to write to an archive. manifest: None if there is none yet. references: its names in the archive. part:
-    it is included only as part of an index. annotations: of its entries in `index.json`."""
+    """An image to write to an archive.
+
+    Attributes:
+        manifest: None if it has none yet.
+        references: Its names in the archive.
+        part: Whether it is included only as a member of an index.
+        annotations: For its entries in `index.json`.
+    """
 
     config: Descriptor
     manifest: Descriptor | None
@@ -269,8 +307,13 @@ class SavedImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedIndex(msgspec.Struct, frozen=True, kw_only=True):
-    """An index of some of the images in an archive. references: the names that stand for it. blobs: of its
-    attestations. annotations: of its entries in `index.json`."""
+    """An index of some of the images in an archive.
+
+    Attributes:
+        references: The names that stand for it.
+        blobs: The blobs of its attestations.
+        annotations: For its entries in `index.json`.
+    """
 
     index: Descriptor
     references: tuple[str, ...]
@@ -279,8 +322,7 @@ class SavedIndex(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageArchives(Protocol):
-    """Images as tar archives. The caller unpacks loaded layers (`LayerStore.unpack`). Blobs are claimed before they are
-    stored."""
+    """Reads and writes images as tar archives. Blobs are claimed before they are stored."""
 
     def load(
         self,
@@ -289,9 +331,14 @@ class ImageArchives(Protocol):
         platforms: Sequence[Platform] = (),
         progress: Progress | None = None,
     ) -> AbstractAsyncContextManager[tuple[LoadedImage, ...]]:
-        """Load a docker-archive or OCI layout, compressed or not. platforms: the images of an index to load, else all
-        that exist. Layers are already unpacked while the archive is being received; `unpack` within the block finds
-        them. Raises DriverError(INVALID); nothing is stored then."""
+        """Load a docker-archive or an OCI layout, compressed or not.
+
+        The caller must call `LayerStore.unpack` for the layers within the block. That is fast, because they are
+        unpacked while the archive arrives. `platforms` selects among the images of an index; by default all are loaded.
+
+        Raises:
+            DriverError: INVALID for a malformed archive. Nothing is stored then.
+        """
         ...
 
     async def import_layer(
@@ -307,8 +354,7 @@ class ImageArchives(Protocol):
         ...
 
     def save(self, images: Sequence[SavedImage], indexes: Sequence[SavedIndex] = ()) -> AsyncIterator[bytes]:
-        """Yield an OCI layout with Docker's manifest.json and repositories. The same images always give the same
-        bytes."""
+        """Yield an OCI layout with Docker's `manifest.json` and `repositories`. The output is reproducible."""
         ...
 
 
@@ -316,13 +362,18 @@ class ContainerFolders(Protocol):
     """`<data-root>/containers/<id>/`: the generated files and the logs of a container."""
 
     async def write(self, container_id: ContainerID, files: Mapping[str, str]) -> str:
-        """Write small files (hosts, hostname, resolv.conf) and return the folder's path. Existing files are overwritten
-        in place, so that a running container sees the change through its bind mounts."""
+        """Write small files (hosts, hostname, resolv.conf), and return the folder's path.
+
+        Existing files are overwritten in place, so that a running container sees the change through its bind mounts.
+        """
         ...
 
     async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
-        """Change one of these files in place; the container may have changed it before. Does nothing if it does not
-        exist. Raises DriverError if it is too large."""
+        """Change one of these files in place, if it exists. The container may have changed it before.
+
+        Raises:
+            DriverError: The file is too large.
+        """
         ...
 
     def path(self, container_id: ContainerID) -> str: ...

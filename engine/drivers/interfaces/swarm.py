@@ -1,4 +1,4 @@
-"""Ports that only a node of a cluster needs. Their drivers are loaded at their first use."""
+"""The interfaces that only a node of a swarm needs. Their drivers are loaded on first use."""
 
 from __future__ import annotations
 
@@ -20,39 +20,49 @@ class VipUpdate(NamedTuple):
 
 
 class Overlays(Protocol):
-    """The ways between the nodes. The bridges of overlay networks are made by the port `Networks`."""
+    """The data path between the nodes. The bridges of overlay networks are created by `Networks`."""
 
     async def use_key(self, private_key: bytes) -> bytes:
-        """Set this node's key for encrypted networks, 32 bytes. Return the public one; b"" if the kernel cannot
-        encrypt. The previous key stays in use as long as `DataPath.own` names it, because the other nodes then do."""
+        """Set this node's 32-byte key for encrypted networks.
+
+        The previous key stays in use as long as `DataPath.own` names it, because the other nodes still expect it.
+
+        Returns:
+            The public key, or b"" if the kernel cannot encrypt.
+        """
         ...
 
     async def apply(self, path: DataPath) -> Mapping[str, str]:
-        """Make the kernel match, and restore what somebody has removed. Open connections stay. Idempotent.
+        """Make the kernel match `path`, restoring anything that was removed. Open connections stay. Idempotent.
 
-        Returns what does not work, by the id of a network or the place of a port ("" for a removal); the rest
-        is applied.
+        Returns:
+            An error message for everything that failed, by network id or by `MeshPort.place` ("" for a removal). The
+                rest is applied.
         """
         ...
 
     async def probe(self, vni: int, peer: DataPeer, size_bytes: int, timeout_s: float) -> bool:
-        """Send one packet to another node through a link of the applied path. Return whether that node has replied.
+        """Send one packet to another node through a link of the applied path, and return whether that node replied.
 
-        A node replies on all links of the path that it has applied. Replies are small.
-
-        Args:
-            size_bytes: As a container would count it, up to the link's MTU; 0 for the smallest. It is not fragmented.
+        A node replies on all links of the path that it has applied, with a small packet. The probe is not fragmented.
+        `size_bytes` is its size as a container would count it, up to the link's MTU; 0 means the smallest.
         """
         ...
 
     async def host_addresses(self) -> frozenset[str]:
-        """Return those with which the host can be another node's client: not of loopback, or of the engine's
-        devices."""
+        """Return the host's addresses that other nodes may see as a client's: none of loopback or the engine's
+        links."""
         ...
 
     async def admit_ipv6(self, netns_fd: int, endpoint: Endpoint, ports: Collection[str]) -> frozenset[str]:
-        """Return those of the ports (`80/tcp`) on which a sandbox listens with IPv6, and let it answer the mesh there.
-        Return none if this node's mesh has no IPv6. endpoint: on the gateway bridge. Idempotent; raises DriverError."""
+        """Let a sandbox answer the routing mesh over IPv6, through its `endpoint` on the gateway bridge. Idempotent.
+
+        Returns:
+            Those of `ports` (`80/tcp`) on which it listens with IPv6; none if this node's mesh has no IPv6.
+
+        Raises:
+            DriverError: The kernel refused a setting.
+        """
         ...
 
     async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
@@ -69,11 +79,13 @@ class Overlays(Protocol):
 
 
 class MemoryFiles(Protocol):
-    """Files that never reach a disk and outlive the engine, as containers do. Each owner has a folder. Methods raise
-    DriverError."""
+    """Files that never reach a disk, and outlive the engine as containers do.
+
+    Each owner has a folder. Methods raise DriverError.
+    """
 
     def write(self, owner: str, name: str, data: bytes, *, uid: int = 0, gid: int = 0, mode: int = 0o600) -> str:
-        """Replace a file as a whole, and return its path. uid, gid: as containers see them."""
+        """Replace a file atomically, and return its path. `uid` and `gid` are as containers see them."""
         ...
 
     def read(self, owner: str, name: str) -> bytes | None: ...
@@ -81,11 +93,13 @@ class MemoryFiles(Protocol):
     def owners(self) -> Sequence[str]: ...
 
     def discard(self, owner: str) -> None:
-        """Idempotent."""
+        """Delete an owner's folder. Idempotent."""
         ...
 
 
 class SwarmDrivers(NamedTuple):
+    """The drivers of a swarm node."""
+
     overlays: Overlays
     files: MemoryFiles
     storage: ClusterStorage

@@ -1,4 +1,4 @@
-"""Port: the volumes of one driver, and the sources of containers' mounts."""
+"""The interfaces to volumes and to the sources of bind mounts."""
 
 from __future__ import annotations
 
@@ -9,8 +9,13 @@ from engine.aggregates.values.ids import VolumeName
 
 
 class Fill(NamedTuple):
-    """path: a directory of the image. subpath: fill this existing empty directory of the volume instead of the whole
-    volume; links cannot leave the volume."""
+    """A copy-up of an image's directory into a volume.
+
+    Attributes:
+        path: The directory in the image.
+        subpath: An existing empty directory of the volume to fill instead of its root. Symlinks cannot lead out of the
+            volume.
+    """
 
     name: VolumeName
     path: str
@@ -18,13 +23,15 @@ class Fill(NamedTuple):
 
 
 class Volumes(Protocol):
-    """The local driver: `<root>/volumes/<name>/_data`."""
+    """The volumes of one driver. The local driver keeps them in `<root>/volumes/<name>/_data`."""
 
     async def create(
         self, name: VolumeName, options: Mapping[str, str], *, unless: Callable[[], bool] = lambda: False
     ) -> str:
-        """Create the volume if it does not exist, and return its mountpoint. unless: called right before the creation;
-        if it returns true, nothing is created."""
+        """Create the volume if it does not exist, and return its mountpoint.
+
+        `unless` is called right before the creation. If it returns true, nothing is created.
+        """
         ...
 
     async def remove(self, name: VolumeName) -> None: ...
@@ -36,13 +43,14 @@ class Volumes(Protocol):
     async def unmount(
         self, name: VolumeName, options: Mapping[str, str], *, unless: Callable[[], bool] = lambda: False
     ) -> None:
-        """Undo `mount`. Idempotent. unless: called while no other operation uses the volume; if it returns true,
-        nothing happens."""
+        """Undo `mount`. Idempotent.
+
+        `unless` is called while no other operation uses the volume. If it returns true, nothing happens.
+        """
         ...
 
     async def usages(self, names: Sequence[VolumeName]) -> Mapping[VolumeName, int]:
-        """Return the bytes in volumes; those that cannot be measured are omitted. Takes as long as reading all their
-        directories."""
+        """Return the size of each volume that can be measured, in bytes. This reads all of their directories."""
         ...
 
     async def list(self) -> tuple[VolumeName, ...]: ...
@@ -54,9 +62,11 @@ class Volumes(Protocol):
         ...
 
     async def fill(self, fills: Sequence[Fill], lowers: tuple[str, ...]) -> None:
-        """Copy-up: copy directories of an image into empty volumes, with ownership, modes and xattrs. One call serves
-        all volumes of a container, because a call costs a process. lowers: directories of the image's layers, topmost
-        first. A volume that has files stays as it is, and so does one whose directory the image does not have."""
+        """Copy directories of an image into empty volumes (copy-up), with owners, modes and xattrs.
+
+        A volume stays as it is if it has files, or if the image lacks the directory. Pass all volumes of a container at
+        once, because each call starts a process. `lowers` are the image's layer directories, topmost first.
+        """
         ...
 
 
@@ -64,20 +74,30 @@ class HostPaths(Protocol):
     """Sources of bind mounts, which belong to the user."""
 
     async def ensure(self, path: str, *, create: bool) -> None:
-        """Check that a bind's source exists. create: create a missing directory, as `-v` does. Raises
-        DriverError(INVALID) `bind source path does not exist: ...`."""
+        """Check that a bind's source exists. With `create`, create a missing directory, as `-v` does.
+
+        Raises:
+            DriverError: INVALID if it does not exist.
+        """
         ...
 
     async def unresponsive(self, paths: Collection[str], timeout_s: float) -> list[str]:
-        """Return the mount points of file systems that do not answer within the timeout: those that a request waits
-        for, and network or FUSE file systems at or below these paths."""
+        """Return the mount points of file systems that do not answer within the timeout.
+
+        It checks those that a request is waiting for, and network or FUSE file systems at or below `paths`.
+        """
         ...
 
     async def check_propagation(self, path: str, propagation: str) -> None:
-        """Raises DriverError unless the mount that a bind's source is on passes mounts on in this mode."""
+        """Raise DriverError unless the mount that contains `path` supports this propagation mode."""
         ...
 
     async def relabel(self, path: str, label: str) -> None:
-        """Give a tree an SELinux label, unless its top has it. Follows no link inside it, and skips file systems
-        without labels. Raises DriverError, INVALID for a folder of the system."""
+        """Give a tree an SELinux label, unless its root already has it.
+
+        Symlinks inside it are not followed, and file systems without labels are skipped.
+
+        Raises:
+            DriverError: It failed; INVALID for a system directory.
+        """
         ...

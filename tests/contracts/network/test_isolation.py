@@ -16,7 +16,7 @@ import trio
 
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.drivers.interfaces.network import NetworkSpec, Opening
-from engine.drivers.linux.network.state import NetworkingOptions
+from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.errors import DriverError
 from tests.support.network.netns import (
     HOST_ADDRESS,

@@ -21,9 +21,9 @@ from engine.drivers.interfaces.swarm import Overlays, VipUpdate
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.driver import LinuxNetworking
+from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.drivers.linux.network.overlay.rules import IPV6, mesh_mac, mesh_rules
 from engine.drivers.linux.network.overlay.wireguard import wireguard_family
-from engine.drivers.linux.network.state import NetworkingOptions
 from tests.support.network.netns import (
     HOST_ADDRESS,
     HOST_ADDRESS6,

@@ -17,8 +17,8 @@ import trio
 from msgspec.structs import replace
 
 from engine.drivers.interfaces.network import NetworkSpec
-from engine.drivers.linux.network.publishing import hostports, userland_proxy
-from engine.drivers.linux.network.state import NetworkingOptions
+from engine.drivers.linux.network.kernel import NetworkingOptions
+from engine.drivers.linux.network.proxy import hostports, userland_proxy
 from engine.errors import DriverError
 from tests.support.network.netns import (
     HOST_ADDRESS,

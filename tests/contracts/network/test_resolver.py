@@ -21,7 +21,7 @@ from engine.drivers.interfaces.network import NameRecord, NetworkSpec, Resolver
 from engine.drivers.linux.network.dns import resolver as linux_resolver
 from engine.drivers.linux.network.dns import resolver_protocol
 from engine.drivers.linux.network.dns import server as dns_server
-from engine.drivers.linux.network.state import NetworkingOptions
+from engine.drivers.linux.network.kernel import NetworkingOptions
 from tests.support.network.netns import Container, World, link_names, new_networking, open_world, running
 from tests.support.processes import resolvers
 

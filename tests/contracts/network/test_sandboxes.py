@@ -17,8 +17,8 @@ import trio
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.network import NetworkInventory, Networks, Sandboxes
 from engine.drivers.linux.network import namespaces
+from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.drivers.linux.network.netlink import links, transport
-from engine.drivers.linux.network.state import NetworkingOptions
 from engine.errors import DriverError
 from tests.support.network.netns import (
     HOST_ADDRESS,

@@ -27,10 +27,10 @@ from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import Join, NetworkSpec
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.driver import LinuxNetworking
+from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.namespaces import NamespaceThread
 from engine.drivers.linux.network.netlink import links, transport
-from engine.drivers.linux.network.state import NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 
 T = TypeVar("T")

@@ -36,9 +36,9 @@ from engine.aggregates.values.swarm.cluster import ID_LENGTH
 from engine.drivers.interfaces.network import NetworkInventory, NetworkSpec
 from engine.drivers.linux.network import marks, namespaces
 from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, BridgeRules
+from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.netlink.links import Link
-from engine.drivers.linux.network.state import Kernel
 from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
@@ -54,8 +54,7 @@ _FALSE = ("0", "f", "F", "FALSE", "false", "False")
 
 
 def bridge_name(spec: NetworkSpec) -> str:
-    """Return the bridge of a network: the one in the options, `docker0` for the predefined network `bridge`, else
-    `br-<id>`."""
+    """Return the name of a network's bridge: from the options, `docker0` for the network `bridge`, or `br-<id>`."""
     if spec.driver == OVERLAY.name:
         return OVERLAY_BRIDGE + short(spec.network_id)
     named = spec.options.get(BRIDGE_NAME, "")
@@ -98,7 +97,7 @@ def rules_of(spec: NetworkSpec) -> BridgeRules:
 
 
 def _sources(spec: NetworkSpec) -> dict[int, str]:
-    found: dict[int, str] = {}
+    sources: dict[int, str] = {}
     for version, option in _SOURCES.items():
         if text := spec.options.get(option, ""):
             try:
@@ -106,19 +105,19 @@ def _sources(spec: NetworkSpec) -> dict[int, str]:
             except ValueError:
                 address = None
             if address is None or address.version != version:
-                words = f"failed to parse {option} value: {text} (type string): no IPv{version} address"
-                raise DriverError("create", words, kind=ErrorKind.INVALID)
-            found[version] = str(address)
-    return found
+                message = f"failed to parse {option} value: {text} (type string): no IPv{version} address"
+                raise DriverError("create", message, kind=ErrorKind.INVALID)
+            sources[version] = str(address)
+    return sources
 
 
 def trusted_interfaces(spec: NetworkSpec) -> tuple[str, ...]:
-    """The names are separated by colons. Raises DriverError(INVALID)."""
+    """Parse the option that lists trusted host interfaces, separated by colons. Raises DriverError(INVALID)."""
     names = tuple(filter(None, spec.options.get(_TRUSTED, "").split(":")))
     for name in names:
         if not _INTERFACE.fullmatch(name):
-            words = f"failed to parse {_TRUSTED} value: {name!r} is not the name of an interface"
-            raise DriverError("create", words, kind=ErrorKind.INVALID)
+            message = f"failed to parse {_TRUSTED} value: {name!r} is not the name of an interface"
+            raise DriverError("create", message, kind=ErrorKind.INVALID)
     return names
 
 
@@ -132,8 +131,11 @@ def _check_host_binding(spec: NetworkSpec) -> None:
 
 
 def gateway_mode(spec: NetworkSpec, version: int) -> str:
-    """Return `nat`, `nat-unprotected`, `routed`, or `isolated`: the host has no address on the bridge. Raises
-    DriverError for others."""
+    """Return `nat`, `nat-unprotected`, `routed`, or `isolated`, in which the host has no address on the bridge.
+
+    Raises:
+        DriverError: The option has another value.
+    """
     mode = spec.options.get(GATEWAY_MODES[version], "") or "nat"
     if mode not in ("nat", "nat-unprotected", ROUTED, "isolated"):
         raise DriverError("create", f"unknown gateway mode {mode}", kind=ErrorKind.INVALID)
@@ -145,12 +147,12 @@ def gateway_mode(spec: NetworkSpec, version: int) -> str:
 
 def host_addresses(spec: NetworkSpec) -> list[tuple[str, int]]:
     """Return (address, prefix length) of the host on the bridge: the gateways, unless the options say otherwise."""
-    found = []
+    addresses = []
     for subnet, gateway in zip(spec.subnets, spec.gateways, strict=False):
         inhibited = ":" not in subnet and _flag(spec, INHIBIT_IPV4, default=False)
         if gateway and not inhibited and gateway_mode(spec, 6 if ":" in subnet else 4) != "isolated":
-            found.append((gateway, int(subnet.partition("/")[2])))
-    return found
+            addresses.append((gateway, int(subnet.partition("/")[2])))
+    return addresses
 
 
 def _flag(spec: NetworkSpec, option: str, *, default: bool) -> bool:
@@ -170,7 +172,9 @@ class LinuxNetworks:
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         others = (driver.record for driver in kernel.link_drivers.values())
-        self.drivers: Mapping[str, NetworkDriver] = {each.name: each for each in (BRIDGE, HOST, NULL, OVERLAY, *others)}
+        self.drivers: Mapping[str, NetworkDriver] = {
+            record.name: record for record in (BRIDGE, HOST, NULL, OVERLAY, *others)
+        }
 
     async def prepare(self) -> None:
         """Write the rules that belong to no network. Idempotent."""
@@ -221,8 +225,6 @@ class LinuxNetworks:
         return await self._kernel.links.call(lambda: self._addresses_of(bridge))
 
     async def host_subnets(self) -> tuple[str, ...]:
-        """Return the destinations of the host's routes, without those of the engine; automatically selected subnets
-        must not overlap them."""
         if self._kernel.uplink is not None:  # only the event loop's thread is in the host's namespace
             with transport.open_socket(transport.ROUTE) as route:
                 return tuple(sorted(links.route_destinations(route)))
@@ -252,18 +254,18 @@ class LinuxNetworks:
 
     def _create(self, spec: NetworkSpec, rules: BridgeRules, mtu: int) -> None:
         route = self._kernel.route
-        found = links.find(route, rules.bridge)
-        made = found is None
+        bridge = links.find(route, rules.bridge)
+        is_new = bridge is None
         try:
-            if found is None:
-                found = self._make_bridge(spec, rules.bridge, mtu)
-            _assert_bridge(found)
-            self._own(spec, found)
-            self._configure(spec, found, mtu)
+            if bridge is None:
+                bridge = self._make_bridge(spec, rules.bridge, mtu)
+            _assert_bridge(bridge)
+            self._update_mark(spec, bridge)
+            self._configure(spec, bridge, mtu)
             self._kernel.firewall.add_network(rules)
-            self._kernel.monitor.bridges[rules.bridge] = found.index
+            self._kernel.monitor.bridges[rules.bridge] = bridge.index
         except (OSError, DriverError) as error:
-            if made:
+            if is_new:
                 self.delete_link(rules.bridge)
             if isinstance(error, DriverError):
                 raise
@@ -273,16 +275,17 @@ class LinuxNetworks:
         # The bridge gets its own address; otherwise it would have the lowest of its ports', which changes with the
         # containers.
         digits = spec.network_id if len(spec.network_id) != ID_LENGTH else f"{int(spec.network_id[-6:], 36):08x}"
-        mac_address = ":".join(("02", "42", *(digits[at : at + 2] for at in range(0, 8, 2))))
+        mac_address = ":".join(("02", "42", *(digits[offset : offset + 2] for offset in range(0, 8, 2))))
         marked = links.mark(name, marks.alias(spec.network_id, self._kernel.options.engine_id), mac_address)
         transport.transact(self._kernel.route, [links.new_bridge(name, mtu), marked])
-        found = links.find(self._kernel.route, name)
-        assert found is not None, "a bridge just made is there"
-        return found
+        bridge = links.find(self._kernel.route, name)
+        assert bridge is not None, "a bridge just made is there"
+        return bridge
 
-    def _own(self, spec: NetworkSpec, bridge: Link) -> None:
+    def _update_mark(self, spec: NetworkSpec, bridge: Link) -> None:
         """Correct the mark of a bridge to this network and this engine. Bridges of an administrator have none."""
-        mark, engine_id = marks.mark_of(bridge), self._kernel.options.engine_id
+        mark = marks.mark_of(bridge)
+        engine_id = self._kernel.options.engine_id
         if mark is None or mark == marks.Mark(spec.network_id, engine_id):
             return
         if mark.network_id != spec.network_id:
@@ -291,9 +294,13 @@ class LinuxNetworks:
         transport.transact(self._kernel.route, [renamed])
 
     def _take_over(self, bridge: Link, mark: marks.Mark) -> None:
-        """Remove the old addresses and rules of a bridge whose network is not in the log (a `docker0` from before the
-        data was lost). Raises DriverError if another engine uses it."""
-        if self._is_anothers(bridge, mark):
+        """Remove the addresses and rules of a bridge whose network is not in the log, such as `docker0` after data
+        loss.
+
+        Raises:
+            DriverError: Another engine uses the bridge.
+        """
+        if self._is_used_by_other_engine(bridge, mark):
             message = (
                 f"the bridge {bridge.name} belongs to another engine ({mark.engine_id}): "
                 "make a bridge for this one and name it with --bridge, or start it with --bridge=none"
@@ -311,8 +318,8 @@ class LinuxNetworks:
         if has_ipv6 and not self._kernel.ipv6:
             raise DriverError("create", "IPv6 is not available on this host", kind=ErrorKind.INVALID)
         if has_ipv6 and 0 < mtu < _IPV6_MTU_MIN:
-            words = f"an MTU of {mtu} is too small for IPv6, which needs {_IPV6_MTU_MIN}"
-            raise DriverError("create", words, kind=ErrorKind.INVALID)
+            message = f"an MTU of {mtu} is too small for IPv6, which needs {_IPV6_MTU_MIN}"
+            raise DriverError("create", message, kind=ErrorKind.INVALID)
         present = {address for address, _ in links.addresses_of(route, bridge.index, link_local=True)}
         namespaces.ensure_sysctls(self._settings(spec, bridge, has_ipv6=has_ipv6))
         requests = []
@@ -326,9 +333,12 @@ class LinuxNetworks:
             self._kernel.enable_ipv6_forwarding()
 
     def _settings(self, spec: NetworkSpec, bridge: Link, *, has_ipv6: bool) -> dict[str, str]:
-        """Return the sysctls of a bridge. route_localnet: DNAT sends 127.0.0.1 of the host to containers. Only the
-        engine's rules prevent containers from using the opposite way, so without rules it is off. accept_ra: a
-        container that advertises itself as a router must not become the host's (CVE-2020-13401)."""
+        """Return the sysctls of a bridge.
+
+        `route_localnet` lets DNAT send the host's 127.0.0.1 to containers. Only the engine's rules keep containers from
+        using the opposite direction, so it is off without a firewall. `accept_ra` is off, because a container that
+        advertises itself as a router must not become the host's (CVE-2020-13401).
+        """
         name = bridge.name.replace(".", "/")
         settings = {f"net.ipv4.conf.{name}.route_localnet": "1" if self._kernel.options.firewall else "0"}
         if spec.driver == OVERLAY.name:  # The host answers for none of its addresses there.
@@ -348,31 +358,33 @@ class LinuxNetworks:
             rules = BridgeRules(bridge=bridge_name(spec), subnets=spec.subnets)
         self._kernel.monitor.bridges.pop(rules.bridge, None)
         self._kernel.firewall.remove_network(rules)
-        found = links.find(self._kernel.route, rules.bridge)
-        if found is not None and marks.belongs_to(found, spec.network_id):
+        bridge = links.find(self._kernel.route, rules.bridge)
+        if bridge is not None and marks.belongs_to(bridge, spec.network_id):
             self.delete_link(rules.bridge)
-        elif found is not None and found.group == BRIDGE_GROUP and marks.mark_of(found) is None:
-            transport.transact(self._kernel.route, [links.set_group(found.index, 0)])
+        elif bridge is not None and bridge.group == BRIDGE_GROUP and marks.mark_of(bridge) is None:
+            transport.transact(self._kernel.route, [links.set_group(bridge.index, 0)])
 
     def delete_link(self, name: str) -> None:
-        """On the link thread. Idempotent."""
+        """Delete a link, if it exists. Call it on the link thread."""
         try:
             self._kernel.deletions.delete(name)
         except OSError as error:
             raise _failed("remove", f"cannot delete {name}", error) from error
 
     def _inventory(self) -> NetworkInventory:
-        found = links.all_links(self._kernel.route)
-        ours = {link.index: mark for link in found if (mark := self._own_mark(link)) is not None}
-        veths = {link.name for link in found if link.kind == "veth" and link.master in ours}
+        host_links = links.all_links(self._kernel.route)
+        own_bridges = {link.index: mark for link in host_links if (mark := self._own_mark(link)) is not None}
+        veths = {link.name for link in host_links if link.kind == "veth" and link.master in own_bridges}
         veths.update(self._kernel.firewall.linkers())
         return NetworkInventory(
-            bridges=tuple(sorted(short(mark.network_id) for mark in ours.values())),
+            bridges=tuple(sorted(short(mark.network_id) for mark in own_bridges.values())),
             veths=tuple(sorted(match[1] for veth in veths if (match := VETH.fullmatch(veth)))),
-            ports=tuple(sorted(each.port for each in self._kernel.firewall.published() if not each.routed)),
+            ports=tuple(
+                sorted(publication.port for publication in self._kernel.firewall.published() if not publication.routed)
+            ),
         )
 
-    def _is_anothers(self, bridge: Link, mark: marks.Mark) -> bool:
+    def _is_used_by_other_engine(self, bridge: Link, mark: marks.Mark) -> bool:
         """Whether another engine runs, or has left containers on its bridge."""
         if mark.engine_id == self._kernel.options.engine_id:
             return False
@@ -380,8 +392,7 @@ class LinuxNetworks:
         return ports or marks.is_alive(mark.engine_id)
 
     def _own_mark(self, link: Link) -> marks.Mark | None:
-        """Return the mark of a link that this engine created. A start writes the engine's id to the links that the log
-        knows."""
+        """Return the mark of a link if it is this engine's. At startup, all links that the log knows get this mark."""
         mark = marks.mark_of(link)
         return mark if mark is not None and mark.engine_id == self._kernel.options.engine_id else None
 
@@ -391,27 +402,27 @@ class LinuxNetworks:
         self.delete_link(name)
 
     def _addresses_of(self, bridge: str) -> tuple[str, ...] | None:
-        found = links.find(self._kernel.route, bridge)
-        if found is None:
+        link = links.find(self._kernel.route, bridge)
+        if link is None:
             return None
-        addresses = links.addresses_of(self._kernel.route, found.index, link_local=True)
+        addresses = links.addresses_of(self._kernel.route, link.index, link_local=True)
         # The one that the kernel gives comes last, so that fe80::1 stays the gateway once the bridge has both.
-        addresses.sort(key=lambda each: len(each[0]) if each[0].startswith("fe80::") else 0)
+        addresses.sort(key=lambda entry: len(entry[0]) if entry[0].startswith("fe80::") else 0)
         return tuple(f"{address}/{length}" for address, length in addresses)
 
     def _host_subnets(self) -> tuple[str, ...]:
-        ours: set[str] = set()
+        own_subnets: set[str] = set()
         addresses = links.all_addresses(self._kernel.route)
         for link in links.bridges(self._kernel.route):
             mark = marks.mark_of(link)
             if mark is None:
                 continue
             # This engine takes over the default bridge of an engine that no longer exists.
-            inherited = link.name == _DEFAULT_NETWORK_BRIDGE and not self._is_anothers(link, mark)
+            inherited = link.name == _DEFAULT_NETWORK_BRIDGE and not self._is_used_by_other_engine(link, mark)
             if inherited or self._own_mark(link) is not None:
                 for address, length in addresses.get(link.index, ()):
-                    ours.add(str(ipaddress.ip_interface(f"{address}/{length}").network))
-        return tuple(sorted(set(links.route_destinations(self._kernel.route)) - ours))
+                    own_subnets.add(str(ipaddress.ip_interface(f"{address}/{length}").network))
+        return tuple(sorted(set(links.route_destinations(self._kernel.route)) - own_subnets))
 
 
 def _assert_bridge(link: Link) -> None:
@@ -420,8 +431,8 @@ def _assert_bridge(link: Link) -> None:
         raise DriverError("create", message, kind=ErrorKind.FORBIDDEN)
 
 
-def _failed(operation: str, what: str, error: OSError) -> DriverError:
+def _failed(operation: str, message: str, error: OSError) -> DriverError:
     reason = os.strerror(error.errno).lower() if error.errno else str(error)
     if error.errno == errno.EOPNOTSUPP:
         reason = "this kernel has no bridges: load them with `modprobe bridge`"
-    return DriverError(operation, f"{what}: {reason}", errno=error.errno or 0, retriable=error.errno == errno.EBUSY)
+    return DriverError(operation, f"{message}: {reason}", errno=error.errno or 0, retriable=error.errno == errno.EBUSY)

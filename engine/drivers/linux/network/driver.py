@@ -12,9 +12,9 @@ from engine.drivers.interfaces.runtime import ConfirmPid
 from engine.drivers.linux.network.bridge import LinuxNetworks
 from engine.drivers.linux.network.dns.resolver import LinuxResolver
 from engine.drivers.linux.network.inspector import LinuxNetworkInspector
+from engine.drivers.linux.network.kernel import Kernel, NetworkingOptions
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
-from engine.drivers.linux.network.state import Kernel, NetworkingOptions
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 
 if TYPE_CHECKING:
@@ -25,8 +25,15 @@ _DEFAULTS = NetworkingOptions()
 
 
 class LinuxNetworking:
-    """Implements the network's ports with one kernel. No I/O before `run`. drivers: the available ones, besides
-    bridge. uplink: of a rootless engine. exec_root: where the resolver process has its socket."""
+    """Implements the network interfaces on shared kernel resources. Does no I/O before `run`.
+
+    Args:
+        exec_root: Where the resolver process has its socket.
+        options: The daemon's network settings.
+        drivers: The available network drivers besides bridge.
+        uplink: The connection of a rootless engine to the host's network.
+        confirm_pid: See `LinuxSandboxes`.
+    """
 
     def __init__(
         self,
@@ -43,14 +50,17 @@ class LinuxNetworking:
         self.inspector = LinuxNetworkInspector(self._kernel, self.networks, self.sandboxes)
 
     def overlays(self) -> Overlays:
-        """Load the part that only a node of a cluster needs. Call it once."""
+        """Load the driver that only a swarm node needs. Call it once."""
         from engine.drivers.linux.network.overlay.overlays import LinuxOverlays
 
         return LinuxOverlays(self._kernel)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled: `await nursery.start(networking.run)`. At the end, sockets, relays and pooled namespaces
-        are released; bridges, veths and elements stay, because containers continue."""
+        """Run until cancelled: `await nursery.start(networking.run)`.
+
+        Sockets, relays and pooled namespaces are released at the end. Bridges, veths and firewall elements stay,
+        because containers keep running.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._kernel.run)

@@ -25,13 +25,13 @@ from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, rules_of
 from engine.drivers.linux.network.firewall import host_firewall
 from engine.drivers.linux.network.firewall.drift import TABLE_PART
 from engine.drivers.linux.network.firewall.libnftables import Nftables
-from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
+from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.netlink.links import Link
 from engine.drivers.linux.network.sandbox.joining import attachment, is_bridged, publications_of, veth_name
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
-from engine.drivers.linux.network.state import Kernel
 from engine.errors import DriverError, ErrorKind
 
 BRIDGE, ADDRESS, VETH_PAIR, PORT = "bridge", "bridge address", "veth", "published port"
@@ -41,7 +41,7 @@ POLL_S = 5.0
 
 
 class LinuxNetworkInspector:
-    """See engine/drivers/interfaces/drift.py, WatchingInspector."""
+    """Implements `WatchingInspector` for networks."""
 
     def __init__(self, kernel: Kernel, driver: LinuxNetworks, sandboxes: LinuxSandboxes) -> None:
         self._kernel = kernel
@@ -50,19 +50,19 @@ class LinuxNetworkInspector:
 
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         kernel = self._kernel
-        own = await kernel.links.call(lambda: self._look(ledger))
-        return own + await kernel.host.call(lambda: kernel.host_firewall.inspect(_rules(ledger.networks)))
+        differences = await kernel.links.call(lambda: self._inspect(ledger))
+        return differences + await kernel.host.call(lambda: kernel.host_firewall.inspect(_rules(ledger.networks)))
 
     async def wait_for_change(self) -> None:
         with trio.move_on_after(POLL_S if self._kernel.host_firewall.needs_polling else math.inf):
             await self._kernel.monitor.wait_for_change(self._sandboxes.joined_veths)
 
-    def _look(self, ledger: Ledger) -> list[Difference]:
-        found = {link.name: link for link in links.all_links(self._kernel.route)}
+    def _inspect(self, ledger: Ledger) -> list[Difference]:
+        by_name = {link.name: link for link in links.all_links(self._kernel.route)}
         return [
-            *self._bridges(ledger, found),
-            *self._routes(ledger, found),
-            *self._veths(ledger, found),
+            *self._bridges(ledger, by_name),
+            *self._routes(ledger, by_name),
+            *self._veths(ledger, by_name),
             *self._kernel.firewall.inspect(_rules(ledger.networks), _rules(ledger.changing)),
             *(self._ports(ledger) if self._kernel.options.firewall else ()),
             *self._swarm_tables(),
@@ -72,8 +72,10 @@ class LinuxNetworkInspector:
         """Their rules are not compared: the monitor knows whether another program has changed them."""
         changed = self._kernel.swarm_tables.keys() & self._kernel.monitor.changed_tables.copy()
         self._kernel.monitor.changed_tables.intersection_update(changed)
-        words = "another program has changed or deleted it"
-        return [_difference(SWARM_TABLE, Deviation.WRONG, " ".join(table), words=words) for table in sorted(changed)]
+        message = "another program has changed or deleted it"
+        return [
+            _difference(SWARM_TABLE, Deviation.WRONG, " ".join(table), message=message) for table in sorted(changed)
+        ]
 
     def _restore_swarm_table(self, subject: str) -> None:
         family, name = subject.split()
@@ -82,35 +84,35 @@ class LinuxNetworkInspector:
                 nft.apply(text)
         self._kernel.monitor.changed_tables.discard((family, name))
 
-    def _bridges(self, ledger: Ledger, found: dict[str, Link]) -> list[Difference]:
+    def _bridges(self, ledger: Ledger, by_name: dict[str, Link]) -> list[Difference]:
         differences: list[Difference] = []
         addresses = links.all_addresses(self._kernel.route, link_local=True)
         for spec in _bridged(ledger.networks):
             name = networks.bridge_name(spec)
-            link = found.get(name)
+            link = by_name.get(name)
             if link is None:
                 differences.append(_difference(BRIDGE, Deviation.MISSING, name, spec.network_id))
             elif link.kind != "bridge" or not link.up:
-                words = "it is down" if link.kind == "bridge" else "it is no bridge"
-                differences.append(_difference(BRIDGE, Deviation.WRONG, name, spec.network_id, words))
+                message = "it is down" if link.kind == "bridge" else "it is no bridge"
+                differences.append(_difference(BRIDGE, Deviation.WRONG, name, spec.network_id, message))
             else:
-                have = {address for address, _ in addresses.get(link.index, ())}
+                present = {address for address, _ in addresses.get(link.index, ())}
                 differences += [
                     _difference(ADDRESS, Deviation.MISSING, f"{name} {address}", spec.network_id)
                     for address, _ in networks.host_addresses(spec)
-                    if str(ipaddress.ip_address(address)) not in have
+                    if str(ipaddress.ip_address(address)) not in present
                 ]
-        known = {spec.network_id for spec in (*ledger.networks, *ledger.changing)}
-        for link in self._own(found):
+        network_ids = {spec.network_id for spec in (*ledger.networks, *ledger.changing)}
+        for link in self._own_links(by_name):
             mark = marks.mark_of(link)
-            if mark is not None and mark.network_id not in known:
+            if mark is not None and mark.network_id not in network_ids:
                 kind = BRIDGE if link.kind == "bridge" else PARENT_LINK
                 differences.append(_difference(kind, Deviation.STRAY, link.name))
         return differences
 
-    def _routes(self, ledger: Ledger, found: dict[str, Link]) -> list[Difference]:
+    def _routes(self, ledger: Ledger, by_name: dict[str, Link]) -> list[Difference]:
         """Check the IPv4 routes that the kernel adds with a bridge's addresses. A bridge in a VRF has its own table."""
-        bridges = {link.name: link for link in self._own(found) if link.up and not link.master}
+        bridges = {link.name: link for link in self._own_links(by_name) if link.up and not link.master}
         destinations = set(links.route_destinations(self._kernel.route))
         differences = []
         for spec in _bridged(ledger.networks):
@@ -124,63 +126,68 @@ class LinuxNetworkInspector:
                     differences.append(_difference(ROUTE, Deviation.MISSING, subject, spec.network_id))
         return differences
 
-    def _own(self, found: dict[str, Link]) -> list[Link]:
-        """Return the links that this engine created for networks. All others belong to somebody else, whatever their
-        name."""
+    def _own_links(self, by_name: dict[str, Link]) -> list[Link]:
+        """Return the links with this engine's mark. All others belong to somebody else, whatever their names."""
         engine_id = self._kernel.options.engine_id
-        return [link for link in found.values() if (mark := marks.mark_of(link)) and mark.engine_id == engine_id]
+        return [link for link in by_name.values() if (mark := marks.mark_of(link)) and mark.engine_id == engine_id]
 
-    def _veths(self, ledger: Ledger, found: dict[str, Link]) -> list[Difference]:
+    def _veths(self, ledger: Ledger, by_name: dict[str, Link]) -> list[Difference]:
         differences: list[Difference] = []
         for endpoint in _bridged_endpoints(ledger):
-            owner, name = endpoint.container_id, veth_name(endpoint.join.endpoint.endpoint_id)
-            bridge, veth = found.get(networks.bridge_name(endpoint.join.network)), found.get(name)
+            owner = endpoint.container_id
+            name = veth_name(endpoint.join.endpoint.endpoint_id)
+            bridge = by_name.get(networks.bridge_name(endpoint.join.network))
+            veth = by_name.get(name)
             if veth is None:
                 differences.append(_difference(VETH_PAIR, Deviation.MISSING, name, owner))
             elif bridge is None or veth.master != bridge.index or not veth.up:
-                words = "it is down or not on its bridge"
-                differences.append(_difference(VETH_PAIR, Deviation.WRONG, name, owner, words))
-        ours = {link.index for link in self._own(found)}
-        known = {veth_name(endpoint_id) for endpoint_id in ledger.leased}
-        for link in found.values():
-            strange = link.kind == "veth" and link.master in ours and link.name not in known
-            if strange and VETH.fullmatch(link.name):
+                message = "it is down or not on its bridge"
+                differences.append(_difference(VETH_PAIR, Deviation.WRONG, name, owner, message))
+        own_bridges = {link.index for link in self._own_links(by_name)}
+        leased_veths = {veth_name(endpoint_id) for endpoint_id in ledger.leased}
+        for link in by_name.values():
+            is_unknown = link.kind == "veth" and link.master in own_bridges and link.name not in leased_veths
+            if is_unknown and VETH.fullmatch(link.name):
                 differences.append(_difference(VETH_PAIR, Deviation.STRAY, link.name))
         linkers = self._kernel.firewall.linkers()
         for endpoint in _bridged_endpoints(ledger):
             name = veth_name(endpoint.join.endpoint.endpoint_id)
             if endpoint.join.openings and self._kernel.options.firewall and name not in linkers:
                 differences.append(_difference(OPENING, Deviation.MISSING, name, endpoint.container_id))
-        return differences + [_difference(OPENING, Deviation.STRAY, veth) for veth in linkers if veth not in known]
+        return differences + [
+            _difference(OPENING, Deviation.STRAY, veth) for veth in linkers if veth not in leased_veths
+        ]
 
     def _ports(self, ledger: Ledger) -> list[Difference]:
         """The kernel identifies a port by its host side; the target is not part of the key."""
-        wanted = {each.place: (each, owner) for each, owner in _publications(ledger, self._kernel.options.policy)}
-        found = {each.place: each for each in self._kernel.firewall.published()}
+        required = {
+            element.place: (element, owner) for element, owner in _publications(ledger, self._kernel.options.policy)
+        }
+        actual = {element.place: element for element in self._kernel.firewall.published()}
         # A container that is starting or ending may have the ports that the log holds for it.
-        resting = {port for endpoint in _bridged_endpoints(ledger) for port in endpoint.join.ports}
-        allowed = {Publication(port=port, address="").place for port in ledger.ports - resting}
+        settled = {port for endpoint in _bridged_endpoints(ledger) for port in endpoint.join.ports}
+        allowed = {Publication(port=port, address="").place for port in ledger.ports - settled}
         differences = []
-        for place, (publication, owner) in wanted.items():
-            there = found.get(place)
-            if there is None:
+        for place, (publication, owner) in required.items():
+            existing = actual.get(place)
+            if existing is None:
                 differences.append(_difference(PORT, Deviation.MISSING, place, owner, publication.target))
-            elif there.target != publication.target:
-                words = f"it leads to {there.target} instead of {publication.target}"
-                differences.append(_difference(PORT, Deviation.WRONG, place, owner, words))
-        for place, publication in found.items():
-            if place not in wanted and place not in allowed:
-                words = f"it leads to {publication.target}" if publication.target else ""
-                differences.append(_difference(PORT, Deviation.STRAY, place, words=words))
+            elif existing.target != publication.target:
+                message = f"it leads to {existing.target} instead of {publication.target}"
+                differences.append(_difference(PORT, Deviation.WRONG, place, owner, message))
+        for place, publication in actual.items():
+            if place not in required and place not in allowed:
+                message = f"it leads to {publication.target}" if publication.target else ""
+                differences.append(_difference(PORT, Deviation.STRAY, place, message=message))
         return differences
 
     async def repair(self, difference: Difference, ledger: Ledger) -> None:
         stray = difference.deviation is Deviation.STRAY
         if difference.kind in (BRIDGE, ADDRESS) and not stray:
-            spec = next(each for each in ledger.networks if each.network_id == difference.owner)
+            spec = next(network for network in ledger.networks if network.network_id == difference.owner)
             await self._networks.create(spec)
         elif difference.kind == VETH_PAIR and not stray:
-            await self._mend_veth(difference, ledger)
+            await self._repair_veth(difference, ledger)
         elif difference.kind == OPENING and not stray:
             for endpoint in ledger.endpoints:
                 if veth_name(endpoint.join.endpoint.endpoint_id) == difference.subject:
@@ -188,13 +195,13 @@ class LinuxNetworkInspector:
         elif difference.kind in host_firewall.KINDS:
             await self._kernel.host.call(lambda: self._kernel.host_firewall.repair(difference))
         else:
-            await self._kernel.links.call(lambda: self._mend(difference, ledger))
+            await self._kernel.links.call(lambda: self._repair(difference, ledger))
 
-    async def _mend_veth(self, difference: Difference, ledger: Ledger) -> None:
+    async def _repair_veth(self, difference: Difference, ledger: Ledger) -> None:
         endpoint = next(
-            each
-            for each in ledger.endpoints
-            if each.container_id == difference.owner and veth_name(each.join.endpoint.endpoint_id) == difference.subject
+            live
+            for live in ledger.endpoints
+            if live.container_id == difference.owner and veth_name(live.join.endpoint.endpoint_id) == difference.subject
         )
         if difference.deviation is Deviation.WRONG:
             await self._kernel.links.call(lambda: self._attach(endpoint))
@@ -221,7 +228,7 @@ class LinuxNetworkInspector:
             raise DriverError("mend", f"{veth_name(join.endpoint.endpoint_id)} is gone", kind=ErrorKind.NOT_FOUND)
         transport.transact(route, attachment(join, veth.index, bridge.index))
 
-    def _mend(self, difference: Difference, ledger: Ledger) -> None:
+    def _repair(self, difference: Difference, ledger: Ledger) -> None:
         """On the link thread: repairs that need no method of networks or sandboxes."""
         match difference.kind:
             case "bridge":
@@ -235,16 +242,16 @@ class LinuxNetworkInspector:
             case "link opening":
                 self._kernel.firewall.close_between(difference.subject)
             case "published port" if difference.deviation is Deviation.STRAY:
-                found = self._kernel.firewall.published()
-                stray = [each for each in found if each.place == difference.subject]
+                published = self._kernel.firewall.published()
+                stray = [publication for publication in published if publication.place == difference.subject]
                 self._kernel.firewall.withdraw(stray)
             case "published port":
-                wanted = [
-                    each
-                    for each, _ in _publications(ledger, self._kernel.options.policy)
-                    if each.place == difference.subject
+                required = [
+                    publication
+                    for publication, _ in _publications(ledger, self._kernel.options.policy)
+                    if publication.place == difference.subject
                 ]
-                self._kernel.firewall.publish(wanted)
+                self._kernel.firewall.publish(required)
             case "swarm firewall table":
                 self._restore_swarm_table(difference.subject)
             case _:
@@ -255,8 +262,8 @@ class LinuxNetworkInspector:
                     )
 
 
-def _difference(kind: str, deviation: Deviation, subject: str, owner: str = "", words: str = "") -> Difference:
-    return Difference(kind=kind, deviation=deviation, subject=subject, owner=owner, words=words)
+def _difference(kind: str, deviation: Deviation, subject: str, owner: str = "", message: str = "") -> Difference:
+    return Difference(kind=kind, deviation=deviation, subject=subject, owner=owner, words=message)
 
 
 def _bridged(specs: Sequence[NetworkSpec]) -> list[NetworkSpec]:
@@ -265,7 +272,7 @@ def _bridged(specs: Sequence[NetworkSpec]) -> list[NetworkSpec]:
 
 def _bridged_endpoints(ledger: Ledger) -> list[LiveEndpoint]:
     """Return endpoints of existing processes. The log may not have the exit of others yet, whose namespace is gone."""
-    return [each for each in ledger.endpoints if is_bridged(each.join) and os.path.exists(f"/proc/{each.pid}/ns/net")]
+    return [live for live in ledger.endpoints if is_bridged(live.join) and os.path.exists(f"/proc/{live.pid}/ns/net")]
 
 
 def _rules(specs: Sequence[NetworkSpec]) -> list[BridgeRules]:
@@ -273,4 +280,8 @@ def _rules(specs: Sequence[NetworkSpec]) -> list[BridgeRules]:
 
 
 def _publications(ledger: Ledger, policy: Policy) -> list[tuple[Publication, str]]:
-    return [(each, it.container_id) for it in _bridged_endpoints(ledger) for each in publications_of(it.join, policy)]
+    return [
+        (publication, live.container_id)
+        for live in _bridged_endpoints(ledger)
+        for publication in publications_of(live.join, policy)
+    ]

@@ -17,10 +17,13 @@ _FLAGS = {"bridge": 0, "private": 1, "vepa": 2}
 
 
 class Ipvlan(ParentInterfaceDriver):
+    """Creates ipvlan links."""
+
     record = IPVLAN
 
     def data(self, spec: NetworkSpec) -> Attributes:
-        mode, flag = spec.options.get(MODE, "") or "l2", spec.options.get(FLAG, "") or "bridge"
+        mode = spec.options.get(MODE, "") or "l2"
+        flag = spec.options.get(FLAG, "") or "bridge"
         if mode not in _MODES:
             raise _invalid(f"requested ipvlan mode '{mode}' is not valid, 'l2' mode is the ipvlan driver default")
         if flag not in _FLAGS:
@@ -28,5 +31,5 @@ class Ipvlan(ParentInterfaceDriver):
         return [("IFLA_IPVLAN_MODE", _MODES[mode]), ("IFLA_IPVLAN_FLAGS", _FLAGS[flag])]
 
 
-def _invalid(words: str) -> DriverError:
-    return DriverError("create", words, kind=ErrorKind.INVALID)
+def _invalid(message: str) -> DriverError:
+    return DriverError("create", message, kind=ErrorKind.INVALID)

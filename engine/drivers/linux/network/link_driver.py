@@ -10,8 +10,11 @@ from engine.drivers.interfaces.network import Join, NetworkSpec
 
 
 class LinkDriver(Protocol):
-    """Creates the interfaces of containers in their own namespaces. Addresses, routes and names are set afterwards, as
-    on any network. All methods run on the link thread. route: a routing socket of the host."""
+    """Creates the interfaces of containers directly in their namespaces.
+
+    Addresses, routes and names are set afterwards, as on any network. All methods run on the link thread, and `route`
+    is a routing socket of the host.
+    """
 
     @property
     def record(self) -> NetworkDriver: ...
@@ -25,6 +28,8 @@ class LinkDriver(Protocol):
         ...
 
     def connect(self, route: socket.socket, join: Join, netns_fd: int, inside: socket.socket) -> int:
-        """Create the endpoint's link in the namespace, still down. Return its index there. inside: a routing socket
-        there. Raises DriverError, OSError."""
+        """Create the endpoint's link in the namespace, still down, and return its index there.
+
+        `inside` is a routing socket of that namespace. Raises DriverError or OSError.
+        """
         ...

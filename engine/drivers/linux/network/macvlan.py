@@ -16,11 +16,13 @@ _MODES = ("private", "vepa", "bridge", "passthru")
 
 
 class Macvlan(ParentInterfaceDriver):
+    """Creates macvlan links."""
+
     record = MACVLAN
 
     def data(self, spec: NetworkSpec) -> Attributes:
         mode = spec.options.get(MODE, "") or "bridge"
         if mode not in _MODES:
-            words = f"requested macvlan mode '{mode}' is not valid, 'bridge' mode is the macvlan driver default"
-            raise DriverError("create", words, kind=ErrorKind.INVALID)
+            message = f"requested macvlan mode '{mode}' is not valid, 'bridge' mode is the macvlan driver default"
+            raise DriverError("create", message, kind=ErrorKind.INVALID)
         return [("IFLA_MACVLAN_MODE", mode)]

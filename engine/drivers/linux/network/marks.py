@@ -48,8 +48,11 @@ def belongs_to(link: Link, network_id: NetworkID) -> bool:
 
 
 def announce(engine_id: str) -> socket.socket:
-    """Announce this engine to the others in the calling thread's network namespace, until the socket is closed. Raises
-    DriverError(CONFLICT) if one with the same id runs."""
+    """Announce this engine to the others in the calling thread's network namespace, until the socket is closed.
+
+    Raises:
+        DriverError: CONFLICT if an engine with the same id is running.
+    """
     deadline = time.monotonic() + ENDING_S
     while True:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -60,13 +63,13 @@ def announce(engine_id: str) -> socket.socket:
             if error.errno != errno.EADDRINUSE:
                 raise
             if time.monotonic() > deadline:
-                raise _twice(engine_id) from error
+                raise _duplicate_engine_error(engine_id) from error
             time.sleep(BETWEEN_TRIES_S)
         else:
             return sock
 
 
-def _twice(engine_id: str) -> DriverError:
+def _duplicate_engine_error(engine_id: str) -> DriverError:
     message = (
         f"another engine with the id {engine_id} is running: if this data root is a copy of its data root, delete the "
         "file engine-id in it"

@@ -56,7 +56,7 @@ class NamespaceThread:
         self._thread: threading.Thread | None = None
 
     def start(self, netns_fd: int = -1) -> None:
-        """Start the thread. netns_fd: its home, which it closes at its end; by default the caller's namespace."""
+        """Start the thread in the namespace `netns_fd`, which it closes at its end; by default in the caller's."""
         self._thread = threading.Thread(target=self._work, args=(netns_fd,), name=self.name, daemon=True)
         self._thread.start()
 
@@ -68,8 +68,10 @@ class NamespaceThread:
             self._thread = None
 
     async def call(self, function: Callable[[], T], *, netns_fd: int = -1) -> T:
-        """Run `function` on the thread, in the given namespace. It cannot be cancelled once it is queued: a job takes
-        milliseconds, and half a job would leave half an endpoint."""
+        """Run `function` on the thread, in the given namespace.
+
+        It cannot be cancelled once it is queued: a job takes milliseconds, and half a job would leave half an endpoint.
+        """
         if self._thread is None:
             raise RuntimeError(f"{self.name} is not running")
         job = _Job(function, netns_fd)
@@ -155,28 +157,32 @@ class ReadySandbox:
 
 
 class Owner(msgspec.Struct, frozen=True, kw_only=True):
-    """The user namespace to which a network namespace belongs: the engine's own, a new one with a mapping, or that of
-    the process `beside`."""
+    """The user namespace to which a network namespace belongs; by default the engine's.
+
+    Attributes:
+        id_map: Create a new one with this mapping.
+        pid: Use the one of this process.
+    """
 
     id_map: IdMap | None = None
-    beside: int = 0
+    pid: int = 0
 
     def new_namespace(self) -> int:
-        if self.beside:
-            return user_namespaces.network_namespace_beside(self.beside)
-        assert self.id_map is not None, "the engine's own are made otherwise"
+        if self.pid:
+            return user_namespaces.network_namespace_beside(self.pid)
+        assert self.id_map is not None, "the engine's own namespaces are created with unshare"
         return user_namespaces.new_network_namespace(self.id_map)
 
 
-OURS = Owner()
+ENGINE_OWNER = Owner()
 
 
-def make_sandbox(sysctls: Mapping[str, str], owner: Owner = OURS) -> ReadySandbox:
+def make_sandbox(sysctls: Mapping[str, str], owner: Owner = ENGINE_OWNER) -> ReadySandbox:
     """Create a namespace with lo up and `sysctls` written. Runs on a NamespaceThread, at home before and after."""
     home = open_current()
     netns_fd = -1
     try:
-        if owner == OURS:
+        if owner == ENGINE_OWNER:
             _unshare()
             netns_fd = open_current()
         else:
@@ -233,13 +239,13 @@ class SandboxPool:
         self._size = size
         self._sysctls = dict(sysctls)
         self._ready: collections.deque[ReadySandbox] = collections.deque()
-        self._wanted, self._joined = trio.Event(), trio.Event()
+        self._taken, self._joined = trio.Event(), trio.Event()
 
-    async def take(self, owner: Owner = OURS) -> ReadySandbox:
+    async def take(self, owner: Owner = ENGINE_OWNER) -> ReadySandbox:
         """Return a prepared sandbox, or a new one if the pool is empty or its namespaces belong to another user."""
         if owner != self._owner:
             return await self._thread.call(lambda: make_sandbox(self._sysctls, owner))
-        self._wanted.set()
+        self._taken.set()
         if self._ready:
             return self._ready.popleft()
         return await self._make()
@@ -259,8 +265,8 @@ class SandboxPool:
             while True:
                 while len(self._ready) < self._size:
                     self._ready.append(await self._make())
-                self._wanted, self._joined = trio.Event(), trio.Event()
-                await self._wanted.wait()
+                self._taken, self._joined = trio.Event(), trio.Event()
+                await self._taken.wait()
                 # A container start follows. Creating the next namespace now would compete with it for the RTNL lock and
                 # the interpreter (3.0 ms per join instead of 2.1).
                 with trio.move_on_after(_REFILL_DELAY_S):

@@ -27,12 +27,18 @@ from engine.errors import DriverError, ErrorKind
 
 PARENT = "parent"
 _VLAN_MAX = 4094
-_NOBODY = 0x7FFFFFF0
+_NO_SUCH_INDEX = 0x7FFFFFF0
 """An index that no link has."""
 
 
 class Parent(msgspec.Struct, frozen=True, kw_only=True):
-    """name: of the interface. under: the one on which it is VLAN `vlan`, "" for none. dummy: a dummy interface."""
+    """The host interface on which a network's links are created.
+
+    Attributes:
+        under: If it is a VLAN, the interface that carries it; otherwise "".
+        vlan: The VLAN id.
+        dummy: Whether it is a dummy interface.
+    """
 
     name: str
     under: str = ""
@@ -41,7 +47,7 @@ class Parent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ParentInterfaceDriver(ABC):
-    """See link_driver.py, LinkDriver. The name in `record` is also the kernel's name of this kind of link."""
+    """The base of macvlan's and ipvlan's `LinkDriver`. The name in `record` is also the kernel's kind of link."""
 
     record: NetworkDriver
 
@@ -65,25 +71,26 @@ class ParentInterfaceDriver(ABC):
 
     def create(self, route: socket.socket, spec: NetworkSpec, engine_id: str) -> None:
         """Create the parent if necessary, all or nothing. Raises DriverError."""
-        self._assert_known(route, self.data(spec))
+        self._assert_supported(route, self.data(spec))
         parent = self.parent_of(spec)
-        found = links.find(route, parent.name)
-        if found is None:
-            found = self._make(route, marks.alias(spec.network_id, engine_id), parent)
-        if not found.up and marks.belongs_to(found, spec.network_id):
-            transport.transact(route, [links.set_up(found.index)])
+        link = links.find(route, parent.name)
+        if link is None:
+            link = self._make(route, marks.alias(spec.network_id, engine_id), parent)
+        if not link.up and marks.belongs_to(link, spec.network_id):
+            transport.transact(route, [links.set_up(link.index)])
 
-    def _assert_known(self, route: socket.socket, data: Attributes) -> None:
-        """A kernel that supports this kind of link refuses one without a parent for that reason; other kernels refuse
-        it earlier."""
-        with open("/proc/thread-self/ns/net") as here:
+    def _assert_supported(self, route: socket.socket, data: Attributes) -> None:
+        """Probe for this kind of link by requesting one without a parent: only kernels that lack it say EOPNOTSUPP."""
+        with open("/proc/thread-self/ns/net") as netns:
             try:
                 transport.transact(
-                    route, [links.new_sublink("ishmael-probe", _NOBODY, self.record.name, data, here.fileno())]
+                    route, [links.new_sublink("ishmael-probe", _NO_SUCH_INDEX, self.record.name, data, netns.fileno())]
                 )
             except OSError as error:
                 if error.errno == errno.EOPNOTSUPP:
-                    raise refused("failed to create the network", f"{self.record.name} interfaces", error) from error
+                    raise _creation_failed(
+                        "failed to create the network", f"{self.record.name} interfaces", error
+                    ) from error
 
     def _make(self, route: socket.socket, alias: str, parent: Parent) -> Link:
         if parent.dummy:
@@ -100,44 +107,45 @@ class ParentInterfaceDriver(ABC):
         try:
             transport.transact(route, [request, links.mark(parent.name, alias)])
         except OSError as error:
-            what = "dummy interfaces" if parent.dummy else "VLAN interfaces"
-            raise refused(f"failed to create the {self.record.name} parent {parent.name}", what, error) from error
-        found = links.find(route, parent.name)
-        assert found is not None, "a link just made is there"
-        return found
+            link_kind = "dummy interfaces" if parent.dummy else "VLAN interfaces"
+            raise _creation_failed(
+                f"failed to create the {self.record.name} parent {parent.name}", link_kind, error
+            ) from error
+        link = links.find(route, parent.name)
+        assert link is not None, "a link just made is there"
+        return link
 
     def remove(self, route: socket.socket, spec: NetworkSpec) -> None:
         """Delete the parent if the network created it. Idempotent."""
-        found = links.find(route, self.parent_of(spec).name)
-        if found is not None and marks.belongs_to(found, spec.network_id):
-            transport.transact(route, [links.delete_link_at(found.index)])
+        link = links.find(route, self.parent_of(spec).name)
+        if link is not None and marks.belongs_to(link, spec.network_id):
+            transport.transact(route, [links.delete_link_at(link.index)])
 
     def connect(self, route: socket.socket, join: Join, netns_fd: int, inside: socket.socket) -> int:
-        """Create the endpoint's link in the namespace, still down. Return its index there. Raises DriverError,
-        OSError."""
         parent = links.find(route, self.parent_of(join.network).name)
         if parent is None:
-            words = f"network {join.network.network_id} has no parent interface"
-            raise DriverError("join", words, kind=ErrorKind.NOT_FOUND)
-        made = links.new_sublink(join.interface, parent.index, self.record.name, self.data(join.network), netns_fd)
+            message = f"network {join.network.network_id} has no parent interface"
+            raise DriverError("join", message, kind=ErrorKind.NOT_FOUND)
+        request = links.new_sublink(join.interface, parent.index, self.record.name, self.data(join.network), netns_fd)
         try:
-            transport.transact(route, [made])
+            transport.transact(route, [request])
         except OSError as error:
-            what = f"{self.record.name} interfaces"
-            raise refused(f"failed to create the {self.record.name} port on {parent.name}", what, error) from error
-        found = links.find(inside, join.interface)
-        assert found is not None, "a link just made is there"
-        return found.index
+            link_kind = f"{self.record.name} interfaces"
+            raise _creation_failed(
+                f"failed to create the {self.record.name} port on {parent.name}", link_kind, error
+            ) from error
+        link = links.find(inside, join.interface)
+        assert link is not None, "a link just made is there"
+        return link.index
 
 
-def refused(words: str, what: str, error: OSError) -> DriverError:
-    """what: the kind of interfaces, for the error of a kernel that does not support it."""
+def _creation_failed(action: str, link_kind: str, error: OSError) -> DriverError:
     if error.errno == errno.EOPNOTSUPP:
-        message = f"{words}: this kernel has no {what}"
+        message = f"{action}: this kernel has no {link_kind}"
         return DriverError("create", message, kind=ErrorKind.NOT_IMPLEMENTED, errno=errno.EOPNOTSUPP)
     reason = os.strerror(error.errno).lower() if error.errno else str(error)
-    return DriverError("create", f"{words}: {reason}", errno=error.errno or 0)
+    return DriverError("create", f"{action}: {reason}", errno=error.errno or 0)
 
 
-def _invalid(words: str) -> DriverError:
-    return DriverError("create", words, kind=ErrorKind.INVALID)
+def _invalid(message: str) -> DriverError:
+    return DriverError("create", message, kind=ErrorKind.INVALID)

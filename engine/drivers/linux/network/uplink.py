@@ -32,20 +32,23 @@ ARGUMENTS = {
     "--no-map-gw -t none -u none -T none -U none --netns NAMESPACE",
 }
 """In the order of preference: slirp4netns also starts on a host that has no route yet."""
-READY_S, LOOK_S = 10.0, 0.01
-AGAIN_S_MIN, AGAIN_S_MAX = 0.1, 30.0
+READY_S, POLL_S = 10.0, 0.01
+RESTART_DELAY_S_MIN, RESTART_DELAY_S_MAX = 0.1, 30.0
 
 
 class Uplink:
-    """program: a key of ARGUMENTS, or "" for the first that is installed."""
+    """The namespace and its program, which is a key of ARGUMENTS, or "" for the first that is installed."""
 
     def __init__(self, exec_root: str, program: str) -> None:
-        self._path, self._log = f"{exec_root}/network", Path(exec_root, "uplink.log")
-        self._wanted = [program] if program else list(ARGUMENTS)
+        self._path = f"{exec_root}/network"
+        self._log = Path(exec_root, "uplink.log")
+        self._candidates = [program] if program else list(ARGUMENTS)
 
     def open(self) -> int:
-        """Return a descriptor of the namespace. A mount keeps it for the next engine, as long as the supervisor runs.
-        Raises OSError."""
+        """Return a descriptor of the namespace, creating it if necessary. Raises OSError.
+
+        A mount keeps it for the next engine, as long as the supervisor runs.
+        """
         if not os.path.ismount(self._path):
             with ThreadPoolExecutor(1) as thread:  # it cannot return to the host's namespace
                 thread.submit(self._create).result()
@@ -60,35 +63,42 @@ class Uplink:
 
     def program(self) -> str:
         """Return the name of the program to run. Raises ConfigError."""
-        found = next(filter(shutil.which, self._wanted), None)
-        if found is None:
-            packages = " or ".join(self._wanted).replace("pasta", "passt")
+        installed = next(filter(shutil.which, self._candidates), None)
+        if installed is None:
+            packages = " or ".join(self._candidates).replace("pasta", "passt")
             raise ConfigError(f"a rootless engine needs a program for its network: install the package {packages}")
-        return found
+        return installed
 
-    async def run(self, inside: NamespaceThread, tried: trio.Event) -> None:
-        """Keep the program running until cancelled. tried: set when the namespace has its route, or the first attempt
-        has failed; everything but outgoing connections works without it."""
-        delay_s = AGAIN_S_MIN
+    async def run(self, inside: NamespaceThread, attempted: trio.Event) -> None:
+        """Keep the program running until cancelled.
+
+        `attempted` is set when the namespace has its route or the first attempt has failed. Everything except outgoing
+        connections works without the program.
+        """
+        delay_s = RESTART_DELAY_S_MIN
         while True:
-            began = trio.current_time()
+            started_at = trio.current_time()
             try:
-                status = await self._run_once(name := self.program(), inside, tried)
+                status = await self._run_once(name := self.program(), inside, attempted)
             finally:
-                tried.set()
-            said = " ".join(self._log.read_text(errors="replace")[-400:].split())
-            logger.error("containers cannot reach other hosts, because %s ended with %d: %s", name, status, said)
-            delay_s = AGAIN_S_MIN if trio.current_time() - began > AGAIN_S_MAX else min(2 * delay_s, AGAIN_S_MAX)
+                attempted.set()
+            output = " ".join(self._log.read_text(errors="replace")[-400:].split())
+            logger.error("containers cannot reach other hosts, because %s ended with %d: %s", name, status, output)
+            delay_s = (
+                RESTART_DELAY_S_MIN
+                if trio.current_time() - started_at > RESTART_DELAY_S_MAX
+                else min(2 * delay_s, RESTART_DELAY_S_MAX)
+            )
             await trio.sleep(delay_s)
 
-    async def _run_once(self, name: str, inside: NamespaceThread, tried: trio.Event) -> int:
+    async def _run_once(self, name: str, inside: NamespaceThread, attempted: trio.Event) -> int:
         process = self._spawn(name)
         try:
             with open(os.pidfd_open(process.pid), "rb", buffering=0) as ended:  # noqa: ASYNC230 - not a file
                 with trio.move_on_after(READY_S):
                     while process.poll() is None and not await inside.call(_has_route):  # noqa: ASYNC110 - no event
-                        await trio.sleep(LOOK_S)
-                tried.set()
+                        await trio.sleep(POLL_S)
+                attempted.set()
                 await trio.lowlevel.wait_readable(ended)
         finally:
             process.kill()

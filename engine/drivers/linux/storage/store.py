@@ -62,7 +62,7 @@ class LinuxStorage:
         roots = VfsRootFilesystems if driver == VFS else LinuxRootFilesystems
         self.rootfs: RootFilesystems = roots(self.places, self.layers, self.workers, limiter)
         self.build_trees = LinuxBuildTrees(
-            self.places, self.layers, self.workers, limiter, self._spreading, whole=driver == VFS
+            self.places, self.layers, self.workers, limiter, self._spreading, uses_vfs=driver == VFS
         )
 
     async def sweep(self) -> None:

@@ -23,8 +23,8 @@ _OPT = struct.Struct(">BHH")
 """The root's name, the type, and, in the field of the class, the maximal UDP size of the client."""
 
 
-class MalformedQuestion(Exception):  # noqa: N818 - it says what the packet is
-    """The packet is not a single question. code: for the reply; -1 for a packet without a reply."""
+class MalformedQueryError(Exception):
+    """The packet is not a single question. `code` is the RCODE of the reply, or -1 if it gets none."""
 
     def __init__(self, code: int) -> None:
         super().__init__(code)
@@ -32,7 +32,12 @@ class MalformedQuestion(Exception):  # noqa: N818 - it says what the packet is
 
 
 class Question(msgspec.Struct, frozen=True):
-    """packet: up to the question's end. udp_bytes: the maximal reply that the client accepts over UDP."""
+    """A valid query.
+
+    Attributes:
+        packet: Its bytes up to the end of the question.
+        udp_bytes: The largest reply that the client accepts over UDP.
+    """
 
     packet: bytes
     udp_bytes: int
@@ -40,22 +45,22 @@ class Question(msgspec.Struct, frozen=True):
     @property
     def record(self) -> dnslib.DNSRecord:
         """Return the query for the library that creates replies. Raises DNSError for a name that is not text."""
-        number, flags, *_ = _HEADER.unpack_from(self.packet)
-        return dnslib.DNSRecord.parse(_HEADER.pack(number, flags, 1, 0, 0, 0) + self.packet[_HEADER.size :])
+        query_id, flags, *_ = _HEADER.unpack_from(self.packet)
+        return dnslib.DNSRecord.parse(_HEADER.pack(query_id, flags, 1, 0, 0, 0) + self.packet[_HEADER.size :])
 
 
 def read_question(packet: bytes) -> Question:
-    """Raises MalformedQuestion."""
+    """Parse a query. Raises `MalformedQueryError`."""
     if len(packet) < _HEADER.size:
-        raise MalformedQuestion(-1)
+        raise MalformedQueryError(-1)
     _, flags, questions, answers, authorities, additional = _HEADER.unpack_from(packet)
     if flags & _RESPONSE:
-        raise MalformedQuestion(-1)
+        raise MalformedQueryError(-1)
     if flags & _OPCODE:
-        raise MalformedQuestion(dnslib.RCODE.NOTIMP)
+        raise MalformedQueryError(dnslib.RCODE.NOTIMP)
     end = _end_of_name(packet, _HEADER.size) + 4
     if questions != 1 or not end <= len(packet) <= QUERY_BYTES_MAX:
-        raise MalformedQuestion(dnslib.RCODE.FORMERR)
+        raise MalformedQueryError(dnslib.RCODE.FORMERR)
     udp_bytes = UDP_BYTES_MIN
     if additional and not answers and not authorities and len(packet) >= end + _OPT.size:
         name, kind, size = _OPT.unpack_from(packet, end)
@@ -65,14 +70,14 @@ def read_question(packet: bytes) -> Question:
 
 
 def failure(packet: bytes, code: int) -> bytes:
-    """Return a reply with an error and, if the packet has one, its question. packet: at least a header."""
-    number, flags, *_ = _HEADER.unpack_from(packet)
+    """Return an error reply, with the question if the packet has one. The packet must have at least a header."""
+    query_id, flags, *_ = _HEADER.unpack_from(packet)
     try:
         question = read_question(packet).packet[_HEADER.size :]
-    except MalformedQuestion:
+    except MalformedQueryError:
         question = b""
     flags = _RESPONSE | flags & (_OPCODE | _RECURSION_DESIRED) | _RECURSION_AVAILABLE | code
-    return _HEADER.pack(number, flags, 1 if question else 0, 0, 0, 0) + question
+    return _HEADER.pack(query_id, flags, 1 if question else 0, 0, 0, 0) + question
 
 
 def _end_of_name(packet: bytes, start: int) -> int:
@@ -81,5 +86,5 @@ def _end_of_name(packet: bytes, start: int) -> int:
     while position < len(packet) and (length := packet[position]):
         position += 1 + length
         if length > _LABEL_BYTES_MAX or position - start >= _NAME_BYTES_MAX:
-            raise MalformedQuestion(dnslib.RCODE.FORMERR)
+            raise MalformedQueryError(dnslib.RCODE.FORMERR)
     return position + 1

@@ -28,8 +28,8 @@ from engine.drivers.linux.network.dns import resolver_process
 from engine.drivers.linux.network.dns import resolver_protocol as protocol
 from engine.drivers.linux.network.dns.redirect import redirect
 from engine.drivers.linux.network.dns.resolver_process import CONNECTION_ERRORS, ResolverProcess, SandboxSockets
+from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import transport
-from engine.drivers.linux.network.state import Kernel
 from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael.resolver")
@@ -67,8 +67,7 @@ class _Sandbox:
 
 
 class _Ports(NamedTuple):
-    """The ports of a sandbox's resolver. The next one requests the same, so that their redirect rules are encoded once
-    (redirect.py)."""
+    """The ports of a sandbox's resolver. The next sandbox requests the same ones, so that redirect.py's cache hits."""
 
     udp: int
     tcp: int
@@ -100,9 +99,6 @@ class LinuxResolver:
         *,
         inside: bool = False,
     ) -> None:
-        """Serve inside the namespace. A second call for the same container changes only networks, links and upstreams.
-        The sockets hold the namespace until `stop_serving`. upstreams: addresses, of which the first three are used;
-        without any, nothing is forwarded."""
         try:
             request = protocol.Serve(
                 container_id=container_id,
@@ -334,18 +330,18 @@ def _open_upstream_sockets(upstreams: Sequence[str], stack: contextlib.ExitStack
 
 
 def _open_sockets(ports: _Ports) -> tuple[socket.socket, socket.socket]:
-    """Open the sockets inside the namespace, on the link thread. ports: used if they are free; 0 for any."""
+    """Open the sockets inside the namespace, on the link thread. `ports` are used if they are free; 0 means any."""
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     tcp = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
-        for opened, port in ((udp, ports.udp), (tcp, ports.tcp)):
-            opened.setblocking(False)
+        for sock, port in ((udp, ports.udp), (tcp, ports.tcp)):
+            sock.setblocking(False)
             try:
-                opened.bind((RESOLVER_ADDRESS, port))
+                sock.bind((RESOLVER_ADDRESS, port))
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
-                opened.bind((RESOLVER_ADDRESS, 0))
+                sock.bind((RESOLVER_ADDRESS, 0))
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             tcp.setsockopt(socket.SOL_SOCKET, option, _TCP_BUFFER_BYTES)
         tcp.listen(64)

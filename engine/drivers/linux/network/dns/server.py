@@ -26,11 +26,11 @@ import trio
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.network import NameRecord
-from engine.drivers.linux.network.connections import Place, Places, serve_connections
+from engine.drivers.linux.network.connections import ConnectionLimiter, Slot, serve_connections
 from engine.drivers.linux.network.dns.forwarding import Forwarder, receive_message, send_message
 from engine.drivers.linux.network.dns.questions import (
     QUERY_BYTES_MAX,
-    MalformedQuestion,
+    MalformedQueryError,
     Question,
     failure,
     read_question,
@@ -39,12 +39,12 @@ from engine.drivers.linux.network.dns.resolver_protocol import Serve, SetRecords
 from engine.drivers.linux.network.dns.zones import NamedZone, Zone, find, make_zone, reverse
 
 TTL_S = 600
-_REMEMBERED_BYTES_MAX = 512
+_CACHED_QUERY_BYTES_MAX = 512
 _RECORD_BYTES_MIN = 16
 """An address with its compressed name."""
 _MESSAGE_BYTES_MAX = 65535
 _ID_BYTES = 2
-_REMEMBERED_MAX = 256
+_CACHED_REPLIES_MAX = 256
 _TCP_IDLE_S = 10
 _SEND_TIMEOUT_S = 5
 _TCP_CONNECTIONS_MAX = 256
@@ -74,10 +74,10 @@ class Sandbox:
         self.tcp_intake = trio.CancelScope()
         self.watcher: trio.CancelScope | None = None
         """Around the wait for the container's end."""
-        self.turn = 0
-        self.remembered: dict[tuple[bool, bytes], bytes] = {}
-        """Replies without their first two bytes, by (over TCP, the query without its own), as of `as_of` changes."""
-        self.as_of = -1
+        self.rotation = 0
+        self.reply_cache: dict[tuple[bool, bytes], bytes] = {}
+        """Replies by (is TCP, query), both without their ids. Valid for the zones of `cache_version`."""
+        self.cache_version = -1
 
 
 class DnsServer:
@@ -96,14 +96,14 @@ class DnsServer:
         self._records: dict[tuple[NetworkID, bool], tuple[NameRecord, ...]] = {}
         self._zones: dict[NetworkID, Zone] = {}
         """Built from the records at the first query after a change."""
-        self._changes = 0
-        """The number of changes of zones, which dates a reply."""
+        self._zones_version = 0
+        """Incremented with every change of a zone."""
         self._bulkhead = Bulkhead("resolver")
-        self._connections = Places(_TCP_CONNECTIONS_MAX)
-        self._forwards = Places(_FORWARDS_MAX)
+        self._connections = ConnectionLimiter(_TCP_CONNECTIONS_MAX)
+        self._forwards = ConnectionLimiter(_FORWARDS_MAX)
 
     def set_records(self, request: SetRecords) -> None:
-        self._changes += 1
+        self._zones_version += 1
         self._zones.pop(request.network_id, None)
         if request.records:
             self._records[request.network_id, request.remote] = request.records
@@ -128,7 +128,7 @@ class DnsServer:
             sandbox.forwarder.close()
             sandbox.forwarder = forwarder
         sandbox.request = request
-        sandbox.as_of = -1
+        sandbox.cache_version = -1
 
     def watch(self, container_id: ContainerID, pidfd: int) -> None:
         """Stop serving a sandbox when a process ends. Takes ownership of the pidfd."""
@@ -182,52 +182,52 @@ class DnsServer:
         if not watcher.cancel_called:
             self.stop_serving(container_id)
 
-    async def _run(self, served: Sandbox) -> None:
+    async def _run(self, sandbox: Sandbox) -> None:
         try:
-            with served.scope:
+            with sandbox.scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._serve_tcp, served)
-                    with served.udp_intake:
-                        await self._bulkhead.keep_up(partial(self._serve_udp, served, nursery))
+                    nursery.start_soon(self._serve_tcp, sandbox)
+                    with sandbox.udp_intake:
+                        await self._bulkhead.keep_up(partial(self._serve_udp, sandbox, nursery))
         finally:
-            served.udp.close()
-            served.tcp.socket.close()
-            served.forwarder.close()
+            sandbox.udp.close()
+            sandbox.tcp.socket.close()
+            sandbox.forwarder.close()
 
-    async def _serve_udp(self, served: Sandbox, nursery: trio.Nursery) -> None:
+    async def _serve_udp(self, sandbox: Sandbox, nursery: trio.Nursery) -> None:
         while True:
             try:
-                packet, client = await served.udp.recvfrom(QUERY_BYTES_MAX + 1)
+                packet, client = await sandbox.udp.recvfrom(QUERY_BYTES_MAX + 1)
             except ConnectionError:
                 continue  # an ICMP error for a reply to a closed socket
-            reply = self._reply_without_upstream(served, packet, stream=False)
-            if reply is None and self._forwards.held_by(served) >= _FORWARDS_PER_SANDBOX_MAX:
+            reply = self._reply_without_upstream(sandbox, packet, stream=False)
+            if reply is None and self._forwards.held_by(sandbox) >= _FORWARDS_PER_SANDBOX_MAX:
                 reply = failure(packet, dnslib.RCODE.REFUSED)
             # A query that has been read is completed even if the intake ends, because no successor can see it.
             with trio.CancelScope(shield=True):
                 if reply is None:
-                    await nursery.start(self._forward_udp, served, packet, client)
+                    await nursery.start(self._forward_udp, sandbox, packet, client)
                 elif reply:
-                    await _send_datagram(served.udp, reply, client)
+                    await _send_datagram(sandbox.udp, reply, client)
 
     async def _forward_udp(
-        self, served: Sandbox, packet: bytes, client: tuple[str, int], task_status: trio.TaskStatus[None]
+        self, sandbox: Sandbox, packet: bytes, client: tuple[str, int], task_status: trio.TaskStatus[None]
     ) -> None:
-        with self._bulkhead.contain(), self._forwards.take(served):
+        with self._bulkhead.contain(), self._forwards.take(sandbox):
             task_status.started()
-            reply = await served.forwarder.forward(packet, stream=False)
-            await _send_datagram(served.udp, reply, client)
+            reply = await sandbox.forwarder.forward(packet, stream=False)
+            await _send_datagram(sandbox.udp, reply, client)
 
-    async def _serve_tcp(self, served: Sandbox) -> None:
-        async def converse(client: trio.SocketStream, place: Place) -> None:
+    async def _serve_tcp(self, sandbox: Sandbox) -> None:
+        async def serve_connection(client: trio.SocketStream, slot: Slot) -> None:
             with contextlib.suppress(trio.BrokenResourceError, trio.TooSlowError, EOFError):
-                await self._converse(served, client, place)
+                await self._serve_connection(sandbox, client, slot)
 
         await serve_connections(
-            served.tcp, converse, self._connections, lambda _: served, self._bulkhead, served.tcp_intake
+            sandbox.tcp, serve_connection, self._connections, lambda _: sandbox, self._bulkhead, sandbox.tcp_intake
         )
 
-    async def _converse(self, served: Sandbox, client: trio.SocketStream, place: Place) -> None:
+    async def _serve_connection(self, sandbox: Sandbox, client: trio.SocketStream, slot: Slot) -> None:
         """Answer the queries of one connection in order, as moby does.
 
         The next query is read only after the reply has been sent, so a client that does not read stalls only itself.
@@ -235,51 +235,53 @@ class DnsServer:
         while True:
             with trio.fail_after(_TCP_IDLE_S):
                 packet = await receive_message(client)
-            place.used()
-            reply = self._reply_without_upstream(served, packet, stream=True)
+            slot.used()
+            reply = self._reply_without_upstream(sandbox, packet, stream=True)
             if reply is None:
-                reply = await served.forwarder.forward(packet, stream=True)
+                reply = await sandbox.forwarder.forward(packet, stream=True)
             if reply:
                 with trio.fail_after(_TCP_IDLE_S):
                     await send_message(client, reply)
 
-    def _reply_without_upstream(self, served: Sandbox, packet: bytes, *, stream: bool) -> bytes | None:
+    def _reply_without_upstream(self, sandbox: Sandbox, packet: bytes, *, stream: bool) -> bytes | None:
         """Return the reply, b"" for a packet that gets none, or None if the query must be forwarded."""
         self._before_answer()
-        cached = served.remembered.get((stream, packet[_ID_BYTES:]))
-        if cached is not None and served.as_of == self._changes:
+        cached = sandbox.reply_cache.get((stream, packet[_ID_BYTES:]))
+        if cached is not None and sandbox.cache_version == self._zones_version:
             return packet[:_ID_BYTES] + cached
         try:
             question = read_question(packet)
-        except MalformedQuestion as malformed:
+        except MalformedQueryError as malformed:
             return failure(packet, malformed.code) if malformed.code >= 0 else b""
         with self._bulkhead.contain():
-            return self._local_answer(served, packet, question, stream=stream)
+            return self._local_answer(sandbox, packet, question, stream=stream)
         return failure(packet, dnslib.RCODE.SERVFAIL)
 
-    def _local_answer(self, served: Sandbox, packet: bytes, question: Question, *, stream: bool) -> bytes | None:
+    def _local_answer(self, sandbox: Sandbox, packet: bytes, question: Question, *, stream: bool) -> bytes | None:
         """Return the reply as bytes, or None if the query must be forwarded."""
         try:
             query = question.record
         except dnslib.DNSError:  # not a name of a container: those are text
             return None
-        local = answer_from_zones(self._zones_of(served.request), query, served.turn)
-        served.turn += 1
+        local = answer_from_zones(self._zones_of(sandbox.request), query, sandbox.rotation)
+        sandbox.rotation += 1
         if local is None:
             return None
-        answer = _cut(local, _MESSAGE_BYTES_MAX if stream else question.udp_bytes)
+        answer = _truncate(local, _MESSAGE_BYTES_MAX if stream else question.udp_bytes)
         if len(local.rr) < 2:  # with several addresses, the order changes
-            self._remember(served, (stream, packet[_ID_BYTES:]), answer[_ID_BYTES:])
+            self._cache_reply(sandbox, (stream, packet[_ID_BYTES:]), answer[_ID_BYTES:])
         return answer
 
-    def _remember(self, served: Sandbox, question: tuple[bool, bytes], answer: bytes) -> None:
-        """Cache a reply until a zone changes: for the same query it has the same bytes, except for the id. Parsing the
-        query and creating the reply take ten times as long as the rest."""
-        if served.as_of != self._changes or len(served.remembered) >= _REMEMBERED_MAX:
-            served.remembered.clear()
-            served.as_of = self._changes
-        if len(question[1]) <= _REMEMBERED_BYTES_MAX:
-            served.remembered[question] = answer
+    def _cache_reply(self, sandbox: Sandbox, key: tuple[bool, bytes], answer: bytes) -> None:
+        """Cache a reply until a zone changes.
+
+        The same query gets the same bytes, except for the id. Parsing and encoding take ten times as long as the rest.
+        """
+        if sandbox.cache_version != self._zones_version or len(sandbox.reply_cache) >= _CACHED_REPLIES_MAX:
+            sandbox.reply_cache.clear()
+            sandbox.cache_version = self._zones_version
+        if len(key[1]) <= _CACHED_QUERY_BYTES_MAX:
+            sandbox.reply_cache[key] = answer
 
     def _zones_of(self, request: Serve) -> list[NamedZone]:
         return [
@@ -296,11 +298,10 @@ class DnsServer:
         return self._zones[network_id]
 
 
-def answer_from_zones(zones: Sequence[NamedZone], query: dnslib.DNSRecord, turn: int) -> dnslib.DNSRecord | None:
+def answer_from_zones(zones: Sequence[NamedZone], query: dnslib.DNSRecord, rotation: int) -> dnslib.DNSRecord | None:
     """Return the reply from these zones, or None if the query must be forwarded.
 
-    Args:
-        turn: Rotates the addresses of a name that has several.
+    The addresses of a name that has several are rotated by `rotation` positions.
     """
     question = query.q
     if question.qtype == dnslib.QTYPE.PTR:
@@ -316,7 +317,7 @@ def answer_from_zones(zones: Sequence[NamedZone], query: dnslib.DNSRecord, turn:
         addresses = [getattr(record, _ADDRESS_TYPES[question.qtype]) for record in records]
         addresses = [address for address in addresses if address]
         for index in range(len(addresses)):
-            address = addresses[(index + turn) % len(addresses)]
+            address = addresses[(index + rotation) % len(addresses)]
             data = dnslib.A(address) if question.qtype == dnslib.QTYPE.A else dnslib.AAAA(address)
             reply.add_answer(dnslib.RR(question.qname, question.qtype, ttl=TTL_S, rdata=data))
     return reply
@@ -329,7 +330,7 @@ async def _send_datagram(udp: trio.socket.SocketType, reply: bytes, client: tupl
 
 
 def _pointer(query: dnslib.DNSRecord, name: str) -> dnslib.DNSRecord:
-    """name: "" if the address is known but its names do not fit into a reply, which is then empty."""
+    """Return the reply to a PTR query. It is empty if `name` is "", because none of the address's names is valid."""
     reply = query.reply(aa=0)
     if name:
         reply.add_answer(dnslib.RR(query.q.qname, dnslib.QTYPE.PTR, ttl=TTL_S, rdata=dnslib.PTR(name)))
@@ -358,12 +359,12 @@ def _address_of(pointer: str) -> str:
     return ""
 
 
-def _cut(reply: dnslib.DNSRecord, limit: int) -> bytes:
+def _truncate(reply: dnslib.DNSRecord, limit: int) -> bytes:
     """Return the reply as bytes, truncated to the client's limit with TC set."""
-    whole = len(reply.rr)
+    record_count = len(reply.rr)
     del reply.rr[limit // _RECORD_BYTES_MIN :]  # creating thousands of records only to truncate them would take seconds
     packed: bytes = reply.pack()
-    if len(packed) <= limit and len(reply.rr) == whole:
+    if len(packed) <= limit and len(reply.rr) == record_count:
         return packed
     reply.header.tc = 1
     if len(packed) > limit:

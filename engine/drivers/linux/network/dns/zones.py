@@ -20,8 +20,7 @@ class Zone(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NamedZone(msgspec.Struct, frozen=True, kw_only=True):
-    """A zone with its network's name. links: names that only the querying container has for others there, in lower
-    case."""
+    """A zone with its network's name, and the lower-case link aliases that the querying container has in it."""
 
     network_name: str
     zone: Zone
@@ -33,7 +32,7 @@ class NamedZone(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_zone(records: Iterable[NameRecord]) -> Zone:
-    """Records of one name are kept together, without equal addresses: several containers may share an alias."""
+    """Index records by name and by address. Several containers may share an alias; duplicate addresses are dropped."""
     names: dict[str, dict[tuple[str, str], NameRecord]] = {}
     pointers: dict[str, dict[str, None]] = {}
     for record in records:
@@ -43,11 +42,13 @@ def make_zone(records: Iterable[NameRecord]) -> Zone:
             namesakes[addresses] = record
         for address in (record.ipv4_address, record.ipv6_address):
             if address:
-                known = pointers.setdefault(address, {record.container_name: None} if record.container_name else {})
-                known[record.name] = None
+                names_of_address = pointers.setdefault(
+                    address, {record.container_name: None} if record.container_name else {}
+                )
+                names_of_address[record.name] = None
     return Zone(
         names={name: _highest(same.values()) for name, same in names.items()},
-        pointers={address: tuple(known) for address, known in pointers.items()},
+        pointers={address: tuple(names_of_address) for address, names_of_address in pointers.items()},
     )
 
 
@@ -57,11 +58,11 @@ def find(zones: Sequence[NamedZone], name: str) -> tuple[NameRecord, ...]:
     `a.b.c` is first searched as a whole in every zone, then as `a.b` in network `c`, then as `a` in network `b.c`,
     because names of containers and networks may contain dots. The first match with the highest priority wins.
     """
-    wanted = name.lower()
+    lowered = name.lower()
     for zone in zones:
-        if wanted in zone.links and (linked := _with_addresses(zone.lookup(wanted))):
+        if lowered in zone.links and (linked := _with_addresses(zone.lookup(lowered))):
             return linked
-    matches = [records for records in _matches(zones, wanted) if records]
+    matches = [records for records in _matches(zones, lowered) if records]
     best = max(matches, key=lambda records: (records[0].priority, bool(_with_addresses(records))), default=())
     return _with_addresses(best)
 
@@ -85,9 +86,8 @@ def _with_addresses(records: Iterable[NameRecord]) -> tuple[NameRecord, ...]:
 
 
 def reverse(zones: Sequence[NamedZone], address: str) -> tuple[str, ...]:
-    """Return the names of an address, the best first: `name.network`, then the same with its other names, then these
-    names alone."""
-    for each in zones:
-        if names := each.zone.pointers.get(address):
-            return (*(f"{name}.{each.network_name}" for name in names if each.network_name), *names)
+    """Return the names of an address, the best first: all of them with `.network` appended, then without."""
+    for named in zones:
+        if names := named.zone.pointers.get(address):
+            return (*(f"{name}.{named.network_name}" for name in names if named.network_name), *names)
     return ()

@@ -26,8 +26,8 @@ ELEMENT, RULE, PART, TABLE_PART = "firewall element", "firewall rule", "firewall
 _PUBLISHED = ("published_any", "published_at", "opened")
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True):
-    """A set, map or chain. items: elements as JSON, or rules as text, in order."""
+class NftObject(msgspec.Struct, frozen=True, kw_only=True):
+    """A set, map or chain. Its `items` are elements as JSON, or rules as text in their order."""
 
     family: str
     kind: str
@@ -35,37 +35,41 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
     items: tuple[str, ...] = ()
 
     @property
-    def words(self) -> str:
+    def qualified_name(self) -> str:
         return f"{self.family} {TABLE} {self.name}"
 
 
-Tables = Mapping[tuple[str, str], Part]
+Tables = Mapping[tuple[str, str], NftObject]
 
 
 def read(nft: Nftables, families: Sequence[str]) -> Tables:
-    """Return the engine's tables in the context's namespace: (family, name) to part. Missing tables have no entries."""
-    found: dict[tuple[str, str], Part] = {}
-    there = {(each["table"]["family"], each["table"]["name"]) for each in nft.listing("list tables") if "table" in each}
+    """Return the objects of the engine's tables in the context's namespace, by (family, name)."""
+    objects: dict[tuple[str, str], NftObject] = {}
+    tables = {
+        (item["table"]["family"], item["table"]["name"]) for item in nft.listing("list tables") if "table" in item
+    }
     for family in families:
-        if (family, TABLE) not in there:
+        if (family, TABLE) not in tables:
             continue
         rules = nft.rules(family, TABLE)
-        for each in nft.listing(f"list table {family} {TABLE}"):
+        for item in nft.listing(f"list table {family} {TABLE}"):
             for kind in ("set", "map", "chain"):
-                if kind in each:
-                    part = _part(rules, family, kind, each[kind])
-                    found[family, part.name] = part
-    return found
+                if kind in item:
+                    nft_object = _parse_object(rules, family, kind, item[kind])
+                    objects[family, nft_object.name] = nft_object
+    return objects
 
 
-def _part(rules: Mapping[str, Sequence[str]], family: str, kind: str, listed: Mapping[str, Any]) -> Part:
+def _parse_object(rules: Mapping[str, Sequence[str]], family: str, kind: str, listed: Mapping[str, Any]) -> NftObject:
     name = str(listed["name"])
     items: Sequence[str]
     if kind == "chain":
         items = () if name == USER_CHAIN else rules.get(name, ())
     else:
-        items = () if name in _PUBLISHED else [json.dumps(each, sort_keys=True) for each in listed.get("elem", ())]
-    return Part(family=family, kind=kind, name=name, items=tuple(items))
+        items = (
+            () if name in _PUBLISHED else [json.dumps(element, sort_keys=True) for element in listed.get("elem", ())]
+        )
+    return NftObject(family=family, kind=kind, name=name, items=tuple(items))
 
 
 def expected(policy: ruleset.Policy, networks: Sequence[BridgeRules]) -> Tables:
@@ -74,7 +78,7 @@ def expected(policy: ruleset.Policy, networks: Sequence[BridgeRules]) -> Tables:
         nft = Nftables()
         try:
             nft.apply(ruleset.base(policy))
-            elements = "".join(ruleset.network_elements("add", each, policy.families) for each in networks)
+            elements = "".join(ruleset.network_elements("add", rules, policy.families) for rules in networks)
             if elements:
                 nft.apply(elements)
             return read(nft, policy.families)
@@ -82,31 +86,35 @@ def expected(policy: ruleset.Policy, networks: Sequence[BridgeRules]) -> Tables:
             nft.close()
 
 
-def without_others(found: Tables, engine_id: str, own_bridges: frozenset[str]) -> Tables:
-    """Remove the elements of other engines' bridges, because engines on one host share the tables. A bridge without a
-    mark belongs to this engine if it is in own_bridges, which the log knows."""
-    kept = {}
-    for (family, name), part in found.items():
-        items = part.items
-        if part.kind != "chain":
-            theirs = _bridges_of_others(found, family, engine_id) - own_bridges
-            subnets = {subnet for subnet, bridge in _homes(found, family) if bridge in theirs}
-            items = tuple(each for each in items if not _mentions(json.loads(each), theirs, subnets))
-        kept[family, name] = replace(part, items=items)
-    return kept
+def without_others(actual: Tables, engine_id: str, own_bridges: frozenset[str]) -> Tables:
+    """Remove the elements of other engines' bridges, because engines on one host share the tables.
+
+    A bridge without a mark belongs to this engine if it is in `own_bridges`, which the log knows.
+    """
+    filtered = {}
+    for (family, name), nft_object in actual.items():
+        items = nft_object.items
+        if nft_object.kind != "chain":
+            foreign_bridges = _bridges_of_others(actual, family, engine_id) - own_bridges
+            subnets = {subnet for subnet, bridge in _homes(actual, family) if bridge in foreign_bridges}
+            items = tuple(item for item in items if not _mentions(json.loads(item), foreign_bridges, subnets))
+        filtered[family, name] = replace(nft_object, items=items)
+    return filtered
 
 
-def _bridges_of_others(found: Tables, family: str, engine_id: str) -> set[str]:
-    parts = [found[family, name].items if (family, name) in found else () for name in ("bridges", "owners")]
-    owners = dict(commented(json.loads(each)) for each in parts[1])
-    bridges = {str(json.loads(each)) for each in parts[0]}
+def _bridges_of_others(actual: Tables, family: str, engine_id: str) -> set[str]:
+    def elements(name: str) -> list[Any]:
+        return [json.loads(item) for item in actual[family, name].items] if (family, name) in actual else []
+
+    owners = dict(map(commented, elements("owners")))
+    bridges = set(map(str, elements("bridges")))
     return {bridge for bridge in bridges | owners.keys() if owners.get(bridge, "") != engine_id}
 
 
-def _homes(found: Tables, family: str) -> list[tuple[str, str]]:
+def _homes(actual: Tables, family: str) -> list[tuple[str, str]]:
     """Return (subnet as JSON, bridge)."""
-    items = found[family, "home"].items if (family, "home") in found else ()
-    pairs = [json.loads(each)["concat"] for each in items]
+    items = actual[family, "home"].items if (family, "home") in actual else ()
+    pairs = [json.loads(item)["concat"] for item in items]
     return [(json.dumps(subnet, sort_keys=True), bridge) for subnet, bridge in pairs]
 
 
@@ -129,77 +137,89 @@ def commented(element: Any) -> tuple[str, str]:
     return str(element), ""
 
 
-def compare(found: Tables, wanted: Tables, required: Tables) -> list[Difference]:
-    """wanted: includes networks that are being created or removed; anything else is stray. required: excludes them; all
-    of it must exist."""
-    there = {family for family, _ in found}
-    gone = sorted({family for family, _ in wanted} - there)
-    differences = [_difference(TABLE_PART, Deviation.MISSING, f"{family} {TABLE}") for family in gone]
-    for key, part in wanted.items():
-        if key[0] not in there:
+def compare(actual: Tables, allowed: Tables, required: Tables) -> list[Difference]:
+    """Return the differences between the tables and what the log expects.
+
+    Args:
+        actual: The tables in the kernel.
+        allowed: Includes the networks that are being created or removed. Anything else is stray.
+        required: Excludes those networks. All of it must exist.
+    """
+    families = {family for family, _ in actual}
+    missing_families = sorted({family for family, _ in allowed} - families)
+    differences = [_difference(TABLE_PART, Deviation.MISSING, f"{family} {TABLE}") for family in missing_families]
+    for key, nft_object in allowed.items():
+        if key[0] not in families:
             continue
-        if key not in found:
-            differences.append(_difference(PART, Deviation.MISSING, f"{part.kind} {part.words}"))
-        elif part.kind == "chain":
-            differences += _rules(found[key], part)
+        if key not in actual:
+            differences.append(_difference(PART, Deviation.MISSING, f"{nft_object.kind} {nft_object.qualified_name}"))
+        elif nft_object.kind == "chain":
+            differences += _rules(actual[key], nft_object)
         else:
-            differences += _elements(found[key], part, required[key])
-    strays = [part for key, part in found.items() if key not in wanted]
-    return differences + [_difference(PART, Deviation.STRAY, f"{part.kind} {part.words}") for part in strays]
+            differences += _elements(actual[key], nft_object, required[key])
+    strays = [nft_object for key, nft_object in actual.items() if key not in allowed]
+    return differences + [
+        _difference(PART, Deviation.STRAY, f"{nft_object.kind} {nft_object.qualified_name}") for nft_object in strays
+    ]
 
 
-def _rules(found: Part, wanted: Part) -> list[Difference]:
-    if found.items == wanted.items:
+def _rules(actual: NftObject, required: NftObject) -> list[Difference]:
+    if actual.items == required.items:
         return []
-    missing, stray = Counter(wanted.items) - Counter(found.items), Counter(found.items) - Counter(wanted.items)
+    missing = Counter(required.items) - Counter(actual.items)
+    stray = Counter(actual.items) - Counter(required.items)
     if not missing and not stray:
-        return [_difference(PART, Deviation.WRONG, f"chain {wanted.words}", "its rules are in another order")]
+        return [
+            _difference(PART, Deviation.WRONG, f"chain {required.qualified_name}", "its rules are in another order")
+        ]
     return [
-        *(_difference(RULE, Deviation.MISSING, f"{wanted.words}: {rule}") for rule in missing),
-        *(_difference(RULE, Deviation.STRAY, f"{wanted.words}: {rule}") for rule in stray),
+        *(_difference(RULE, Deviation.MISSING, f"{required.qualified_name}: {rule}") for rule in missing),
+        *(_difference(RULE, Deviation.STRAY, f"{required.qualified_name}: {rule}") for rule in stray),
     ]
 
 
-def _elements(found: Part, wanted: Part, required: Part) -> list[Difference]:
-    have = set(found.items)
+def _elements(actual: NftObject, allowed: NftObject, required: NftObject) -> list[Difference]:
+    present = set(actual.items)
     return [
-        *(_element(wanted, each, Deviation.MISSING) for each in required.items if each not in have),
-        *(_element(wanted, each, Deviation.STRAY) for each in found.items if each not in set(wanted.items)),
+        *(_element(allowed, item, Deviation.MISSING) for item in required.items if item not in present),
+        *(_element(allowed, item, Deviation.STRAY) for item in actual.items if item not in set(allowed.items)),
     ]
 
 
-def _element(part: Part, item: str, deviation: Deviation) -> Difference:
-    return _difference(ELEMENT, deviation, f"{part.words}: {_spelled(json.loads(item))}")
+def _element(nft_object: NftObject, item: str, deviation: Deviation) -> Difference:
+    return _difference(ELEMENT, deviation, f"{nft_object.qualified_name}: {_nft_notation(json.loads(item))}")
 
 
-def _spelled(element: Any) -> str:
+def _nft_notation(element: Any) -> str:
     """Return nft's notation: `172.17.0.0/16 . "docker0"`."""
     match element:
         case {"elem": {"val": value, "comment": comment}}:
-            return f'{_spelled(value)} comment "{comment}"'
+            return f'{_nft_notation(value)} comment "{comment}"'
         case [key, value]:
-            return f"{_spelled(key)} : {_spelled(value)}"
+            return f"{_nft_notation(key)} : {_nft_notation(value)}"
         case {"concat": parts}:
-            return " . ".join(_spelled(part) for part in parts)
+            return " . ".join(_nft_notation(part) for part in parts)
         case {"prefix": {"addr": address, "len": length}}:
             return f"{address}/{length}"
         case {"range": [first, last]}:
-            return f"{_spelled(first)}-{_spelled(last)}"
+            return f"{_nft_notation(first)}-{_nft_notation(last)}"
         case str() if not element[:1].isdigit() and ":" not in element:
             return f'"{element}"'
         case _:
             return str(element)
 
 
-def _difference(kind: str, deviation: Deviation, subject: str, words: str = "") -> Difference:
-    return Difference(kind=kind, deviation=deviation, subject=subject, words=words)
+def _difference(kind: str, deviation: Deviation, subject: str, message: str = "") -> Difference:
+    return Difference(kind=kind, deviation=deviation, subject=subject, words=message)
 
 
 def repair(
     nft: Nftables, base: str, policy: ruleset.Policy, networks: Sequence[BridgeRules], difference: Difference
 ) -> None:
-    """For rules and parts, write everything static again. For an element, add all elements of the networks, or delete
-    the stray one. One transaction. base: the static rules."""
+    """Repair a difference in one transaction.
+
+    A stray element is deleted. For anything else, the static rules `base` and the networks' elements are rewritten.
+    """
     if difference.kind == ELEMENT and difference.deviation is Deviation.STRAY:
         where, _, element = difference.subject.partition(": ")
         # Adding the element first avoids an error if it was removed together with its bridge.
@@ -210,4 +230,4 @@ def repair(
         kind, _, where = difference.subject.partition(" ")
         # The base rules first: they remove references to a stray chain from the engine's chains.
         text += (f"flush chain {where}\n" if kind == "chain" else "") + f"delete {kind} {where}\n"
-    nft.apply(text + "".join(ruleset.network_elements("add", each, policy.families) for each in networks))
+    nft.apply(text + "".join(ruleset.network_elements("add", rules, policy.families) for rules in networks))

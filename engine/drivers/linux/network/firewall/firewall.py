@@ -2,8 +2,8 @@
 
 Owns: the nft context and the nfnetlink socket. Everything here runs on the link thread.
 
-`Disabled` replaces it with `--iptables=false`: then nothing is masqueraded or isolated, and the engine relays all
-published ports, like docker-proxy in moby.
+`DisabledFirewall` replaces it with `--iptables=false`: then nothing is masqueraded or isolated, and the engine relays
+all published ports, like docker-proxy in moby.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from engine.aggregates.values.drift import Difference
-from engine.drivers.linux.network.firewall import drift, link_rules, nft_elements, ruleset
+from engine.drivers.linux.network.firewall import drift, link_rules, published_ports, ruleset
 from engine.drivers.linux.network.firewall.libnftables import Nftables
-from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import BridgeRules
 from engine.drivers.linux.network.netlink import conntrack, transport
 from engine.errors import DriverError, ErrorKind
 
 
 class Firewall(Protocol):
-    """All methods are idempotent; each is one transaction."""
+    """The engine's packet filter. Each method is idempotent, and one transaction."""
 
     def close(self) -> None: ...
 
@@ -56,9 +56,8 @@ class Firewall(Protocol):
 
     def delete_tables(self) -> None: ...
 
-    def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None:
-        """Let a bridge port that is not isolated reach exactly `opened` of the other ports of its bridge: exposed ports
-        (`80/tcp`) by veth. Replaces what it could reach before."""
+    def open_between(self, veth: str, openings: Mapping[str, Iterable[str]]) -> None:
+        """Let a bridge port that is not isolated reach exactly `openings`: exposed ports (`80/tcp`) by veth."""
         ...
 
     def close_between(self, veth: str) -> None: ...
@@ -76,16 +75,21 @@ class Firewall(Protocol):
         ...
 
     def inspect(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
-        """Return the differences from the state that these networks require, except for published ports. changing:
-        networks whose elements may exist."""
+        """Return the differences from the state that `networks` require, except for published ports.
+
+        The elements of the `changing` networks may exist, but need not.
+        """
         ...
 
     def repair(self, difference: Difference, networks: Sequence[BridgeRules]) -> None: ...
 
 
 class NftablesFirewall:
-    """Tables `ip ishmael` and `ip6 ishmael` of the calling thread's namespace. The first link that needs `bridge
-    ishmael` creates it, so that a host without links has no hook on its bridges."""
+    """The tables `ip ishmael` and `ip6 ishmael` of the calling thread's namespace.
+
+    The table `bridge ishmael` is created for the first legacy link, so that other hosts have no hook on their bridges.
+    `port_changed` is called after ports were published (True) or withdrawn (False).
+    """
 
     def __init__(
         self,
@@ -93,13 +97,13 @@ class NftablesFirewall:
         engine_id: str = "",
         port_changed: Callable[[Sequence[Publication], bool], None] = lambda *_: None,
     ) -> None:
-        """port_changed: called after ports were published (True) or withdrawn (False)."""
         self._port_changed = port_changed
         self._engine_id = engine_id
         self._refused: set[str] = set()
         """Ports that a container of another engine uses. The failed request also withdraws them, which must be
         ignored."""
-        self._policy, self._families = policy, policy.families
+        self._policy = policy
+        self._families = policy.families
         self._nft = Nftables()
         self._netfilter: socket.socket = transport.open_socket(transport.NETFILTER)
         self._expected: tuple[Sequence[BridgeRules], drift.Tables] | None = None
@@ -189,8 +193,8 @@ class NftablesFirewall:
             if name == ruleset.TABLE:
                 self._nft.apply(f"delete table {family} {name}")
 
-    def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None:
-        self._nft.apply(link_rules.opened(veth, opened, self._engine_id))
+    def open_between(self, veth: str, openings: Mapping[str, Iterable[str]]) -> None:
+        self._nft.apply(link_rules.opened(veth, openings, self._engine_id))
 
     def close_between(self, veth: str) -> None:
         if self._has_linkers():
@@ -200,8 +204,8 @@ class NftablesFirewall:
         if not self._has_linkers():
             return []
         listed = self._nft.listing(f"list set bridge {ruleset.TABLE} linkers")
-        found = [drift.commented(each) for item in listed for each in item.get("set", {}).get("elem", ())]
-        return [veth for veth, engine_id in found if engine_id == self._engine_id]
+        owners = [drift.commented(element) for item in listed for element in item.get("set", {}).get("elem", ())]
+        return [veth for veth, engine_id in owners if engine_id == self._engine_id]
 
     def _has_linkers(self) -> bool:
         tables = self._nft.listing("list tables bridge")
@@ -210,65 +214,69 @@ class NftablesFirewall:
     def publish(self, publications: Sequence[Publication]) -> None:
         assert_free = partial(self._assert_free, publications)
         self._restore_and_retry(
-            partial(nft_elements.publish, self._netfilter, publications, before_replacing=assert_free)
+            partial(published_ports.publish, self._netfilter, publications, before_replacing=assert_free)
         )
-        conntrack.forget_udp(self._netfilter, [each.port for each in publications])
+        conntrack.forget_udp(self._netfilter, [publication.port for publication in publications])
         self._port_changed(publications, True)
 
     def withdraw(self, publications: Sequence[Publication]) -> None:
-        refused = {each.place for each in publications} & self._refused
+        refused = {publication.place for publication in publications} & self._refused
         self._refused -= refused
-        nft_elements.withdraw(self._netfilter, [each for each in publications if each.place not in refused])
-        conntrack.forget_udp(self._netfilter, [each.port for each in publications])
+        published_ports.withdraw(
+            self._netfilter, [publication for publication in publications if publication.place not in refused]
+        )
+        conntrack.forget_udp(self._netfilter, [publication.port for publication in publications])
         self._port_changed(publications, False)
 
     def _assert_free(self, publications: Sequence[Publication]) -> None:
         """Raises DriverError for a port that a container of another engine uses, even if that engine does not run."""
-        wanted = {each.place for each in publications}
-        own = frozenset(self.published())
-        for each in self._all_published():
-            if each.place in wanted and each not in own:
-                self._refused.add(each.place)
-                message = f"Bind for {each.place.rpartition('/')[0]} failed: port is already allocated"
+        keys = {publication.place for publication in publications}
+        own_publications = frozenset(self.published())
+        for publication in self._all_published():
+            if publication.place in keys and publication not in own_publications:
+                self._refused.add(publication.place)
+                message = f"Bind for {publication.place.rpartition('/')[0]} failed: port is already allocated"
                 raise DriverError("publish", message, kind=ErrorKind.CONFLICT)
 
     def published(self) -> list[Publication]:
-        found = self._all_published()
-        theirs = self._subnets_of_others() if found else []
-        return [each for each in found if not _is_within(each.address, theirs)]
+        publications = self._all_published()
+        foreign_subnets = self._subnets_of_others() if publications else []
+        return [publication for publication in publications if not _is_within(publication.address, foreign_subnets)]
 
     def _all_published(self) -> list[Publication]:
         versions = (4, 6) if "ip6" in self._families else (4,)
-        return [each for version in versions for each in nft_elements.published(self._netfilter, version)]
+        return [
+            publication for version in versions for publication in published_ports.published(self._netfilter, version)
+        ]
 
     def _subnets_of_others(self) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
         """Return the subnets of bridges with another engine's mark."""
-        found = []
+        subnets = []
         for family in self._families:
             try:
                 marked, homes = (self._elements_of(family, name) for name in ("owners", "home"))
             except DriverError:
-                continue  # An older version wrote these tables, and no engine that marks its bridges has run here.
-            owners = dict(drift.commented(each) for each in marked)
+                continue  # Another program has deleted the table.
+            owners = dict(map(drift.commented, marked))
             for element in homes:
                 subnet, bridge = element["concat"]
                 if owners.get(bridge, self._engine_id) != self._engine_id:
-                    found.append(ipaddress.ip_network(_cidr(subnet)))
-        return found
+                    subnets.append(ipaddress.ip_network(_cidr(subnet)))
+        return subnets
 
     def _elements_of(self, family: str, name: str) -> list[Any]:
         listed = self._nft.listing(f"list set {family} {ruleset.TABLE} {name}")
-        return [each for item in listed for each in item.get("set", {}).get("elem", ())]
+        return [element for item in listed for element in item.get("set", {}).get("elem", ())]
 
     def inspect(self, networks: Sequence[BridgeRules], changing: Sequence[BridgeRules]) -> list[Difference]:
         self._read_policies()
-        required = self._wanted(networks)
-        wanted = self._wanted((*networks, *changing)) if changing else required
+        required = self._expected_tables(networks)
+        allowed = self._expected_tables((*networks, *changing)) if changing else required
         bridges = frozenset(rules.bridge for rules in (*networks, *changing))
-        found = drift.without_others(drift.read(self._nft, self._families), self._engine_id, bridges)
-        return drift.compare(found, wanted, required)
+        actual = drift.without_others(drift.read(self._nft, self._families), self._engine_id, bridges)
+        return drift.compare(actual, allowed, required)
 
-    def _wanted(self, networks: Sequence[BridgeRules]) -> drift.Tables:
+    def _expected_tables(self, networks: Sequence[BridgeRules]) -> drift.Tables:
         """Cached until the networks change, because checks are repeated."""
         if self._expected is None or self._expected[0] != networks:
             self._expected = (networks, drift.expected(self._policy, self._marked(networks)))
@@ -278,7 +286,7 @@ class NftablesFirewall:
         drift.repair(self._nft, self._base(), self._policy, self._marked(networks), difference)
 
 
-class Disabled:
+class DisabledFirewall:
     """No rules at all."""
 
     def close(self) -> None: ...
@@ -301,7 +309,7 @@ class Disabled:
 
     def delete_tables(self) -> None: ...
 
-    def open_between(self, veth: str, opened: Mapping[str, Iterable[str]]) -> None: ...
+    def open_between(self, veth: str, openings: Mapping[str, Iterable[str]]) -> None: ...
 
     def close_between(self, veth: str) -> None: ...
 

@@ -44,8 +44,10 @@ class Firewalld:
 
     def without_zone(self, interfaces: Iterable[str]) -> list[str]:
         """Return the interfaces that are in no zone. The administrator may have chosen another zone for one."""
-        own = set(self._members())
-        return [name for name in interfaces if name not in own and not self._call(_ZONES, "getZoneOfInterface", name)]
+        members = set(self._members())
+        return [
+            name for name in interfaces if name not in members and not self._call(_ZONES, "getZoneOfInterface", name)
+        ]
 
     def add(self, interface: str) -> None:
         """Add an interface to the engine's zone, unless it is in a zone."""

@@ -23,7 +23,7 @@ def forward_chains(chains: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any
 
 
 def drops_by_default(chain: Mapping[str, Any], listing: Sequence[Mapping[str, Any]]) -> bool:
-    """Whether a chain drops what none of its rules matches. listing: the result of `nft -j list chain`."""
+    """Whether a chain drops what none of its rules matches. `listing` is the output of `nft -j list chain`."""
     for rule in (item["rule"] for item in listing if "rule" in item):
         first: Mapping[str, Any] = next(
             (step for step in rule["expr"] if not any(name in step for name in _WITHOUT_EFFECT)), {}
@@ -36,7 +36,7 @@ def drops_by_default(chain: Mapping[str, Any], listing: Sequence[Mapping[str, An
 
 
 def unmentioned(family: str, table: Sequence[Mapping[str, Any]], networks: Sequence[BridgeRules]) -> list[str]:
-    """Return the bridges for which a table makes no provision. table: the result of `nft -j list table`."""
+    """Return the bridges for which a table makes no provision. `table` is the output of `nft -j list table`."""
     values = list(_values([item for item in table if item.keys() & {"rule", "set", "map"}]))
     if {"meta": {"key": "iifgroup"}} in values or {"meta": {"key": "iifkind"}} in values:
         return []

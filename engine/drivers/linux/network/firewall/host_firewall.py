@@ -92,7 +92,7 @@ class HostFirewall:
         return differences or self._closed_chains(networks, managed)
 
     def repair(self, difference: Difference) -> None:
-        """Raises DriverError, always for a chain of another program."""
+        """Repair a difference. Raises DriverError if that fails, and always for a chain of another program."""
         if difference.kind == IPTABLES_CHAIN:
             for program, table in self._iptables():
                 iptables.write(program, iptables.plan_installation(table))
@@ -137,16 +137,16 @@ class HostFirewall:
 
 def _closed(chain: str) -> Difference:
     rules = "; ".join(f"insert rule {chain} {side}group {BRIDGE_GROUP} accept" for side in ("iif", "oif"))
-    words = "it drops the packets of containers"
+    message = "it drops the packets of containers"
     remedy = f"To leave them to the engine's rules, run: nft '{rules}'"
-    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, words=words, remedy=remedy)
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, words=message, remedy=remedy)
 
 
 def _blocked(program: str, rule: str) -> Difference:
-    words = "a rule above the engine's drops the packets of containers"
+    message = "a rule above the engine's drops the packets of containers"
     remedy = f"To move it to the end, run: {program} -D {rule}; {program} -A {rule}"
     subject = f"{program} FORWARD"
-    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, words=words, remedy=remedy)
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, words=message, remedy=remedy)
 
 
 def _list(*subject: str) -> list[Mapping[str, Any]]:

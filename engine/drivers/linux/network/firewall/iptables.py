@@ -67,7 +67,7 @@ def plan_installation(table: Sequence[str]) -> list[str]:
     commands = []
     if f"-N {USER_CHAIN}" not in table:
         commands.append(f"-N {USER_CHAIN}")
-    rules = _rules(beside_docker="-N DOCKER" in table)
+    rules = _rules(has_docker="-N DOCKER" in table)
     if [line for line in table if line.startswith(f"-A {CHAIN} ")] != rules:
         commands += [f":{CHAIN} - [0:0]", *rules]  # The first line creates the chain or empties it.
     jumps = [line.removeprefix("-A ") for line in table if line in (f"-A {_USER_JUMP}", f"-A {_JUMP}")]
@@ -116,11 +116,11 @@ def run(command: Sequence[str], standard_input: str = "") -> str:
     return result.stdout
 
 
-def _rules(*, beside_docker: bool) -> list[str]:
+def _rules(*, has_docker: bool) -> list[str]:
     """Packets for Docker's bridges are left to Docker's rules, which keep its unpublished ports closed."""
     rules = [
         f"-m devgroup --dst-group {BRIDGE_GROUP:#x} -j ACCEPT",
-        *(f"-o {bridge} -j RETURN" for bridge in _DOCKER_BRIDGES if beside_docker),
+        *(f"-o {bridge} -j RETURN" for bridge in _DOCKER_BRIDGES if has_docker),
         f"-m devgroup --src-group {BRIDGE_GROUP:#x} -j ACCEPT",
         f"-i {MESH_LINK} -j ACCEPT",
         f"-o {MESH_LINK} -j ACCEPT",

@@ -1,7 +1,7 @@
 """libnftables through ctypes: rulesets as text, listings as JSON.
 
 Owns: finding the library, and one context (with a netlink socket in the namespace of the creating thread). Does not
-know: the rules (ruleset.py). Not for the start of a container, because nft_elements.py is fifty times faster.
+know: the rules (ruleset.py). Not for the start of a container, because published_ports.py is fifty times faster.
 """
 
 from __future__ import annotations
@@ -68,8 +68,11 @@ class Nftables:
         return text
 
     def _empty_cache(self) -> None:
-        """The library keeps 0.6 MiB for each table that it has read. It has no call to free that, but does so after an
-        error. A new context for each command would be slower, because closing its socket waits for the kernel."""
+        """Free the 0.6 MiB that the library keeps for each table that it has read.
+
+        It has no call for that, but does so after an error. A new context for each command would be slower, because
+        closing its socket waits for the kernel.
+        """
         self._library.nft_run_cmd_from_buffer(self._context, b"}")
         self._library.nft_ctx_get_output_buffer(self._context)
         self._library.nft_ctx_get_error_buffer(self._context)

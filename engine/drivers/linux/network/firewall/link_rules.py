@@ -34,8 +34,7 @@ _ACCEPT = f"meta mark set meta mark or {JUDGED:#x} accept"
 
 
 def opened(veth: str, openings: Mapping[str, Iterable[str]], engine_id: str = "") -> str:
-    """Make `veth` a linker that reaches exactly `openings`: exposed ports (`80/tcp`) by the veth of the linked
-    container. engine_id: the owner."""
+    """Return the commands that let `veth` reach exactly `openings`: exposed ports (`80/tcp`) by the linked veth."""
     mark = f' comment "{engine_id}"' if engine_id else ""
     rules = [rule for linked, ports in sorted(openings.items()) for rule in _between(veth, linked, ports)]
     lines = [f"add chain bridge {TABLE} {veth}", f"flush chain bridge {TABLE} {veth}"]
@@ -46,7 +45,7 @@ def opened(veth: str, openings: Mapping[str, Iterable[str]], engine_id: str = ""
 
 
 def closed(veth: str) -> str:
-    """Remove a linker. Not an error if it is none."""
+    """Return the commands that undo `opened`. They also succeed if `veth` is no linker."""
     lines = [
         f'delete element bridge {TABLE} links {{ "{veth}" }}',
         f'delete element bridge {TABLE} linkers {{ "{veth}" }}',
@@ -56,10 +55,10 @@ def closed(veth: str) -> str:
 
 
 def _between(linker: str, linked: str, ports: Iterable[str]) -> list[str]:
-    there = f'iifname "{linker}" oifname "{linked}"'
-    back = f'iifname "{linked}" oifname "{linker}"'
+    forward = f'iifname "{linker}" oifname "{linked}"'
+    backward = f'iifname "{linked}" oifname "{linker}"'
     rules = []
-    for direction in (there, back):
+    for direction in (forward, backward):
         rules.append(f"{direction} ether type arp accept")
         rules.append(f"{direction} icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} {_ACCEPT}")
         rules.append(f"{direction} ip frag-off & 0x1fff != 0 {_ACCEPT}")
@@ -68,6 +67,6 @@ def _between(linker: str, linked: str, ports: Iterable[str]) -> list[str]:
         number, _, protocol = port.partition("/")
         protocol = protocol or "tcp"
         answers = "tcp flags & (syn | ack) != syn " if protocol == "tcp" else ""
-        rules.append(f"{there} {protocol} dport {number} {_ACCEPT}")
-        rules.append(f"{back} {protocol} sport {number} {answers}{_ACCEPT}")
+        rules.append(f"{forward} {protocol} dport {number} {_ACCEPT}")
+        rules.append(f"{backward} {protocol} sport {number} {answers}{_ACCEPT}")
     return rules

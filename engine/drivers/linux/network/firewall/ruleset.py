@@ -1,7 +1,7 @@
 """The engine's nftables rules, as text: tables `ip ishmael` and `ip6 ishmael`.
 
 Owns: the static rules (docs/design/network.md explains the order) and the set elements of one network. Does not know:
-how the text is loaded, and the elements of published ports (nft_elements.py).
+how the text is loaded, and the elements of published ports (published_ports.py).
 """
 
 from __future__ import annotations
@@ -29,13 +29,20 @@ USER_CHAIN = "user"
 
 
 class BridgeRules(msgspec.Struct, frozen=True, kw_only=True):
-    """The firewall's data about one network. subnets: CIDR, both families. internal: no traffic in or out. icc: packets
-    may be routed within the bridge. masquerade: packets leave with the host's address. unprotected: unpublished ports
-    can be reached from outside (gateway mode nat-unprotected). routed: not masqueraded, and published ports are reached
-    at the container's own address (gateway mode routed). Both by IP version. engine_id: the bridge's owner, because
-    engines on one host share the tables. sources: the host's address for outgoing packets, by IP version, instead of
-    the one that the route selects. trusted: interfaces of the host from which published ports can also be reached at
-    the container's own address."""
+    """What the firewall needs to know about one network.
+
+    Attributes:
+        subnets: In CIDR notation, of both families.
+        internal: No traffic enters or leaves it.
+        icc: Packets may be routed within the bridge.
+        masquerade: Packets leave with the host's address.
+        unprotected: The IP versions in gateway mode `nat-unprotected`: unpublished ports can be reached from outside.
+        routed: The IP versions in gateway mode `routed`: nothing is masqueraded, and published ports are reached at the
+            container's own address.
+        engine_id: The bridge's owner. Engines on one host share the tables.
+        sources: By IP version, the source address of outgoing packets, instead of the one that the route selects.
+        trusted: Host interfaces from which published ports can also be reached at the container's own address.
+    """
 
     bridge: str
     subnets: tuple[str, ...]
@@ -50,9 +57,15 @@ class BridgeRules(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings for all networks. ipv6: whether there are rules for it. direct_routing: every interface is trusted.
-    accepted_mark: (value, mask) of packets that reach any port of a container. host_filters: packets of other hosts for
-    published ports are not DNATed, so they pass the host's input chains on their way to a relay."""
+    """Firewall settings for all networks.
+
+    Attributes:
+        ipv6: Whether there are rules for IPv6.
+        direct_routing: Every host interface is trusted.
+        accepted_mark: The (value, mask) of packets that may reach any port of a container.
+        host_filters: Packets from other hosts are not DNATed, so they pass the host's input chains on their way to the
+            userland proxy.
+    """
 
     ipv6: bool = True
     direct_routing: bool = False
@@ -141,8 +154,7 @@ add rule ip6 {table} output ip6 daddr != {{ ::1, fe80::/10 }} fib daddr type loc
 
 
 def base(policy: Policy) -> str:
-    """Return everything except elements, as one transaction. Sets, maps and their elements are kept; chains are
-    rewritten."""
+    """Return the static rules as one transaction. It rewrites the chains, and keeps the elements of sets and maps."""
     names = {"table": TABLE, "clients": "iifname @bridges" if policy.host_filters else ""}
     text = _family(policy, "ip", "ip", "ipv4_addr", "icmp") + _RULES_IPV4.format(**names)
     if policy.ipv6:
@@ -172,7 +184,7 @@ def _family(policy: Policy, family: str, ip: str, address: str, icmp: str) -> st
 
 
 def forward_policy(family: str, policy: str) -> str:
-    """policy: `drop` or `accept`, for packets that belong to none of the engine's networks."""
+    """Return the command that sets the policy, `drop` or `accept`, for packets of none of the engine's networks."""
     return f"add chain {family} {TABLE} forward {{ type filter hook forward priority filter; policy {policy}; }}\n"
 
 
@@ -193,22 +205,22 @@ def network_elements(verb: str, rules: BridgeRules, families: tuple[str, ...]) -
 
 def _elements(rules: BridgeRules, version: int) -> list[tuple[str, str]]:
     bridge = f'"{rules.bridge}"'
-    found = [("bridges", bridge)]
+    elements = [("bridges", bridge)]
     if rules.internal:
-        found.append(("internal", bridge))
+        elements.append(("internal", bridge))
     if version in rules.routed:
-        found.append(("routed", bridge))
+        elements.append(("routed", bridge))
     if version in rules.unprotected:
-        found.append(("unprotected", bridge))
-    found += [("trusted", f'"{interface}" . {bridge}') for interface in rules.trusted]
+        elements.append(("unprotected", bridge))
+    elements += [("trusted", f'"{interface}" . {bridge}') for interface in rules.trusted]
     if rules.icc:
-        found.append(("same_bridge", f"{bridge} . {bridge}"))
+        elements.append(("same_bridge", f"{bridge} . {bridge}"))
     for subnet in rules.subnets:
         network = ipaddress.ip_network(subnet, strict=False)
         if network.version != version:
             continue
-        found.append(("home", f"{network} . {bridge}"))
+        elements.append(("home", f"{network} . {bridge}"))
         if rules.masquerade and not rules.internal and version not in rules.routed:
             source = rules.sources.get(version)
-            found.append(("sources", f"{network} : {source}") if source else ("masqueraded", str(network)))
-    return found
+            elements.append(("sources", f"{network} : {source}") if source else ("masqueraded", str(network)))
+    return elements

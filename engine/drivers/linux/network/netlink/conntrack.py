@@ -21,7 +21,7 @@ from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.linux.network.netlink import transport
 
 _SUBSYSTEM = NFNL_SUBSYS_CTNETLINK << 8
-_LOOKS_MAX = 2
+_QUERIES_MAX = 2
 _SEEN_REPLY = 1 << 1
 _UNANSWERED_MAX = 10_000
 """Anybody can fill the table with unanswered flows, and each one that is read costs time and memory."""
@@ -33,21 +33,25 @@ def forget_udp(netfilter: socket.socket, ports: Iterable[PublishedPort]) -> None
 
 
 def forget_flows(netfilter: socket.socket, ports: Collection[int]) -> None:
-    """Delete the tracked UDP flows to these ports. Idempotent. The kernel filters the entries since 5.8; with older
-    ones the whole table is read and filtered here. Each query takes the kernel about 20 ms, regardless of the number of
-    flows, so many ports share one query for all flows."""
-    looks: list[Collection[int]] = [ports] if len(ports) > _LOOKS_MAX else [{port} for port in sorted(ports)]
-    for wanted in looks:
+    """Delete the tracked UDP flows to these ports. Idempotent.
+
+    Since Linux 5.8 the kernel filters the entries; before, the whole table is read and filtered here. A query takes the
+    kernel about 20 ms regardless of the number of flows, so many ports share one query for all flows.
+    """
+    queries: list[Collection[int]] = [ports] if len(ports) > _QUERIES_MAX else [{port} for port in sorted(ports)]
+    for queried_ports in queries:
         for family in (socket.AF_INET, socket.AF_INET6):
             # A kernel without this interface can publish ports anyway; moby only logs a warning, too.
             with contextlib.suppress(OSError):
-                for entry in _flows(netfilter, family, wanted):
+                for entry in _flows(netfilter, family, queried_ports):
                     _delete(netfilter, family, entry)
 
 
 def forget_misdirected(ports: Collection[int], is_wrong: Callable[[str, int, str], bool]) -> None:
-    """Delete some of the UDP flows to these ports in the calling thread's namespace. is_wrong: takes the address and
-    the port that the client sends to, and the address that its packets reach."""
+    """Delete the UDP flows to these ports for which `is_wrong` is true, in the calling thread's namespace.
+
+    `is_wrong` takes the address and the port that the client sends to, and the address that its packets reach.
+    """
     with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
         for family in (socket.AF_INET, socket.AF_INET6):
             for entry in _flows(netfilter, family, ports):
@@ -90,13 +94,13 @@ def _flows(netfilter: socket.socket, family: int, ports: Collection[int]) -> lis
     if len(ports) == 1:
         service += [("CTA_PROTO_DST_PORT", port) for port in ports]
         flags |= nfctsocket.FILTER_FLAG_CTA_PROTO_DST_PORT
-    asked = _message(family)
-    asked["attrs"] = [
+    request = _message(family)
+    request["attrs"] = [
         ("CTA_TUPLE_ORIG", {"attrs": [("CTA_TUPLE_PROTO", {"attrs": service})]}),
         ("CTA_FILTER", {"attrs": [("CTA_FILTER_ORIG_FLAGS", flags)]}),
     ]
-    found = transport.query(netfilter, asked, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET, dump=True)
-    return [entry for entry in found if _is_udp_to(entry, ports)]
+    entries = transport.query(netfilter, request, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET, dump=True)
+    return [entry for entry in entries if _is_udp_to(entry, ports)]
 
 
 def _is_udp_to(entry: nlmsg, ports: Collection[int]) -> bool:
@@ -106,7 +110,7 @@ def _is_udp_to(entry: nlmsg, ports: Collection[int]) -> bool:
 
 
 def _delete(netfilter: socket.socket, family: int, entry: nlmsg) -> None:
-    """By the direction of replies: in the other one, the routing mesh has a zone, which pyroute2 cannot encode."""
+    """Delete a flow by its reply tuple. In the original one the mesh has a zone, which pyroute2 cannot encode."""
     deletion = _message(family)
     identity = ((name, entry.get_attr(name)) for name in ("CTA_TUPLE_REPLY", "CTA_ID", "CTA_ZONE"))
     deletion["attrs"] = [(name, value) for name, value in identity if value is not None]

@@ -18,11 +18,11 @@ from engine.drivers.linux.network.netlink import links, transport
 
 AT_ONCE = 4
 """The number of deletions that are completed in the background; the caller waits for further ones."""
-_LOOK_S = 0.0002
+_POLL_S = 0.0002
 
 
 class LinkDeletions:
-    """Used from one thread in its home namespace: the threads created here stay in that network namespace."""
+    """Deletes links in background threads, which stay in the network namespace of the one thread that calls it."""
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(AT_ONCE, thread_name_prefix="network-deletions")
@@ -42,8 +42,8 @@ class LinkDeletions:
     def delete_at(self, index: int) -> None:
         """Delete a link by its index; see `delete`."""
         deletion = self._threads.submit(_delete, index)
-        while not deletion.done() and _is_there(index):
-            time.sleep(_LOOK_S)
+        while not deletion.done() and _exists(index):
+            time.sleep(_POLL_S)
         if deletion.done():
             deletion.result()
 
@@ -53,11 +53,11 @@ def _delete(index: int) -> None:
         try:
             transport.transact(route, [links.delete_link_at(index)])
         except transport.NetlinkError:
-            if _is_there(index):
+            if _exists(index):
                 raise
 
 
-def _is_there(index: int) -> bool:
+def _exists(index: int) -> bool:
     """Query without the RTNL lock, which the deletion holds."""
     try:
         socket.if_indextoname(index)

@@ -35,8 +35,13 @@ _LINK_ATTRIBUTES = {f"IFLA_{name}" for name in ("IFNAME", "LINKINFO", "LINK", "I
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True):
-    """A network interface of the kernel. kind: `bridge`, `veth`, "" for hardware; peer: for a veth, the index of the
-    other end in its own namespace; master: an index or 0."""
+    """A network interface of the kernel.
+
+    Attributes:
+        kind: `bridge`, `veth` and so on; "" for hardware.
+        peer: For a veth, the index of the other end in that end's namespace.
+        master: The index of its bridge, or 0.
+    """
 
     index: int
     name: str
@@ -95,10 +100,10 @@ def new_bridge(name: str, mtu: int = 0) -> bytes:
 def new_veth(
     name: str, peer: str, netns_fd: int, *, mtu: int = 0, master: int = 0, mac_address: str = "", up: bool = False
 ) -> bytes:
-    """Return a new veth pair: `name` here, `peer` inside the namespace.
+    """Return the request for a veth pair: `name` here, and `peer` inside the namespace, where it is down.
 
-    mtu: of both. master, up: of the end here; the other one is down. mac_address: the other end's. All of it is one
-    request, because each waits for the RTNL lock, which all namespaces of the host share.
+    `mtu` applies to both ends, `master` and `up` to this one, and `mac_address` to the peer. It is all one request,
+    because each request waits for the RTNL lock, which all namespaces of the host share.
     """
     inside: Attributes = [("IFLA_IFNAME", peer), ("IFLA_NET_NS_FD", netns_fd)]
     outside: Attributes = [("IFLA_IFNAME", name)]
@@ -123,10 +128,10 @@ def new_dummy(name: str) -> bytes:
     return _message([("IFLA_IFNAME", name), _info("dummy")], flags=_NEW)
 
 
-def new_vlan(name: str, under: int, number: int) -> bytes:
-    """Return VLAN `number` of another link (by index), down."""
-    info = _info("vlan", [("IFLA_VLAN_ID", number)])
-    return _message([("IFLA_IFNAME", name), ("IFLA_LINK", under), info], flags=_NEW)
+def new_vlan(name: str, parent: int, vlan_id: int) -> bytes:
+    """Return the request for a VLAN link on the link with the index `parent`. It starts down."""
+    info = _info("vlan", [("IFLA_VLAN_ID", vlan_id)])
+    return _message([("IFLA_IFNAME", name), ("IFLA_LINK", parent), info], flags=_NEW)
 
 
 def new_sublink(name: str, parent: int, kind: str, data: Attributes, netns_fd: int) -> bytes:
@@ -138,8 +143,14 @@ def new_sublink(name: str, parent: int, kind: str, data: Attributes, netns_fd: i
 def set_bridge_port(
     name: str, *, isolated: bool | None = None, hairpin: bool | None = None, learns: bool = True
 ) -> bytes:
-    """hairpin: frames may leave through the port on which they arrived. isolated: frames do not reach other isolated
-    ports of the bridge. None does not change a setting."""
+    """Return the request that configures a bridge port. None leaves a setting unchanged.
+
+    Args:
+        name: The port's link.
+        isolated: Frames do not reach other isolated ports of the bridge.
+        hairpin: Frames may leave through the port on which they arrived.
+        learns: The bridge learns MAC addresses on this port.
+    """
     port: Attributes = [] if isolated is None else [("IFLA_BRPORT_ISOLATED", isolated)]
     if not learns:
         port.append(("IFLA_BRPORT_LEARNING", 0))
@@ -189,8 +200,10 @@ def move_link(index: int, netns_fd: int, name: str, alias: str) -> bytes:
 
 
 def mark(name: str, alias: str, mac_address: str = "") -> bytes:
-    """Mark a link, by its name, with its owner. Send it together with the request that creates the link, so that a
-    killed engine leaves no link without an owner."""
+    """Return the request that marks a link with its owner.
+
+    Send it together with the request that creates the link, so that a killed engine leaves no unmarked link.
+    """
     attributes: Attributes = [("IFLA_IFNAME", name), ("IFLA_IFALIAS", alias)]
     if mac_address:
         attributes.append(("IFLA_ADDRESS", mac_address))
@@ -199,7 +212,7 @@ def mark(name: str, alias: str, mac_address: str = "") -> bytes:
 
 @functools.lru_cache(maxsize=64)
 def set_up(index: int) -> bytes:
-    """Cached, because a container's first interface nearly always has the same index."""
+    """Return the request that sets a link up. Cached, because a container's first link nearly always has one index."""
     return _message([], index=index, up=True)
 
 
@@ -211,8 +224,11 @@ def delete_link_at(index: int) -> bytes:
 
 @functools.lru_cache(maxsize=64)
 def new_address(index: int, address: str, prefix_length: int) -> bytes:
-    """Add an address. Duplicate address detection is off: the log allocates each address once, and a tentative IPv6
-    address could not be bound for a second."""
+    """Return the request that adds an address.
+
+    Duplicate address detection is off: the log allocates each address once, and a tentative IPv6 address could not be
+    bound for a second.
+    """
     message = _address(index, address, prefix_length)
     message["attrs"].append(("IFA_ADDRESS", address))
     if message["family"] == socket.AF_INET6:
@@ -238,7 +254,7 @@ def _address(index: int, address: str, prefix_length: int) -> nlmsg:
 
 @functools.lru_cache(maxsize=256)
 def new_route(index: int, destination: str, gateway: str) -> bytes:
-    """Return a route to a CIDR, which replaces an existing one. gateway: "" if the destination is on the link."""
+    """Return the request that adds or replaces a route to a CIDR. `gateway` is "" for a destination on the link."""
     address, _, length = destination.partition("/")
     message = rtmsg()
     message["family"] = _family(address)
@@ -248,7 +264,7 @@ def new_route(index: int, destination: str, gateway: str) -> bytes:
     message["scope"] = rtnl.rt_scope["universe" if gateway else "link"]
     message["type"] = rtnl.rt_type["unicast"]
     attributes = [("RTA_DST", address if int(length) else ""), ("RTA_GATEWAY", gateway), ("RTA_OIF", index)]
-    message["attrs"] = [each for each in attributes if each[1]]
+    message["attrs"] = [attribute for attribute in attributes if attribute[1]]
     return transport.encoded(message, rtnl.RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE)
 
 
@@ -257,8 +273,11 @@ def _family(address: str) -> socket.AddressFamily:
 
 
 def index_of(route: socket.socket, name: str) -> int:
-    """Return the index of a link in the socket's namespace, without waiting for the RTNL lock. Raises OSError
-    (ENODEV)."""
+    """Return the index of a link in the socket's namespace, without waiting for the RTNL lock.
+
+    Raises:
+        OSError: ENODEV if there is no such link.
+    """
     if len(name.encode()) > _NAME_BYTES_MAX:
         raise OSError(errno.ENODEV, os.strerror(errno.ENODEV), name)
     request = struct.pack("16si20x", name.encode(), 0)
@@ -283,16 +302,16 @@ def find_by_index(route: socket.socket, index: int) -> Link | None:
 
 def _get_link(route: socket.socket, message: nlmsg) -> Link | None:
     try:
-        (found,) = transport.query(route, message, rtnl.RTM_GETLINK)
+        (reply,) = transport.query(route, message, rtnl.RTM_GETLINK)
     except transport.NetlinkError as error:
         if error.errno == errno.ENODEV:
             return None
         raise
-    return _link(found)
+    return _link(reply)
 
 
 def all_links(route: socket.socket) -> Sequence[Link]:
-    """Decoding takes 0.2 ms per link: see `bridges` and `has_ports`."""
+    """Return all links. Decoding takes 0.2 ms for each, so prefer `bridges` and `has_ports`."""
     return _links(route, [])
 
 
@@ -305,11 +324,11 @@ def has_ports(route: socket.socket, bridge: int) -> bool:
     return any(link.master == bridge for link in _links(route, [("IFLA_MASTER", bridge)]))
 
 
-def _links(route: socket.socket, wanted: Attributes) -> list[Link]:
-    """wanted: the kernel's filter; it may return other links, too."""
+def _links(route: socket.socket, filters: Attributes) -> list[Link]:
+    """Return the links that match `filters`, and others if the kernel ignores a filter."""
     message = ifinfmsg()
-    message["attrs"] = wanted
-    return [_link(each) for each in transport.query(route, message, rtnl.RTM_GETLINK, dump=True)]
+    message["attrs"] = filters
+    return [_link(reply) for reply in transport.query(route, message, rtnl.RTM_GETLINK, dump=True)]
 
 
 def addresses_of(route: socket.socket, index: int, *, link_local: bool = False) -> list[tuple[str, int]]:
@@ -320,33 +339,34 @@ def addresses_of(route: socket.socket, index: int, *, link_local: bool = False) 
 def all_addresses(
     route: socket.socket, index: int = 0, *, link_local: bool = False
 ) -> dict[int, list[tuple[str, int]]]:
-    """Return (address, prefix length) by the index of the link. link_local: include those of that scope."""
+    """Return (address, prefix length) by link index. Link-local addresses are included only on request."""
     message = ifaddrmsg()
     message["index"] = index
-    found: dict[int, list[tuple[str, int]]] = {}
-    for each in transport.query(route, message, rtnl.RTM_GETADDR, dump=True):
-        address = each.get_attr("IFA_LOCAL") or each.get_attr("IFA_ADDRESS")
-        if address and (link_local or each["scope"] != rtnl.rt_scope["link"]):
-            found.setdefault(each["index"], []).append((address, each["prefixlen"]))
-    return found
+    addresses: dict[int, list[tuple[str, int]]] = {}
+    for reply in transport.query(route, message, rtnl.RTM_GETADDR, dump=True):
+        address = reply.get_attr("IFA_LOCAL") or reply.get_attr("IFA_ADDRESS")
+        if address and (link_local or reply["scope"] != rtnl.rt_scope["link"]):
+            addresses.setdefault(reply["index"], []).append((address, reply["prefixlen"]))
+    return addresses
 
 
 def route_destinations(route: socket.socket) -> list[str]:
-    """Return the destinations (CIDR) of the unicast routes in the main table, without the default route; new subnets
-    must not overlap them."""
+    """Return the destinations (CIDR) of the unicast routes in the main table, except the default route."""
     routes = (*_routes(route, socket.AF_INET), *_routes(route, socket.AF_INET6))
-    return [f"{each.get_attr('RTA_DST')}/{each['dst_len']}" for each in routes if each["dst_len"]]
+    return [f"{entry.get_attr('RTA_DST')}/{entry['dst_len']}" for entry in routes if entry["dst_len"]]
 
 
 def default_hops(route: socket.socket, destination: str) -> list[str]:
-    """Return the next hop, or "", of each default route that `new_route` would replace. A container can have any number
-    of routes, so only the first are read, and the socket must be closed afterwards."""
+    """Return the next hop, or "", of each default route that `new_route` would replace.
+
+    A container can have any number of routes, so only the first are read. Close the socket afterwards.
+    """
     return [
-        each.get_attr("RTA_GATEWAY") or ""
-        for each in _routes(route, _family(destination), limit=1000)
-        if not each["dst_len"]
-        and each["proto"] != rtnl.rt_proto["ra"]
-        and each.get_attr("RTA_PRIORITY") == (1024 if ":" in destination else None)
+        entry.get_attr("RTA_GATEWAY") or ""
+        for entry in _routes(route, _family(destination), limit=1000)
+        if not entry["dst_len"]
+        and entry["proto"] != rtnl.rt_proto["ra"]
+        and entry.get_attr("RTA_PRIORITY") == (1024 if ":" in destination else None)
     ]
 
 
@@ -355,24 +375,26 @@ def _routes(route: socket.socket, family: int, limit: int = 0) -> list[nlmsg]:
     message = rtmsg()
     message["family"] = family
     message["table"] = _MAIN_TABLE
-    wanted = (rtnl.rt_type["unicast"], _MAIN_TABLE, family)
-    found = transport.query(route, message, rtnl.RTM_GETROUTE, dump=True, limit=limit)
-    return [each for each in found if (each["type"], each["table"], each["family"]) == wanted]
+    expected = (rtnl.rt_type["unicast"], _MAIN_TABLE, family)
+    entries = transport.query(route, message, rtnl.RTM_GETROUTE, dump=True, limit=limit)
+    return [entry for entry in entries if (entry["type"], entry["table"], entry["family"]) == expected]
 
 
 def _link(message: nlmsg) -> Link:
     # Each `get_attr` would go through all forty attributes.
-    found = {each.name: each.value for each in message["attrs"] if each.name in _LINK_ATTRIBUTES}
-    info = found.get("IFLA_LINKINFO")
+    attributes = {
+        attribute.name: attribute.value for attribute in message["attrs"] if attribute.name in _LINK_ATTRIBUTES
+    }
+    info = attributes.get("IFLA_LINKINFO")
     return Link(
         index=message["index"],
-        name=_text(found.get("IFLA_IFNAME")),
+        name=_text(attributes.get("IFLA_IFNAME")),
         kind=_text(info.get_attr("IFLA_INFO_KIND")) if info else "",
-        peer=found.get("IFLA_LINK") or 0,
-        alias=_text(found.get("IFLA_IFALIAS")),
-        master=found.get("IFLA_MASTER") or 0,
-        group=found.get("IFLA_GROUP") or 0,
-        mtu=found.get("IFLA_MTU") or 0,
+        peer=attributes.get("IFLA_LINK") or 0,
+        alias=_text(attributes.get("IFLA_IFALIAS")),
+        master=attributes.get("IFLA_MASTER") or 0,
+        group=attributes.get("IFLA_GROUP") or 0,
+        mtu=attributes.get("IFLA_MTU") or 0,
         up=bool(message["flags"] & IFF_UP),
     )
 

@@ -1,7 +1,7 @@
 """Sends pyroute2's netlink messages over a plain socket, many at once.
 
 Owns: the socket, a transaction over rtnetlink, a batch over nfnetlink, queries. Does not know: the content of the
-messages (links.py, nft_elements.py, conntrack.py, redirect.py).
+messages (links.py, published_ports.py, conntrack.py, redirect.py).
 
 pyroute2's message classes encode and decode everything. Its sockets are not used, because each call on them runs an
 asyncio loop and waits for its own reply (docs/decisions/0016-pyroute2.md). The sockets here are blocking: the kernel
@@ -61,40 +61,43 @@ class _Answers(Marshal):  # type: ignore[misc]  # pyroute2 has no types
 
 
 def open_socket(protocol: int) -> socket.socket:
-    """Return a netlink socket in the calling thread's network namespace. A dump returns only what matches the request's
-    fields (the addresses of one link); kernels before 4.20 return everything."""
-    opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
+    """Return a netlink socket in the calling thread's network namespace.
+
+    Its dumps return only what matches the request's fields, such as the addresses of one link. Kernels before 4.20
+    return everything.
+    """
+    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
     if protocol == NETFILTER:
         # A container may publish all 65,535 ports in one batch, which is one send.
         with contextlib.suppress(PermissionError):
-            opened.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _BATCH_BYTES_MAX)
+            sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _BATCH_BYTES_MAX)
     else:
         with contextlib.suppress(OSError):
-            opened.setsockopt(SOL_NETLINK, NETLINK_GET_STRICT_CHK, 1)
+            sock.setsockopt(SOL_NETLINK, NETLINK_GET_STRICT_CHK, 1)
     with contextlib.suppress(OSError):
-        opened.setsockopt(SOL_NETLINK, _NETLINK_CAP_ACK, 1)
-    opened.bind((0, 0))
-    return opened
+        sock.setsockopt(SOL_NETLINK, _NETLINK_CAP_ACK, 1)
+    sock.bind((0, 0))
+    return sock
 
 
 def subscribe(protocol: int, groups: int) -> socket.socket:
-    """Return a socket for the notifications of the calling thread's namespace. groups: a bit for each."""
-    opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
+    """Return a socket for the notifications of the calling thread's namespace. `groups` is a bit mask."""
+    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol)
     with contextlib.suppress(PermissionError):  # A rootless engine keeps the default.
-        opened.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _NOTIFICATION_BYTES_MAX)
-    opened.bind((0, groups))
-    return opened
+        sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _NOTIFICATION_BYTES_MAX)
+    sock.bind((0, groups))
+    return sock
 
 
-def notifications(opened: socket.socket, decoder: Marshal, limit: int) -> Iterator[nlmsg]:
+def notifications(sock: socket.socket, decoder: Marshal, limit: int) -> Iterator[nlmsg]:
     """Yield the messages of at most `limit` datagrams that have arrived. Raises OSError(ENOBUFS) if some were lost."""
     with contextlib.suppress(BlockingIOError):
         for _ in range(limit):
-            yield from decoder.parse(opened.recv(_RECEIVE_BYTES))
+            yield from decoder.parse(sock.recv(_RECEIVE_BYTES))
 
 
 def encoded(message: nlmsg, kind: int, flags: int = 0) -> bytes:
-    """Return a request in binary form. kind: RTM_NEWLINK etc. flags: NLM_F_CREATE etc."""
+    """Return a request in binary form, with a `kind` such as RTM_NEWLINK and `flags` such as NLM_F_CREATE."""
     header = message["header"]
     header["type"] = kind
     header["flags"] = NLM_F_REQUEST | flags
@@ -103,8 +106,11 @@ def encoded(message: nlmsg, kind: int, flags: int = 0) -> bytes:
 
 
 def transact(route: socket.socket, requests: Sequence[bytes]) -> None:
-    """Send all requests at once. They are independent: those after a refused one are still executed. Raises
-    NetlinkError for the first refused one."""
+    """Send independent requests at once. Those after a refused one are still executed.
+
+    Raises:
+        NetlinkError: For the first request that was refused.
+    """
     if requests:  # the kernel refuses an empty message
         _send(route, requests)
 
@@ -121,29 +127,37 @@ def _edge(kind: int) -> bytes:
     return encoded(message, kind)
 
 
-def _send(opened: socket.socket, requests: Sequence[bytes]) -> None:
-    """The kernel executes the requests inside `send`, and reports errors in their order. Requests without an error are
-    done. Acknowledgements would add nothing, and each takes a system call."""
-    opened.send(b"".join(requests))
-    refused = 0
+def _send(sock: socket.socket, requests: Sequence[bytes]) -> None:
+    """Send requests and raise the first error.
+
+    The kernel executes them inside `send`, and reports errors in order. Acknowledgements are not requested: they would
+    add nothing, and each takes a system call.
+    """
+    sock.send(b"".join(requests))
+    first_errno = 0
     while True:
         try:
-            received = opened.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT)
+            received = sock.recv(_RECEIVE_BYTES, socket.MSG_DONTWAIT)
         except BlockingIOError:
             break
         for answer in _Answers(nlmsg).parse(received):
             if answer["header"]["type"] == NLMSG_ERROR:
-                refused = refused or -answer["error"]
-    if refused:
-        raise NetlinkError(refused)
+                first_errno = first_errno or -answer["error"]
+    if first_errno:
+        raise NetlinkError(first_errno)
 
 
-def query(opened: socket.socket, message: nlmsg, kind: int, *, dump: bool = False, limit: int = 0) -> list[nlmsg]:
-    """Return the replies to one request, of its own class: all of them for a dump, or one. Raises NetlinkError.
-    limit: stop after so many, which leaves the socket unusable."""
-    opened.send(encoded(message, kind, NLM_F_DUMP if dump else 0))
+def query(sock: socket.socket, message: nlmsg, kind: int, *, dump: bool = False, limit: int = 0) -> list[nlmsg]:
+    """Return the replies to one request: all of them for a dump, otherwise one.
+
+    Stopping at a `limit` other than 0 leaves the socket unusable.
+
+    Raises:
+        NetlinkError: The request was refused.
+    """
+    sock.send(encoded(message, kind, NLM_F_DUMP if dump else 0))
     answers = []
-    for answer in _received(opened, type(message)):
+    for answer in _received(sock, type(message)):
         if answer["header"]["type"] == NLMSG_ERROR:
             raise NetlinkError(-answer["error"])
         if answer["header"]["type"] == NLMSG_DONE:
@@ -154,7 +168,7 @@ def query(opened: socket.socket, message: nlmsg, kind: int, *, dump: bool = Fals
     return answers
 
 
-def _received(opened: socket.socket, expected: type[nlmsg]) -> Iterator[nlmsg]:
+def _received(sock: socket.socket, expected: type[nlmsg]) -> Iterator[nlmsg]:
     answers = _Answers(expected)
     while True:
-        yield from answers.parse(opened.recv(_RECEIVE_BYTES))
+        yield from answers.parse(sock.recv(_RECEIVE_BYTES))

@@ -57,36 +57,37 @@ def open_bridge(route: socket.socket, bridge: str) -> None:
 
 def open_task(endpoint: Endpoint, ports: Collection[str]) -> frozenset[str]:
     """See `Overlays.admit_ipv6`. Call it in the task's namespace."""
-    found = frozenset(_listeners() if is_enabled() else ()).intersection(ports)
-    if not found or endpoint.ipv6_address:
-        return found
+    listening = frozenset(_listeners() if is_enabled() else ()).intersection(ports)
+    if not listening or endpoint.ipv6_address:
+        return listening
     with transport.open_socket(transport.ROUTE) as route:
-        own = (endpoint.ipv4_address, endpoint.ipv4_prefix_length)
-        index = next((index for index, held in links.all_addresses(route).items() if own in held), 0)
+        task_address = (endpoint.ipv4_address, endpoint.ipv4_prefix_length)
+        index = next((index for index, addresses in links.all_addresses(route).items() if task_address in addresses), 0)
         address = IPV6.of_task(endpoint)
         switch(socket.if_indextoname(index), on=True)
         requests = [
             links.new_address(index, address, 128),
             route_request("::/0", index, RETURN_TABLE, _GATEWAY),
-            *_reply_rules(address, found),
+            *_reply_rules(address, listening),
         ]
         for request in requests:
             transact_unless(route, [request], errno.EEXIST)
-    return found
+    return listening
 
 
 def _reply_rules(address: str, ports: Collection[str]) -> Iterator[bytes]:
     """Only replies and ICMP get a route. The task's own connections fail at once, as they did without the address."""
-    rule, own = partial(rule_request, socket.AF_INET6), ("FRA_SRC", address)
+    rule = partial(rule_request, socket.AF_INET6)
+    from_task = ("FRA_SRC", address)
     for name, number in (("tcp", socket.IPPROTO_TCP), ("udp", socket.IPPROTO_UDP)):
         protocol = ("FRA_IP_PROTO", number)
         if served := [int(port.partition("/")[0]) for port in ports if port.endswith(name)]:
             replies: links.Attributes = [protocol, ("FRA_SPORT_RANGE", f"{min(served)}:{max(served)}")]
-            yield rule(RETURN_TABLE, [own, *replies], priority=RETURN_TABLE - 2)
+            yield rule(RETURN_TABLE, [from_task, *replies], priority=RETURN_TABLE - 2)
             if name == "udp":  # Its replies have no source address before they are routed.
                 yield rule(RETURN_TABLE, replies, priority=_AFTER_MAIN_TABLE)
-        yield rule(UNREACHABLE, [own, protocol], priority=RETURN_TABLE - 1)
-    yield rule(RETURN_TABLE, [own])
+        yield rule(UNREACHABLE, [from_task, protocol], priority=RETURN_TABLE - 1)
+    yield rule(RETURN_TABLE, [from_task])
 
 
 def _listeners() -> Iterator[str]:

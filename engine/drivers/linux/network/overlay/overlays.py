@@ -25,6 +25,7 @@ from engine.drivers.interfaces.swarm import VipUpdate
 from engine.drivers.linux.network import marks, namespaces
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import MESH_LINK
+from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import conntrack, links, transport
 from engine.drivers.linux.network.overlay import mesh_ipv6, rules, virtual_ips
 from engine.drivers.linux.network.overlay.path_probes import PathProbes
@@ -37,11 +38,10 @@ from engine.drivers.linux.network.overlay.vxlan import (
     transact_unless,
 )
 from engine.drivers.linux.network.overlay.wireguard import WIRE_LINK, WireGuardLink, wire_address, wireguard_family
-from engine.drivers.linux.network.publishing import hostports
-from engine.drivers.linux.network.publishing.hostports import Reservation
-from engine.drivers.linux.network.publishing.userland_proxy import Relays
+from engine.drivers.linux.network.proxy import hostports
+from engine.drivers.linux.network.proxy.hostports import Reservation
+from engine.drivers.linux.network.proxy.userland_proxy import Relays
 from engine.drivers.linux.network.sandbox.joining import veth_name
-from engine.drivers.linux.network.state import Kernel
 from engine.errors import DriverError
 
 _IPV6_MTU_MIN = 1280
@@ -52,7 +52,7 @@ _FILTERS_BRIDGES = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 
 
 class LinuxOverlays:
-    """Except for the methods of the port and `_relay`, everything runs on the link thread."""
+    """Implements `Overlays`. The private methods run on the link thread, except for `_relay`."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -96,14 +96,14 @@ class LinuxOverlays:
     async def host_addresses(self) -> frozenset[str]:
         def read() -> frozenset[str]:
             route = self._kernel.route
-            own = {link.index for link in links.bridges(route) if marks.mark_of(link)}
-            found = (
+            own_bridges = {link.index for link in links.bridges(route) if marks.mark_of(link)}
+            addresses = (
                 ipaddress.ip_address(address)
-                for index, held in links.all_addresses(route).items()
-                if index not in own
-                for address, _ in held
+                for index, link_addresses in links.all_addresses(route).items()
+                if index not in own_bridges
+                for address, _ in link_addresses
             )
-            return frozenset(str(each) for each in found if not (each.is_loopback or each.is_reserved))
+            return frozenset(str(ip) for ip in addresses if not (ip.is_loopback or ip.is_reserved))
 
         return await self._kernel.links.call(read)
 
@@ -133,10 +133,11 @@ class LinuxOverlays:
                 if not self._kernel.options.relays:
                     self._relayed[port.place] = Reservation(published, _bound(port, IPV6)), trio.CancelScope()
                     continue
-                held = hostports.reserve(published, _LOOPBACK, relayed=True)
-                if held is not None and held.socket is not None:
-                    self._relayed[port.place] = held, (scope := trio.CancelScope())
-                    self._kernel.nursery.start_soon(self._relays.run, scope, held.socket, (_LOOPBACK, port.port))
+                reserved = hostports.reserve(published, _LOOPBACK, relayed=True)
+                if reserved is not None and reserved.socket is not None:
+                    scope = trio.CancelScope()
+                    self._relayed[port.place] = reserved, scope
+                    self._kernel.nursery.start_soon(self._relays.run, scope, reserved.socket, (_LOOPBACK, port.port))
 
     async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
         await self._kernel.links.call(partial(virtual_ips.install, vips), netns_fd=netns_fd)
@@ -148,16 +149,14 @@ class LinuxOverlays:
         problems: dict[str, str] = {}
         places = [port.place for port in path.mesh.ports] if path.mesh else []
         everything = [*places, *(tunnel.network_id for tunnel in path.tunnels)]
-        with _noted(problems, everything, "protect the overlay networks"), contextlib.closing(Nftables()) as nft:
-            tables = {
-                (each["table"]["family"], each["table"]["name"])
-                for each in nft.listing("list tables")
-                if "table" in each
-            }
-            self._rules = {table: self._rules.get(table, "") for table in tables}
-            found = links.all_addresses(self._kernel.route).values()
-            self._addresses = {address for addresses in found for address, _ in addresses}
-            self._keep_links(self._wanted_links(path))
+        with (
+            _collect_problems(problems, everything, "protect the overlay networks"),
+            contextlib.closing(Nftables()) as nft,
+        ):
+            self._rules = {table: self._rules.get(table, "") for table in nft.tables()}
+            by_link = links.all_addresses(self._kernel.route).values()
+            self._addresses = {address for addresses in by_link for address, _ in addresses}
+            self._reconcile_links(self._required_links(path))
             self._write(
                 nft,
                 ("inet", rules.GUARD_TABLE),
@@ -165,7 +164,7 @@ class LinuxOverlays:
             )
             self._encrypt(path, problems)
             self._connect_tunnels(path, problems)
-            with _noted(problems, places, "set up the routing mesh"):
+            with _collect_problems(problems, places, "set up the routing mesh"):
                 ports = self._bind(path.mesh.ports if path.mesh else (), problems)
                 self._connect_mesh(nft, path)
                 self._publish(nft, replace(path, mesh=path.mesh and replace(path.mesh, ports=ports)))
@@ -183,7 +182,7 @@ class LinuxOverlays:
 
     # -- devices -------------------------------------------------------------------------------------------------------
 
-    def _wanted_links(self, path: DataPath) -> dict[str, VxlanSettings]:
+    def _required_links(self, path: DataPath) -> dict[str, VxlanSettings]:
         if not path.peers:
             return {}
         source = path.own.address
@@ -194,46 +193,49 @@ class LinuxOverlays:
             outer = wire_address(path.own.number) if link.is_encrypted else source
             return VxlanSettings(vni=link.vni, port=path.port, mtu=link.mtu, source=outer, **others)
 
-        wanted = {
-            _TUNNEL + short(each.network_id): settings(
-                each,
-                bridge=OVERLAY_BRIDGE + short(each.network_id),
-                alias=marks.alias(each.network_id, self._kernel.options.engine_id),
+        required = {
+            _TUNNEL + short(tunnel.network_id): settings(
+                tunnel,
+                bridge=OVERLAY_BRIDGE + short(tunnel.network_id),
+                alias=marks.alias(tunnel.network_id, self._kernel.options.engine_id),
             )
-            for each in path.tunnels
+            for tunnel in path.tunnels
         }
         if path.mesh is not None:
-            wanted[MESH_LINK] = settings(path.mesh, mac_address=rules.mesh_mac(path.own.number))
-        return wanted
+            required[MESH_LINK] = settings(path.mesh, mac_address=rules.mesh_mac(path.own.number))
+        return required
 
-    def _keep_links(self, wanted: Mapping[str, VxlanSettings]) -> None:
+    def _reconcile_links(self, required: Mapping[str, VxlanSettings]) -> None:
         """Delete all other devices first, because a new network may have the VNI of a removed one."""
         route, engine_id = self._kernel.route, self._kernel.options.engine_id
         if self._inherited is None:
-            found = [link for link in links.all_links(route) if link.kind == "vxlan"]
+            vxlans = [link for link in links.all_links(route) if link.kind == "vxlan"]
             self._inherited = {
                 link.name
-                for link in found
+                for link in vxlans
                 if link.name == MESH_LINK or ((mark := marks.mark_of(link)) and mark.engine_id == engine_id)
             }
-        changed = {name for name, link in self._links.items() if link.settings != wanted.get(name)}
-        for name in changed | self._inherited - wanted.keys():
-            if found_link := links.find(route, name):
-                transport.transact(route, [links.delete_link_at(found_link.index)])
+        changed = {name for name, link in self._links.items() if link.settings != required.get(name)}
+        for name in changed | self._inherited - required.keys():
+            if existing := links.find(route, name):
+                transport.transact(route, [links.delete_link_at(existing.index)])
             if name == MESH_LINK:
-                gone = [rule_request(each.number, RETURN_TABLE, _MARKED, present=False) for each in (IPV4, IPV6)]
-                transact_unless(route, gone, errno.ENOENT, errno.EAFNOSUPPORT)
+                deletions = [
+                    rule_request(family.number, RETURN_TABLE, _MARKED, present=False) for family in (IPV4, IPV6)
+                ]
+                transact_unless(route, deletions, errno.ENOENT, errno.EAFNOSUPPORT)
             self._links.pop(name, None)
         self._inherited.clear()
-        for name in wanted.keys() - self._links.keys():
-            self._links[name] = VxlanLink(route, name, wanted[name])
+        for name in required.keys() - self._links.keys():
+            self._links[name] = VxlanLink(route, name, required[name])
 
     def _encrypt(self, path: DataPath, problems: dict[str, str]) -> None:
-        route, encrypted = self._kernel.route, [link for link in path.links if link.is_encrypted]
+        route = self._kernel.route
+        encrypted = [link for link in path.links if link.is_encrypted]
         keys: list[str] = [tunnel.network_id for tunnel in path.tunnels if tunnel.is_encrypted]
         if path.mesh and path.mesh.is_encrypted:
             keys += (port.place for port in path.mesh.ports)
-        with _noted(problems, keys, "encrypt the network"):
+        with _collect_problems(problems, keys, "encrypt the network"):
             if encrypted and self._wire is None:
                 raise DriverError("encrypt", "the kernel of this node has no WireGuard")
             if encrypted and path.peers and self._wire is not None:
@@ -243,7 +245,7 @@ class LinuxOverlays:
 
     def _connect_tunnels(self, path: DataPath, problems: dict[str, str]) -> None:
         for tunnel in path.tunnels if path.peers else ():
-            with _noted(problems, [tunnel.network_id], f"set up VXLAN {tunnel.vni} on port {path.port}"):
+            with _collect_problems(problems, [tunnel.network_id], f"set up VXLAN {tunnel.vni} on port {path.port}"):
                 link = self._links[_TUNNEL + short(tunnel.network_id)]
                 link.ensure()
                 link.set_neighbours(
@@ -251,7 +253,9 @@ class LinuxOverlays:
                 )
 
     def _connect_mesh(self, nft: Nftables, path: DataPath) -> None:
-        link, route, table = self._links.get(MESH_LINK), self._kernel.route, ("netdev", rules.MESH_TABLE)
+        link = self._links.get(MESH_LINK)
+        route = self._kernel.route
+        table = ("netdev", rules.MESH_TABLE)
         if link is None or path.mesh is None:
             self._write(nft, table, rules.return_rules(()))
             return
@@ -267,7 +271,7 @@ class LinuxOverlays:
         self._write(nft, table, rules.return_rules(path.peers))
 
     def _route_to_nodes(self, link: VxlanLink, family: Family, nodes: Mapping[int, str]) -> None:
-        """nodes: outer addresses by number; "" if the device knows it from the other family."""
+        """Route to the other nodes. `nodes` has their outer addresses by number; "" if the other family has set it."""
         nodes = {**nodes, rules.ENTRY_NODE: ""}
         link.set_neighbours(
             {family.of_node(number): (rules.mesh_mac(number), outer) for number, outer in nodes.items()}, family.name
@@ -282,9 +286,11 @@ class LinuxOverlays:
 
     # -- IPv6 ----------------------------------------------------------------------------------------------------------
 
-    def _apply_ipv6(self, path: DataPath, held: Collection[str], problems: dict[str, str]) -> None:
-        """A failure here rejects no task: the node removes its rules, and relays. held: see `ipv6_mesh_rules`."""
-        mesh, options, table = path.mesh, self._kernel.options, ("ip6", rules.MESH_TABLE)
+    def _apply_ipv6(self, path: DataPath, bound_ports: Collection[str], problems: dict[str, str]) -> None:
+        """Set up or remove IPv6 in the mesh. A failure rejects no task: the node removes its rules, and relays."""
+        mesh = path.mesh
+        options = self._kernel.options
+        table = ("ip6", rules.MESH_TABLE)
         self._has_ipv6 = False
         if (
             mesh is not None
@@ -295,17 +301,17 @@ class LinuxOverlays:
             and (options.forwarding or mesh_ipv6.is_forwarded())
         ):
             ports = tuple(port for port in mesh.ipv6_ports if port.place not in problems)
-            with _noted(problems, (), "route IPv6 in the mesh"), contextlib.closing(Nftables()) as nft:
+            with _collect_problems(problems, (), "route IPv6 in the mesh"), contextlib.closing(Nftables()) as nft:
                 if ports:
                     self._kernel.enable_ipv6_forwarding()
                 self._write(
-                    nft, table, rules.ipv6_mesh_rules(replace(path, mesh=replace(mesh, ipv6_ports=ports)), held)
+                    nft, table, rules.ipv6_mesh_rules(replace(path, mesh=replace(mesh, ipv6_ports=ports)), bound_ports)
                 )
                 self._connect_ipv6(mesh, path.peers)
                 self._move_flows(IPV6, ports, path.own)
                 self._has_ipv6 = True
         if not self._has_ipv6 and (table in self._rules or self._opened_bridge):
-            with _noted(problems, (), "remove IPv6 from the mesh"), contextlib.closing(Nftables()) as nft:
+            with _collect_problems(problems, (), "remove IPv6 from the mesh"), contextlib.closing(Nftables()) as nft:
                 self._disconnect_ipv6(mesh)
                 self._write(nft, table, rules.ipv6_mesh_rules(DataPath(), ()))
                 self._move_flows(IPV6, (), path.own)
@@ -331,14 +337,16 @@ class LinuxOverlays:
     # -- ports ---------------------------------------------------------------------------------------------------------
 
     def _bind(self, ports: Sequence[MeshPort], problems: dict[str, str]) -> tuple[MeshPort, ...]:
-        """Reserve the ports, and return those that no other program has. The sockets do not listen, so a TCP port
-        without tasks refuses connections."""
+        """Reserve the ports, and return those that no other program uses.
+
+        The sockets do not listen, so a TCP port without tasks refuses connections.
+        """
         for place in self._bound.keys() - {port.place for port in ports}:
             self._bound.pop(place).close()
         for port in ports:
             if port.place in self._bound or port.protocol == "sctp":
                 continue
-            with _noted(problems, [port.place], f"publish port {port.place} on this node"):
+            with _collect_problems(problems, [port.place], f"publish port {port.place} on this node"):
                 self._bound[port.place] = _bound(port, IPV4)
         return tuple(port for port in ports if port.place not in problems)
 
@@ -366,9 +374,10 @@ class LinuxOverlays:
             self._loopback_switch = f"net.ipv4.conf.{path.mesh.bridge.replace('.', '/')}.route_localnet"
             namespaces.ensure_sysctls({self._loopback_switch: "1"})
 
-    def _move_flows(self, family: Family, ports: Sequence[MeshPort], own: DataPeer) -> None:
-        """Let the flows of UDP that lead to no present task begin anew."""
-        before, entrances = self._udp_targets[family], {family.of_node(own.number), *self._addresses}
+    def _move_flows(self, family: Family, ports: Sequence[MeshPort], this_node: DataPeer) -> None:
+        """Delete the UDP flows that lead to no current task, so that their next packet picks one."""
+        before = self._udp_targets[family]
+        entrances = {family.of_node(this_node.number), *self._addresses}
         targets = {
             port.port: {address for address, _ in rules.mesh_targets(port, family)}
             for port in ports
@@ -377,8 +386,10 @@ class LinuxOverlays:
         if targets != before:
             conntrack.forget_misdirected(
                 targets.keys() | before.keys(),
-                lambda asked, port, target: (
-                    asked in entrances and rules.family_of(asked) is family and target not in targets.get(port, ())
+                lambda destination, port, target: (
+                    destination in entrances
+                    and rules.family_of(destination) is family
+                    and target not in targets.get(port, ())
                 ),
             )
             self._udp_targets[family] = targets
@@ -392,20 +403,20 @@ def _bound(port: MeshPort, family: Family) -> socket.socket:
     """Return a socket that only keeps the port from other programs. Raises OSError."""
     is_tcp = port.protocol == "tcp"
     with contextlib.ExitStack() as undo:
-        held = undo.enter_context(socket.socket(family.number, socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM))
+        sock = undo.enter_context(socket.socket(family.number, socket.SOCK_STREAM if is_tcp else socket.SOCK_DGRAM))
         if family is IPV6:
-            held.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)  # despite connections in TIME_WAIT
-        held.bind(("", port.port))
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, is_tcp)  # despite connections in TIME_WAIT
+        sock.bind(("", port.port))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
         undo.pop_all()
-    return held
+    return sock
 
 
 @contextlib.contextmanager
-def _noted(problems: dict[str, str], keys: Sequence[str], doing: str) -> Iterator[None]:
+def _collect_problems(problems: dict[str, str], keys: Sequence[str], action: str) -> Iterator[None]:
     try:
         yield
     except (OSError, DriverError) as error:
-        why = error.message if isinstance(error, DriverError) else (error.strerror or str(error)).lower()
-        problems.update(dict.fromkeys(keys or [""], f"cannot {doing}: {why}"))
+        reason = error.message if isinstance(error, DriverError) else (error.strerror or str(error)).lower()
+        problems.update(dict.fromkeys(keys or [""], f"cannot {action}: {reason}"))

@@ -18,9 +18,9 @@ import trio
 
 from engine.aggregates.values.swarm.data_path import DataPath, DataPeer
 from engine.concurrency.bulkhead import run_forever
+from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.overlay.rules import PROBE_MAC, PROBE_MARK, family_of, mesh_mac
 from engine.drivers.linux.network.overlay.wireguard import wire_address
-from engine.drivers.linux.network.state import Kernel
 
 _ETHERTYPE = 0x88B5
 """IEEE 802 reserves it for local use."""
@@ -51,8 +51,7 @@ class PathProbes:
     async def follow(self, path: DataPath, source: str) -> None:
         """Answer the probes of the path's peers from now on.
 
-        Args:
-            source: The outer address of unencrypted packets; "" lets the route choose.
+        `source` is the outer address of unencrypted packets; "" lets the route choose.
         """
         assert self._kernel.nursery is not None, "the driver is running"
         self._path, self._source = path, source

@@ -36,8 +36,15 @@ ENTRY_NODE = 0xFFFF
 
 
 class Family(NamedTuple):
-    """A version of IP in the mesh. name, address_type: nftables' words. nodes: the subnet of their addresses in the
-    mesh. unroutable: clients to which no task could reply."""
+    """An IP version in the routing mesh.
+
+    Attributes:
+        name: The family in nftables.
+        address_type: The type of its addresses in nftables.
+        everything: The destination of the default route.
+        nodes: The subnet of the nodes' addresses in the mesh.
+        unroutable: The subnets of clients to which no task could reply.
+    """
 
     name: str
     address_type: str
@@ -70,8 +77,8 @@ def mesh_mac(number: int) -> str:
 
 
 def _table(family: str, name: str, body: str = "") -> str:
-    gone = f"add table {family} {name}\ndelete table {family} {name}\n"
-    return f"{gone}table {family} {name} {{\n{body}\n}}\n" if body else gone
+    removal = f"add table {family} {name}\ndelete table {family} {name}\n"
+    return f"{removal}table {family} {name} {{\n{body}\n}}\n" if body else removal
 
 
 def _listed(elements: Iterable[object]) -> str:
@@ -80,7 +87,7 @@ def _listed(elements: Iterable[object]) -> str:
 
 def round_robin(targets: Sequence[str]) -> str:
     """Return an expression that yields the next target for each new connection."""
-    return f"numgen inc mod {len(targets)} map {_listed(f'{index} : {each}' for index, each in enumerate(targets))}"
+    return f"numgen inc mod {len(targets)} map {_listed(f'{index} : {target}' for index, target in enumerate(targets))}"
 
 
 def _sender_rules(path: DataPath) -> str:
@@ -100,9 +107,12 @@ def _from_senders(tunnel: Tunnel) -> str:
 
 
 def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
-    """Keep overlay networks away from the host, and everybody but the nodes away from the tunnels. The packets of
-    an encrypted network are neither sent nor accepted in the clear, whatever happens to its routes."""
-    vnis, outer = {link.vni for link in path.links}, family_of(path.own.address)
+    """Return the rules that keep overlay networks away from the host, and all but the nodes away from the tunnels.
+
+    The packets of an encrypted network are neither sent nor accepted in the clear, whatever happens to its routes.
+    """
+    vnis = {link.vni for link in path.links}
+    outer = family_of(path.own.address)
     if not vnis:
         return _table("inet", GUARD_TABLE)
     # The VNI is the 24 bits after the headers of UDP (64) and the flags of VXLAN (32).
@@ -151,7 +161,10 @@ def mesh_targets(port: MeshPort, family: Family) -> list[tuple[str, int]]:
     """Return (address, port) for each task: this node's tasks first, then the nodes of the others in rounds."""
     rounds = range(max(port.remote.values(), default=0))
     remote = [
-        (family.of_node(number), port.port) for turn in rounds for number, tasks in port.remote.items() if turn < tasks
+        (family.of_node(number), port.port)
+        for round_number in rounds
+        for number, tasks in port.remote.items()
+        if round_number < tasks
     ]
     return [*((family.of_task(endpoint), target) for endpoint, target in port.local), *remote]
 
@@ -160,9 +173,9 @@ def _port_rules(ports: Iterable[MeshPort], family: Family) -> str:
     """Ports that keep their number and lead to the same tasks share one rule, because a range may have thousands."""
     groups: dict[tuple[str, tuple[str, ...]], list[int]] = {}
     for port in ports:
-        is_kept = all(target == port.port for _, target in port.local)
+        keeps_number = all(target == port.port for _, target in port.local)
         if targets := tuple(
-            address if is_kept else f"{address} . {number}" for address, number in mesh_targets(port, family)
+            address if keeps_number else f"{address} . {number}" for address, number in mesh_targets(port, family)
         ):
             groups.setdefault((port.protocol, targets), []).append(port.port)
     return "".join(
@@ -172,18 +185,21 @@ def _port_rules(ports: Iterable[MeshPort], family: Family) -> str:
 
 
 def _entrance(
-    path: DataPath, family: Family, ports: Sequence[MeshPort], *, shut: Collection[str] = (), clients: str = ""
+    path: DataPath, family: Family, ports: Sequence[MeshPort], *, peers_only: Collection[str] = (), clients: str = ""
 ) -> str:
-    """Return what both families need. shut: places at which only other nodes are served. clients: a condition."""
+    """Return the chains that both families need.
+
+    The ports in `peers_only` (`80/tcp`) serve only other nodes. `clients` is an nftables match for all other clients.
+    """
     assert path.mesh is not None
-    ip, own = family.name, family.of_node(path.own.number)
+    ip, node_address = family.name, family.of_node(path.own.number)
     hidden = (*family.unroutable, *path.mesh.hidden, *(peer.address for peer in path.peers))
-    passed_on = f'iifname "{MESH_LINK}" {ip} daddr {own}'
+    passed_on = f'iifname "{MESH_LINK}" {ip} daddr {node_address}'
     body = f"""
         set hidden {{ type {family.address_type}; flags interval; auto-merge;
-            elements = {_listed(each for each in hidden if family_of(each) is family)}; }}
+            elements = {_listed(subnet for subnet in hidden if family_of(subnet) is family)}; }}
         chain here {{\n{_port_rules((replace(port, remote={}) for port in ports), family)}}}
-        chain anywhere {{\n{_port_rules((port for port in ports if port.place not in shut), family)}}}
+        chain anywhere {{\n{_port_rules((port for port in ports if port.place not in peers_only), family)}}}
         chain prerouting {{ type nat hook prerouting priority -101;
             {passed_on} jump here
             {passed_on} jump anywhere
@@ -192,7 +208,7 @@ def _entrance(
     if not path.peers:
         return body
     # IPv4 marks requests too, for its reverse path filter.
-    marked = f"ct original {ip} daddr {own}" + (" ct direction reply" if family is IPV6 else "")
+    marked = f"ct original {ip} daddr {node_address}" + (" ct direction reply" if family is IPV6 else "")
     return f"""{body}
         map zones {{ typeof ether saddr : ct zone;
             elements = {_listed(f"{mesh_mac(peer.number)} : {peer.number}" for peer in path.peers)}; }}
@@ -209,21 +225,21 @@ def _entrance(
 
 
 def mesh_rules(path: DataPath, *, has_firewall: bool = True) -> str:
-    """For IPv4. has_firewall: ruleset.py closes what `route_localnet` and hairpins open on the bridge."""
+    """Return the mesh's IPv4 rules. Without a firewall, they also close what `route_localnet` and hairpins open."""
     mesh, address = path.mesh, path.own.address
     if mesh is None:
         return _table("ip", MESH_TABLE)
-    own = IPV4.of_node(path.own.number)
+    node_address = IPV4.of_node(path.own.number)
     is_usable = "." in address and not any(overlap(address, subnet) for subnet in mesh.hidden if "/" in subnet)
     body = f"""{_entrance(path, IPV4, mesh.ports)}
         chain output {{ type nat hook output priority -101; fib daddr type local jump anywhere; }}
         chain hide {{
-            oifname "{MESH_LINK}" snat to {address if is_usable else own}
+            oifname "{MESH_LINK}" snat to {address if is_usable else node_address}
             oifname "{mesh.bridge}" masquerade
         }}
         chain postrouting {{ type nat hook postrouting priority 99;
-            ct status dnat ct original ip daddr != {own} ip saddr @hidden jump hide
-            ct status dnat ct original ip daddr != {own} fib saddr type local jump hide
+            ct status dnat ct original ip daddr != {node_address} ip saddr @hidden jump hide
+            ct status dnat ct original ip daddr != {node_address} fib saddr type local jump hide
         }}"""
     if not has_firewall:
         body += f"""
@@ -238,16 +254,16 @@ def mesh_rules(path: DataPath, *, has_firewall: bool = True) -> str:
     return _table("ip", MESH_TABLE, body)
 
 
-def ipv6_mesh_rules(path: DataPath, held: Collection[str]) -> str:
-    """held: the places that the engine has bound for IPv6. Its relay there gets all clients that these rules leave."""
+def ipv6_mesh_rules(path: DataPath, bound_ports: Collection[str]) -> str:
+    """Return the mesh's IPv6 rules. On the engine's `bound_ports`, its relay gets all clients that the rules skip."""
     mesh = path.mesh
     if mesh is None or mesh.ipv6_ports is None:
         return _table("ip6", MESH_TABLE)
-    shut = {port.place for port in mesh.ipv6_ports}.difference(held)
+    unbound = {port.place for port in mesh.ipv6_ports}.difference(bound_ports)
     body = _entrance(
-        path, IPV6, mesh.ipv6_ports, shut=shut, clients="ip6 saddr != @hidden ip6 daddr != { ::1, fe80::/10 }"
+        path, IPV6, mesh.ipv6_ports, peers_only=unbound, clients="ip6 saddr != @hidden ip6 daddr != { ::1, fe80::/10 }"
     )
-    if udp := [port.port for port in mesh.ipv6_ports if port.protocol == "udp" and port.place in held]:
+    if udp := [port.port for port in mesh.ipv6_ports if port.protocol == "udp" and port.place in bound_ports]:
         # A late reply of the relay would begin a flow of its own, which would keep its client away from these rules.
         body += f"""
         chain late {{ type filter hook output priority -300;
@@ -266,8 +282,10 @@ def ipv6_mesh_rules(path: DataPath, held: Collection[str]) -> str:
 
 
 def return_rules(peers: Sequence[DataPeer]) -> str:
-    """Address each reply to the node that its connection came through. Without peers, remove the rules. The mark is
-    cleared, because the outer packet would follow it too."""
+    """Return the rules that address each reply to the node that its connection came through; none without peers.
+
+    The mark is cleared afterwards, because it would route the outer packet too.
+    """
     body = f"""
         map entry {{ type mark : ether_addr;
             elements = {_listed(f"{MESH_MARK + peer.number} : {mesh_mac(peer.number)}" for peer in peers)}; }}

@@ -26,8 +26,13 @@ UNREACHABLE = 0
 
 
 class VxlanSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """source: of the outer packets; "" (or `::`) lets the route choose. bridge: that it is a port of, where it also
-    answers ARP for its neighbours; or "". alias: its mark."""
+    """The settings of a VXLAN device.
+
+    Attributes:
+        source: The source address of the outer packets; "" or `::` lets the route choose.
+        bridge: The bridge of which it is a port, and on which it answers ARP for its neighbours; or "".
+        alias: Its mark (marks.py).
+    """
 
     vni: int
     port: int
@@ -39,7 +44,7 @@ class VxlanSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VxlanLink:
-    """Methods raise OSError."""
+    """One VXLAN device and its neighbours. Methods raise OSError."""
 
     def __init__(self, route: socket.socket, name: str, settings: VxlanSettings) -> None:
         self.settings = settings
@@ -52,10 +57,10 @@ class VxlanLink:
         """Create the device, or take over the one of an earlier engine. Return whether it had to be set up."""
         route, settings = self._route, self.settings
         master = links.index_of(route, settings.bridge) if settings.bridge else 0
-        found = links.find(route, self._name)
-        if found is not None and (found.index, found.master, found.up) == (self.index, master, True):
+        existing = links.find(route, self._name)
+        if existing is not None and (existing.index, existing.master, existing.up) == (self.index, master, True):
             return False
-        if found is None:
+        if existing is None:
             data: links.Attributes = [
                 ("IFLA_VXLAN_ID", settings.vni),
                 ("IFLA_VXLAN_PORT", settings.port),
@@ -79,12 +84,15 @@ class VxlanLink:
         self.index, self._neighbours = index, {}
         return True
 
-    def set_neighbours(self, wanted: Mapping[str, tuple[str, str]], group: str = "") -> None:
-        """wanted: for each inner address, its MAC address and the outer address ("" if frames never leave for it).
-        Neighbours of other groups stay."""
-        known = self._neighbours.get(group, {})
-        stale = [(address, *way) for address, way in known.items() if wanted.get(address) != way]
-        fresh = [(address, *way) for address, way in wanted.items() if known.get(address) != way]
+    def set_neighbours(self, neighbours: Mapping[str, tuple[str, str]], group: str = "") -> None:
+        """Replace the neighbours of one group.
+
+        `neighbours` maps each inner address to its MAC address and its outer address, which is "" if no frame leaves
+        for it.
+        """
+        current = self._neighbours.get(group, {})
+        stale = [(address, *target) for address, target in current.items() if neighbours.get(address) != target]
+        fresh = [(address, *target) for address, target in neighbours.items() if current.get(address) != target]
         for kind, changes in ((rtnl.RTM_DELNEIGH, stale), (rtnl.RTM_NEWNEIGH, fresh)):
             requests = [self._entry(kind, socket.AF_BRIDGE, outer, mac) for _, mac, outer in changes if outer]
             requests += [
@@ -94,21 +102,25 @@ class VxlanLink:
             requests += [self._entry(kind, socket.AF_BRIDGE, "", mac) for _, mac, _ in changes if self.settings.bridge]
             for start in range(0, len(requests), _REQUESTS_AT_ONCE):
                 transact_unless(self._route, requests[start : start + _REQUESTS_AT_ONCE], errno.ENOENT)
-        self._neighbours[group] = wanted
+        self._neighbours[group] = neighbours
 
     def _entry(self, kind: int, family: int, address: str, mac: str) -> bytes:
         """Without an address: the static entry that leads the bridge to this device."""
         message = ndmsg()
-        message["family"], message["ifindex"], message["state"] = family, self.index, NUD_PERMANENT
+        message["family"] = family
+        message["ifindex"] = self.index
+        message["state"] = NUD_PERMANENT
         message["flags"] = NTF_SELF if family == socket.AF_BRIDGE else 0
         message["attrs"] = [("NDA_DST", address), ("NDA_LLADDR", mac)]
         if not address:
-            message["state"], message["flags"], message["attrs"] = NUD_NOARP, NTF_MASTER, [("NDA_LLADDR", mac)]
+            message["state"] = NUD_NOARP
+            message["flags"] = NTF_MASTER
+            message["attrs"] = [("NDA_LLADDR", mac)]
         return transport.encoded(message, kind, NLM_F_CREATE | NLM_F_REPLACE if kind == rtnl.RTM_NEWNEIGH else 0)
 
 
 def transact_unless(route: socket.socket, requests: Sequence[bytes], *harmless: int) -> None:
-    """Like `netlink.transact`. harmless: errors that say that the work is done already."""
+    """Like `transport.transact`, but ignore the `harmless` errnos, which mean that the work is already done."""
     try:
         transport.transact(route, requests)
     except transport.NetlinkError as error:
@@ -120,9 +132,12 @@ def route_request(subnet: str, index: int, table: int = MAIN_TABLE, gateway: str
     """Return a route through a link, which replaces an existing one. The gateway needs no route itself."""
     address, _, length = subnet.partition("/")
     message = rtmsg()
-    message["family"], message["dst_len"] = socket.AF_INET6 if ":" in address else socket.AF_INET, int(length)
-    message["proto"], message["type"] = rtnl.rt_proto["boot"], rtnl.rt_type["unicast"]
-    message["scope"], message["flags"] = (rtnl.rt_scope["universe"], _ONLINK) if gateway else (rtnl.rt_scope["link"], 0)
+    message["family"] = socket.AF_INET6 if ":" in address else socket.AF_INET
+    message["dst_len"] = int(length)
+    message["proto"] = rtnl.rt_proto["boot"]
+    message["type"] = rtnl.rt_type["unicast"]
+    message["scope"] = rtnl.rt_scope["universe" if gateway else "link"]
+    message["flags"] = _ONLINK if gateway else 0
     message["attrs"] = [
         ("RTA_TABLE", table),
         ("RTA_DST", address),
@@ -135,10 +150,13 @@ def route_request(subnet: str, index: int, table: int = MAIN_TABLE, gateway: str
 def rule_request(
     family: int, table: int, selectors: links.Attributes, *, priority: int = 0, present: bool = True
 ) -> bytes:
-    """Add or delete the rule that some packets use a table. priority: by default the table's number. The rule passes
-    for the kernel's, because systemd-networkd removes all others."""
+    """Return the request that adds or deletes a routing rule. Its priority is the table's number by default.
+
+    The rule claims to be the kernel's, because systemd-networkd removes all others.
+    """
     message = fibmsg()
-    message["family"], message["action"] = family, FR_ACT_UNREACHABLE if table == UNREACHABLE else FR_ACT_TO_TBL
+    message["family"] = family
+    message["action"] = FR_ACT_UNREACHABLE if table == UNREACHABLE else FR_ACT_TO_TBL
     if "FRA_SRC" in dict(selectors):
         message["src_len"] = 128 if family == socket.AF_INET6 else 32
     message["attrs"] = [

@@ -39,6 +39,8 @@ def wireguard_family() -> int:
 
 
 class WireGuardLink:
+    """The device, this node's keys, and the peers that are configured on it."""
+
     def __init__(self, route: socket.socket) -> None:
         self._route = route
         self._private_keys: dict[bytes, bytes] = {}
@@ -57,24 +59,25 @@ class WireGuardLink:
         route = self._route
         if links.find(route, WIRE_LINK) is None:
             transport.transact(route, [links.new_link(WIRE_LINK, "wireguard")])
-        index, peers = links.index_of(route, WIRE_LINK), frozenset(peer for peer in path.peers if peer.key)
-        known = self._peers if index == self._index else frozenset()
+        index = links.index_of(route, WIRE_LINK)
+        peers = frozenset(peer for peer in path.peers if peer.key)
+        configured = self._peers if index == self._index else frozenset()
         private_key = self._private_keys.get(path.own.key) or next(reversed(self._private_keys.values()))
-        if (index, peers, private_key) != (self._index, known, self._private_key):
-            self._configure(private_key, path.port + 1, known - peers, peers - known)
+        if (index, peers, private_key) != (self._index, configured, self._private_key):
+            self._configure(private_key, path.port + 1, configured - peers, peers - configured)
         address = links.new_address(index, wire_address(path.own.number), _SUBNET_BITS)
         transact_unless(route, [links.set_link(index, mtu=mtu, up=True), address], errno.EEXIST)
         self._index, self._peers, self._private_key = index, peers, private_key
 
-    def _configure(self, private_key: bytes, port: int, gone: Iterable[DataPeer], new: Iterable[DataPeer]) -> None:
+    def _configure(self, private_key: bytes, port: int, removed: Iterable[DataPeer], added: Iterable[DataPeer]) -> None:
         def of_peer(peer: DataPeer, *attributes: tuple[str, object]) -> links.Attributes:
             return [("WGDEVICE_A_PEERS", [{"attrs": [("WGPEER_A_PUBLIC_KEY", b64encode(peer.key)), *attributes]}])]
 
         changes: list[links.Attributes] = [
             [("WGDEVICE_A_PRIVATE_KEY", b64encode(private_key)), ("WGDEVICE_A_LISTEN_PORT", port)]
         ]
-        changes += [of_peer(peer, ("WGPEER_A_FLAGS", wireguard.WGPEER_F_REMOVE_ME)) for peer in gone]
-        for peer in new:
+        changes += [of_peer(peer, ("WGPEER_A_FLAGS", wireguard.WGPEER_F_REMOVE_ME)) for peer in removed]
+        for peer in added:
             inner = [
                 ("WGALLOWEDIP_A_FAMILY", socket.AF_INET),
                 ("WGALLOWEDIP_A_IPADDR", socket.inet_aton(wire_address(peer.number))),

@@ -1,5 +1,4 @@
-"""The kernel's objects for an endpoint: its veth, the configuration of both ends, and the targets of its published
-ports. Pure.
+"""Pure functions from an endpoint to kernel objects: its veth, the settings of both ends, and its published ports.
 
 Does not know: sockets, threads, and what already exists (sandboxes.py, inspector.py).
 """
@@ -13,14 +12,16 @@ from engine.aggregates.values.network.drivers import BRIDGED
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.network import Join
 from engine.drivers.linux.network import bridge as networks
-from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import Policy
 from engine.drivers.linux.network.netlink import links
 
 
 def pair(join: Join, netns_fd: int, bridge: int) -> bytes:
-    """Return the request for an endpoint's new pair. The settings inside the namespace (`configuration`) and on the
-    bridge's port (`bridge_port`) are separate. bridge: its index."""
+    """Return the request for an endpoint's veth pair, on the bridge with the index `bridge`.
+
+    The settings inside the namespace (`configuration`) and on the bridge's port (`bridge_port`) are separate.
+    """
     return links.new_veth(
         veth_name(join.endpoint.endpoint_id),
         join.interface,
@@ -33,7 +34,7 @@ def pair(join: Join, netns_fd: int, bridge: int) -> bytes:
 
 
 def attachment(join: Join, veth: int, bridge: int) -> list[bytes]:
-    """Return the requests that configure the host's end of an existing pair again. veth, bridge: indexes."""
+    """Return the requests that attach the host's end of an existing pair again. `veth` and `bridge` are indexes."""
     return [links.set_link(veth, mtu=networks.mtu_of(join.network), master=bridge, up=True), *bridge_port(join)]
 
 
@@ -57,21 +58,23 @@ def veth_name(endpoint_id: str) -> str:
 
 
 def publications_of(join: Join, policy: Policy) -> list[Publication]:
-    """Return the elements of an endpoint's ports whose host address has a family of the endpoint. Internal networks
-    publish nothing, as in moby, and neither do containers that are directly on the physical network."""
+    """Return the firewall elements for those of an endpoint's ports whose address family the endpoint has.
+
+    Internal networks publish nothing, as in moby. Neither do containers that are directly on the physical network.
+    """
     if join.network.internal or not is_bridged(join):
         return []
-    found: dict[str, Publication] = {}
+    by_key: dict[str, Publication] = {}
     for port in (*join.ports, *(port for port in join.other_ports if is_routed(join, port))):
         address = _address_of_family(join, _version(port.host_ip))
         routed = is_routed(join, port)
         if address and (port.host_port or routed) and (policy.ipv6 or ":" not in address):
             publication = Publication(port=port, address=address, routed=routed)
-            found.setdefault(publication.place, publication)
+            by_key.setdefault(publication.place, publication)
             if not routed and (policy.direct_routing or networks.trusted_interfaces(join.network)):
-                opened = Publication(port=port, address=address, routed=True)
-                found.setdefault(opened.place, opened)
-    return list(found.values())
+                direct = Publication(port=port, address=address, routed=True)
+                by_key.setdefault(direct.place, direct)
+    return list(by_key.values())
 
 
 def is_routed(join: Join, port: PublishedPort) -> bool:
@@ -81,8 +84,11 @@ def is_routed(join: Join, port: PublishedPort) -> bool:
 
 
 def needs_relay(join: Join, port: PublishedPort) -> bool:
-    """IPv6 addresses are relayed: `::1` cannot be DNATed, and a container may have no IPv6 address. If DNAT can serve
-    the packet, it has priority. The same applies to an IPv4 host address of a container without IPv4."""
+    """Whether a port needs the userland proxy. DNAT still has priority for the packets that it can serve.
+
+    IPv6 host addresses do, because `::1` cannot be DNATed and a container may have no IPv6 address. So does an IPv4
+    host address of a container without IPv4.
+    """
     return _version(port.host_ip) == 6 or not join.endpoint.ipv4_address
 
 

@@ -21,27 +21,31 @@ _VIRTUAL = frozenset({"veth", "vxlan", "dummy"})
 
 
 def move_in(route: socket.socket, join: Join, netns_fd: int, inside: socket.socket) -> int:
-    """Like `LinkDriver.connect`."""
+    """Move a plugin's interface into the namespace, and return its index there."""
     source = join.endpoint.source
-    found = links.find(route, source)
-    if found is None:
+    link = links.find(route, source)
+    if link is None:
         raise DriverError("join", f'failed to get link by name "{source}" of plugin {join.network.driver}')
-    _exempt_from_policy(route, found)
-    transport.transact(route, [links.move_link(found.index, netns_fd, join.interface, join.endpoint.endpoint_id)])
+    _exempt_from_policy(route, link)
+    transport.transact(route, [links.move_link(link.index, netns_fd, join.interface, join.endpoint.endpoint_id)])
     return links.index_of(inside, join.interface)
 
 
 def _exempt_from_policy(route: socket.socket, link: links.Link) -> None:
-    """Plugins allow their traffic with iptables, which cannot overrule the policy of the engine's own chain. So the
-    host's side gets a group that the chain accepts, and that disappears with it. A bridge that leads to a physical
-    network does not: the host would become a router for it."""
-    known = {each.index: each for each in links.all_links(route)}
-    peer = known.get(link.peer)
+    """Exempt a plugin's traffic from the drop policy of the engine's forward chain.
+
+    Plugins allow their traffic with iptables, which cannot overrule that policy. So the host's side gets a group that
+    the chain accepts. A bridge that leads to a physical network does not, because the host would become its router.
+    """
+    by_index = {other.index: other for other in links.all_links(route)}
+    peer = by_index.get(link.peer)
     if link.kind != "veth" or peer is None or peer.peer != link.index:
         return
-    side = known.get(peer.master, peer)
-    if not side.group and all(each.kind in _VIRTUAL for each in known.values() if each.master == side.index):
-        transport.transact(route, [links.set_group(side.index, PLUGIN_GROUP)])
+    host_side = by_index.get(peer.master, peer)
+    if not host_side.group and all(
+        other.kind in _VIRTUAL for other in by_index.values() if other.master == host_side.index
+    ):
+        transport.transact(route, [links.set_group(host_side.index, PLUGIN_GROUP)])
 
 
 def move_out(inside: socket.socket, index: int, endpoint: Endpoint) -> None:

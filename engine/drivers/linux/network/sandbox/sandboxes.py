@@ -27,13 +27,14 @@ from engine.drivers.interfaces.network import Join, PortInUseError
 from engine.drivers.interfaces.runtime import ConfirmPid
 from engine.drivers.linux.network import bridge as networks
 from engine.drivers.linux.network import namespaces
-from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.firewall.published_ports import Publication
+from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.namespaces import Owner, ReadySandbox
 from engine.drivers.linux.network.netlink import links, transport
-from engine.drivers.linux.network.publishing import hostports
-from engine.drivers.linux.network.publishing.hostports import Reservation
-from engine.drivers.linux.network.publishing.userland_proxy import Relays
+from engine.drivers.linux.network.proxy import hostports
+from engine.drivers.linux.network.proxy.hostports import Reservation
+from engine.drivers.linux.network.proxy.userland_proxy import Relays
 from engine.drivers.linux.network.sandbox import plugin_links
 from engine.drivers.linux.network.sandbox.joining import (
     bridge_port,
@@ -48,15 +49,17 @@ from engine.drivers.linux.network.sandbox.joining import (
     target_of,
     veth_name,
 )
-from engine.drivers.linux.network.state import Kernel
 from engine.errors import DriverError, ErrorKind
 
 _ABANDONED_MAX = 4096
 
 
 class _EndpointResources:
-    """The engine's resources for one joined endpoint. netns_fd: for a link without an end on the host, its
-    namespace."""
+    """What the engine holds for one joined endpoint.
+
+    Attributes:
+        netns_fd: The namespace of a link that has no end on the host, or -1.
+    """
 
     __slots__ = ("netns_fd", "relays", "reservations")
 
@@ -66,6 +69,7 @@ class _EndpointResources:
         self.netns_fd = netns_fd
 
     def close(self) -> None:
+        """Stop the userland proxies and release the host ports."""
         for scope in self.relays:
             scope.cancel()
         hostports.release(self.reservations)
@@ -75,10 +79,12 @@ class _EndpointResources:
 
 
 class LinuxSandboxes:
-    """The `Sandboxes` port.
+    """Implements `Sandboxes`.
 
     Args:
-        confirm_pid: None if the caller itself keeps pids from being used again, as the parent of the processes.
+        kernel: The driver's shared resources.
+        confirm_pid: Checks that a pid is still the container's. None if the caller is the parent of the processes, and
+            so keeps their pids from being reused.
     """
 
     def __init__(self, kernel: Kernel, confirm_pid: ConfirmPid | None = None) -> None:
@@ -99,10 +105,7 @@ class LinuxSandboxes:
         remapped: bool = False,
         userns_pid: int = 0,
     ) -> int:
-        """Return the fd of a namespace with lo up and `sysctls` (`net.*`) written; the caller closes it. joined: it is
-        one of the pool, and `join` or `leave` (possibly without joins) must follow, because until then a socket of the
-        driver holds it, too."""
-        owner = Owner(id_map=self._kernel.options.id_map if remapped else None, beside=userns_pid)
+        owner = Owner(id_map=self._kernel.options.id_map if remapped else None, pid=userns_pid)
         if not pooled:
             try:
                 bare = await self._kernel.links.call(lambda: namespaces.make_sandbox(sysctls, owner))
@@ -111,11 +114,11 @@ class LinuxSandboxes:
             bare.route.close()
             return bare.netns_fd
         ready = await self._kernel.pool.take(owner)
-        wanted = {name: value for name, value in sysctls.items() if self._kernel.pool_sysctls.get(name) != value}
-        if wanted:
+        overrides = {name: value for name, value in sysctls.items() if self._kernel.pool_sysctls.get(name) != value}
+        if overrides:
             ready.has_own_sysctls = True
             try:
-                await self._kernel.links.call(lambda: namespaces.write_sysctls(wanted), netns_fd=ready.netns_fd)
+                await self._kernel.links.call(lambda: namespaces.write_sysctls(overrides), netns_fd=ready.netns_fd)
             except OSError as error:
                 ready.close()
                 raise _sysctl_failed(error) from error
@@ -140,7 +143,7 @@ class LinuxSandboxes:
         return netns_fd
 
     def hold(self, container_id: ContainerID, endpoint_id: str, netns_fd: int) -> str:
-        """The path leads to a descriptor of the engine, so that a crash leaves no mount."""
+        """Return a path to one of the engine's descriptors, so that a crash leaves no mount behind."""
         if (container_id, endpoint_id) not in self._endpoints:
             self._endpoints[container_id, endpoint_id] = _EndpointResources([], os.dup(netns_fd))
         return f"/proc/{os.getpid()}/fd/{self._endpoints[container_id, endpoint_id].netns_fd}"
@@ -148,33 +151,33 @@ class LinuxSandboxes:
     async def free_interface(self, container_id: ContainerID, pid: int, prefix: str = DEFAULT_PREFIX) -> str:
         """Return the first ethN that a running container's namespace does not have."""
         try:
-            taken = _interfaces(pid)
+            in_use = _interfaces(pid)
         except OSError as error:
             raise _not_running(error) from error
-        return next(name for number in range(len(taken) + 1) if (name := f"{prefix}{number}") not in taken)
+        return next(name for number in range(len(in_use) + 1) if (name := f"{prefix}{number}") not in in_use)
 
     async def join(self, container_id: ContainerID, netns_fd: int, joins: Sequence[Join]) -> None:
         """Join endpoints and publish their ports, all or nothing. Raises DriverError with moby's message."""
         linked = [join for join in joins if self._kernel.connects(join)]
         ready = self._unjoined.pop(container_id, None)
-        held: list[tuple[Join, list[Reservation]]] = []
+        reserved: list[tuple[Join, list[Reservation]]] = []
         try:
             for join in linked:
-                held.append((join, self._reserve(join)))
+                reserved.append((join, self._reserve(join)))
             addresses = [address for join in linked for address in _addresses(join) if address in self._abandoned]
             for veth in {self._abandoned.pop(address) for address in addresses}:
                 await self._kernel.links.call(partial(self._delete, veth))
             if linked:
                 await self._kernel.links.call(lambda: self._join(netns_fd, linked, ready))
         except BaseException:
-            for _, reservations in held:
+            for _, reservations in reserved:
                 hostports.release(reservations)
             raise
         finally:
             if ready is not None:
                 ready.close()
                 self._kernel.pool.refill()
-        for join, reservations in held:
+        for join, reservations in reserved:
             self._kernel.network_names[join.network.network_id] = join.network.name
             if is_bridged(join):
                 self._hold(container_id, join, reservations)
@@ -182,8 +185,10 @@ class LinuxSandboxes:
                 self.hold(container_id, join.endpoint.endpoint_id, netns_fd)
 
     async def leave(self, container_id: ContainerID, joins: Sequence[Join], *, sandbox_gone: bool) -> None:
-        """Undo `join`, and an `open` without one. Idempotent. sandbox_gone: the veths disappeared with the namespace;
-        deleting them here would take 30 ms each."""
+        """Undo `join`, or a `create_netns` without one. Idempotent.
+
+        With `sandbox_gone` the veths are left to disappear with the namespace, because deleting one takes 30 ms.
+        """
         self._close_unjoined(container_id)
         linked = [join for join in joins if self._kernel.connects(join)]
         if sandbox_gone:
@@ -217,14 +222,14 @@ class LinuxSandboxes:
             self._release(container_id, join)
 
     async def open_between(self, join: Join) -> None:
-        """Let this endpoint reach exactly `join.openings`, if containers of a network are isolated from each other.
-        Idempotent."""
         if self._icc_disabled(join):
             await self._kernel.links.call(lambda: self._open_between(join))
 
     async def adopt(self, container_id: ContainerID, pid: int, joins: Sequence[Join]) -> None:
-        """After an engine restart: bind the ports of a running container again, and restore missing elements. If
-        another program has bound a port in the meantime, only DNAT serves it, and the container is not affected."""
+        """Bind the ports of a running container again after an engine restart, and restore missing firewall elements.
+
+        If another program has bound a port in the meantime, only DNAT serves it, and the container is not affected.
+        """
         linked = [join for join in joins if self._kernel.connects(join)]
         if publications := self._publications(*linked):
             await self._kernel.links.call(lambda: self._kernel.firewall.publish(publications))
@@ -246,8 +251,8 @@ class LinuxSandboxes:
         """Close all resources for sandboxes at the end of the driver. Containers and their DNAT continue."""
         for container_id in list(self._unjoined):
             self._close_unjoined(container_id)
-        for held in self._endpoints.values():
-            held.close()
+        for resources in self._endpoints.values():
+            resources.close()
         self._endpoints.clear()
 
     def _abandon(self, joins: Iterable[Join]) -> None:
@@ -257,7 +262,7 @@ class LinuxSandboxes:
             del self._abandoned[next(iter(self._abandoned))]
 
     def _reserve(self, join: Join, *, tolerant: bool = False) -> list[Reservation]:
-        made: list[Reservation] = []
+        reservations: list[Reservation] = []
         for port in join.ports:
             if not is_bridged(join) or is_routed(join, port) or not port.host_port:
                 continue  # the host's port is not used
@@ -266,27 +271,27 @@ class LinuxSandboxes:
             except DriverError as error:
                 if tolerant:
                     continue
-                hostports.release(made)
-                raise _explained(join, error) from error
+                hostports.release(reservations)
+                raise _with_endpoint_name(join, error) from error
             if reservation is not None:
-                made.append(reservation)
-        return made
+                reservations.append(reservation)
+        return reservations
 
     def _hold(self, container_id: ContainerID, join: Join, reservations: list[Reservation], netns_fd: int = -1) -> None:
         self._release(container_id, join)
-        held = _EndpointResources(reservations, netns_fd)
-        self._endpoints[container_id, join.endpoint.endpoint_id] = held
+        resources = _EndpointResources(reservations, netns_fd)
+        self._endpoints[container_id, join.endpoint.endpoint_id] = resources
         nursery = self._kernel.nursery
         assert nursery is not None, "the driver is running"
         for reservation in reservations:
             if reservation.socket is not None and self._is_relayed(join, reservation.port):
                 target = (target_of(join, reservation.port), reservation.port.container_port)
                 scope = trio.CancelScope()
-                held.relays.append(scope)
+                resources.relays.append(scope)
                 nursery.start_soon(self._relays.run, scope, reservation.socket, target, name="port-relay")
 
     def _publications(self, *joins: Join) -> list[Publication]:
-        return [each for join in joins for each in publications_of(join, self._kernel.options.policy)]
+        return [publication for join in joins for publication in publications_of(join, self._kernel.options.policy)]
 
     def _is_relayed(self, join: Join, port: PublishedPort) -> bool:
         options = self._kernel.options
@@ -294,9 +299,9 @@ class LinuxSandboxes:
         return options.relays and not join.network.internal and (not has_dnat or needs_relay(join, port))
 
     def _release(self, container_id: ContainerID, join: Join) -> None:
-        held = self._endpoints.pop((container_id, join.endpoint.endpoint_id), None)
-        if held is not None:
-            held.close()
+        resources = self._endpoints.pop((container_id, join.endpoint.endpoint_id), None)
+        if resources is not None:
+            resources.close()
 
     def _close_unjoined(self, container_id: ContainerID) -> None:
         ready = self._unjoined.pop(container_id, None)
@@ -304,9 +309,9 @@ class LinuxSandboxes:
             ready.close()
 
     def _join(self, netns_fd: int, joins: Sequence[Join], ready: ReadySandbox | None) -> None:
-        """On the link thread."""
-        made: list[int] = []
-        made_inside: list[int] = []
+        """Create and configure the links, and publish the ports. Runs on the link thread."""
+        host_links: list[int] = []
+        sandbox_links: list[int] = []
         inside = ready.route if ready is not None else _route_inside(netns_fd)
         pristine = ready is not None and not ready.has_own_sysctls
         try:
@@ -314,9 +319,9 @@ class LinuxSandboxes:
                 _check_default_routes(netns_fd, join)
                 driver = self._kernel.link_drivers.get(join.network.driver)
                 if driver is not None:
-                    self._connect_inside(netns_fd, inside, join, driver, made_inside)
+                    self._connect_inside(netns_fd, inside, join, driver, sandbox_links)
                 elif is_bridged(join):
-                    self._connect(netns_fd, inside, join, made, pristine=pristine)
+                    self._connect(netns_fd, inside, join, host_links, pristine=pristine)
                 elif join.endpoint.source:  # If a later step fails, `leave` moves it back.
                     _configure(netns_fd, inside, join, plugin_links.move_in(self._kernel.route, join, netns_fd, inside))
             for join in joins:
@@ -324,9 +329,9 @@ class LinuxSandboxes:
                     self._open_between(join)
             self._kernel.firewall.publish(self._publications(*joins))
         except (OSError, DriverError) as error:
-            for index in made:
+            for index in host_links:
                 self._delete_at(index)
-            for index in made_inside:
+            for index in sandbox_links:
                 transport.transact(inside, [links.delete_link_at(index)])
             self._close_between(joins)
             if isinstance(error, DriverError):
@@ -336,8 +341,8 @@ class LinuxSandboxes:
             if ready is None:
                 inside.close()
 
-    def _connect(self, netns_fd: int, inside: socket.socket, join: Join, made: list[int], *, pristine: bool) -> None:
-        """pristine: new interfaces of the namespace have IPv6 off."""
+    def _connect(self, netns_fd: int, inside: socket.socket, join: Join, created: list[int], *, pristine: bool) -> None:
+        """Connect an endpoint to its bridge. In a `pristine` namespace, new interfaces have IPv6 off."""
         route = self._kernel.route
         try:
             bridge = links.index_of(route, networks.bridge_name(join.network))
@@ -347,7 +352,7 @@ class LinuxSandboxes:
         name = veth_name(join.endpoint.endpoint_id)
         try:
             self._make_pair(name, pair(join, netns_fd, bridge))
-            made.append(links.index_of(route, name))
+            created.append(links.index_of(route, name))
             index = links.index_of(inside, join.interface)
             transport.transact(route, bridge_port(join))
         except OSError as error:
@@ -371,13 +376,13 @@ class LinuxSandboxes:
         transport.transact(self._kernel.route, [request])
 
     def _connect_inside(
-        self, netns_fd: int, inside: socket.socket, join: Join, driver: LinkDriver, made: list[int]
+        self, netns_fd: int, inside: socket.socket, join: Join, driver: LinkDriver, created: list[int]
     ) -> None:
-        left = _link_with(inside, join.endpoint)
-        if left is not None:  # left by an engine that was killed while it connected the container
-            transport.transact(inside, [links.delete_link_at(left.index)])
+        stale = _link_with(inside, join.endpoint)
+        if stale is not None:  # left by an engine that was killed while it connected the container
+            transport.transact(inside, [links.delete_link_at(stale.index)])
         index = driver.connect(self._kernel.route, join, netns_fd, inside)
-        made.append(index)
+        created.append(index)
         _configure(netns_fd, inside, join, index)
 
     def _publish(self, join: Join) -> None:
@@ -399,10 +404,10 @@ class LinuxSandboxes:
                     self._delete_inside(container_id, join)
 
     def _delete_inside(self, container_id: ContainerID, join: Join) -> None:
-        held = self._endpoints.get((container_id, join.endpoint.endpoint_id))
-        if held is None or held.netns_fd < 0:
+        resources = self._endpoints.get((container_id, join.endpoint.endpoint_id))
+        if resources is None or resources.netns_fd < 0:
             return
-        with _route_inside(held.netns_fd) as inside:
+        with _route_inside(resources.netns_fd) as inside:
             link = _link_with(inside, join.endpoint)
             if link is not None and join.endpoint.source:
                 plugin_links.move_out(inside, link.index, join.endpoint)
@@ -414,8 +419,8 @@ class LinuxSandboxes:
 
     def _open_between(self, join: Join) -> None:
         veth = veth_name(join.endpoint.endpoint_id)
-        opened = {veth_name(opening.endpoint_id): opening.ports for opening in join.openings}
-        self._kernel.firewall.open_between(veth, opened)
+        ports_by_veth = {veth_name(opening.endpoint_id): opening.ports for opening in join.openings}
+        self._kernel.firewall.open_between(veth, ports_by_veth)
         try:
             transport.transact(self._kernel.route, [links.set_bridge_port(veth, isolated=False)])
         except OSError as error:
@@ -473,7 +478,7 @@ def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> 
 
 
 def _check_default_routes(netns_fd: int, join: Join) -> None:
-    """Raises DriverError, see `Join.replaces`."""
+    """Raise DriverError if the join would replace a default route that the container has set itself."""
     if join.replaces is None:
         return
     for destination, hop in join.default_routes:
@@ -488,13 +493,12 @@ def _interfaces(pid: int) -> set[str]:
 
 
 def _link_with(inside: socket.socket, endpoint: Endpoint) -> links.Link | None:
-    """Find the interface of an endpoint by its address, because the names have gaps after networks were
-    disconnected."""
+    """Find an endpoint's interface by its address, because the names have gaps after a disconnect."""
     if endpoint.source:
         return next((link for link in links.all_links(inside) if link.alias == endpoint.endpoint_id), None)
-    wanted = {endpoint.ipv4_address, endpoint.ipv6_address} - {""}
+    addresses = {endpoint.ipv4_address, endpoint.ipv6_address} - {""}
     for link in links.all_links(inside):
-        if wanted & {address for address, _ in links.addresses_of(inside, link.index)}:
+        if addresses & {address for address, _ in links.addresses_of(inside, link.index)}:
             return link
     return None
 
@@ -548,7 +552,7 @@ def _write_sysctls(netns_fd: int, join: Join) -> None:
         os.close(home)
 
 
-def _explained(join: Join, error: DriverError) -> DriverError:
+def _with_endpoint_name(join: Join, error: DriverError) -> DriverError:
     """Add the endpoint's name to the message, as in Docker."""
     if not join.endpoint_name:
         return error
@@ -568,12 +572,12 @@ def _attachment_failed(join: Join, error: OSError) -> DriverError:
     """A bridge has at most 1,023 ports; otherwise the kernel returns EXFULL."""
     number = error.errno or 0
     veth, bridge = veth_name(join.endpoint.endpoint_id), networks.bridge_name(join.network)
-    words = f"adding interface {veth} to bridge {bridge} failed: {os.strerror(number).lower()}"
+    reason = f"adding interface {veth} to bridge {bridge} failed: {os.strerror(number).lower()}"
     if number == errno.EOPNOTSUPP:
-        words = "this kernel has no veth interfaces: load them with `modprobe veth`"
-    elif number == errno.EEXIST:  # The veth's own name was freed, so it is the name inside. The words are moby's.
-        words = f'error renaming interface "{veth}" to "{join.interface}": file exists'
-    return DriverError("join", f"failed to set up container networking: {words}", errno=number)
+        reason = "this kernel has no veth interfaces: load them with `modprobe veth`"
+    elif number == errno.EEXIST:  # The veth's own name was freed, so it is the name inside. moby's message.
+        reason = f'error renaming interface "{veth}" to "{join.interface}": file exists'
+    return DriverError("join", f"failed to set up container networking: {reason}", errno=number)
 
 
 def _not_running(error: OSError | DriverError) -> DriverError:

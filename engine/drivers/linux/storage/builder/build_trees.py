@@ -64,7 +64,7 @@ _LAYER, _RECEIVED, _NAME, _SIZE = "layer.json", "received", "name", "exact-size"
 
 
 class LinuxBuildTrees:
-    """See engine/drivers/interfaces/build_trees.py."""
+    """Implements `BuildTrees`. With `uses_vfs`, layers are complete trees that no overlay can use, and builds fail."""
 
     def __init__(
         self,
@@ -74,19 +74,18 @@ class LinuxBuildTrees:
         limiter: trio.CapacityLimiter,
         spreading: Spreading,
         *,
-        whole: bool,
+        uses_vfs: bool,
     ) -> None:
-        """whole: layers are stored as complete trees (vfs), which cannot be used in an overlay."""
         self._places = places
         self._layers = layers
         self._workers = workers
         self._limiter = limiter
         self._spreading = spreading
-        self._whole = whole
+        self._uses_vfs = uses_vfs
         self._tasks = Slots(max(2, len(os.sched_getaffinity(0))))
         """Limits the workers: a graph may have thousands of vertices that are ready."""
         self._unlisted: set[str] = set()
-        """Snapshots that will never be a step's."""
+        """Snapshots that are about to become cache mounts."""
         self._preloaded = PreloadedFiles()
 
     async def begin(
@@ -128,44 +127,46 @@ class LinuxBuildTrees:
         return f"{directory}/diff/cache"
 
     async def cache_mounts(self) -> tuple[CacheMount, ...]:
-        places = {name: f"{self._places.cache_mounts}/{name}" for name in sorted(names_in(self._places.cache_mounts))}
-        sizes = await tree_sizes(self._workers, {name: f"{place}/diff" for name, place in places.items()})
-        found = []
-        for mount_id, place in places.items():
+        directories = {
+            name: f"{self._places.cache_mounts}/{name}" for name in sorted(names_in(self._places.cache_mounts))
+        }
+        sizes = await tree_sizes(self._workers, {name: f"{directory}/diff" for name, directory in directories.items()})
+        mounts = []
+        for mount_id, directory in directories.items():
             with contextlib.suppress(FileNotFoundError):  # it is discarded just now.
-                found.append(
+                mounts.append(
                     CacheMount(
                         id=mount_id,
-                        name=await trio.Path(f"{place}/{_NAME}").read_text(),
-                        created_at=os.stat(f"{place}/{_NAME}").st_mtime_ns,
-                        used_at=os.stat(place).st_mtime_ns,
+                        name=await trio.Path(f"{directory}/{_NAME}").read_text(),
+                        created_at=os.stat(f"{directory}/{_NAME}").st_mtime_ns,
+                        used_at=os.stat(directory).st_mtime_ns,
                         size=sizes.get(mount_id, 0),
                     )
                 )
-        return tuple(found)
+        return tuple(mounts)
 
     async def discard_cache(self, name: str) -> bool:
         directory = self._cache(name)
-        there = os.path.isdir(directory)
+        existed = os.path.isdir(directory)
         with as_driver_error("discard cache mount"):
             self._places.discard(directory)
-        return there
+        return existed
 
     def _cache(self, name: str) -> str:
         return f"{self._places.cache_mounts}/{hashlib.sha256(name.encode()).hexdigest()}"
 
     async def disk(self) -> Disk:
         with as_driver_error("statfs"):
-            found = os.statvfs(self._places.data_root)
+            usage = os.statvfs(self._places.data_root)
         return Disk(
-            total=found.f_blocks * found.f_frsize,
-            free=found.f_bavail * found.f_frsize,
-            is_out_of_inodes=found.f_files > 0 and found.f_ffree == 0,
+            total=usage.f_blocks * usage.f_frsize,
+            free=usage.f_bavail * usage.f_frsize,
+            is_out_of_inodes=usage.f_files > 0 and usage.f_ffree == 0,
         )
 
     async def _make_cache(self, name: str, directory: str, tree: Tree, selector: str) -> None:
-        """Two may want the same at once: the first to be ready is taken."""
-        making = hashlib.sha256(os.urandom(32)).hexdigest()
+        """Create a cache mount. If two calls create the same one at once, the first to finish wins."""
+        staging = hashlib.sha256(os.urandom(32)).hexdigest()
         action = operations.FileAction(
             input=-1, mkdir=operations.MakeDirectory(path="/cache", mode=0o755, timestamp=-1)
         )
@@ -174,23 +175,23 @@ class LinuxBuildTrees:
                 src=selector or "/", dest="/cache", mode=-1, timestamp=-1, create_dest=True, follow_symlink=True
             )
             action = operations.FileAction(input=-1, copy=everything)
-        self._unlisted.add(making)
+        self._unlisted.add(staging)
         try:
-            await self.edit(making, (), [action], [tree])
-            await self._place_cache(making, name, directory)
+            await self.edit(staging, (), [action], [tree])
+            await self._place_cache(staging, name, directory)
         finally:
-            self._unlisted.discard(making)
+            self._unlisted.discard(staging)
 
-    async def _place_cache(self, making: SnapshotID, name: str, directory: str) -> None:
+    async def _place_cache(self, staging: SnapshotID, name: str, directory: str) -> None:
         with as_driver_error("make cache mount"):
-            await trio.Path(f"{self._places.built(making)}/{_NAME}").write_text(name)
+            await trio.Path(f"{self._places.built(staging)}/{_NAME}").write_text(name)
             os.makedirs(self._places.cache_mounts, DIRECTORY_MODE, exist_ok=True)
             try:
-                os.rename(self._places.built(making), directory)
+                os.rename(self._places.built(staging), directory)
             except OSError as error:
                 if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
                     raise
-                self._places.discard(self._places.built(making))
+                self._places.discard(self._places.built(staging))
 
     def secret_directory(self) -> contextlib.AbstractContextManager[SecretDirectory]:
         return open_secret_directory()
@@ -199,15 +200,15 @@ class LinuxBuildTrees:
         self, snapshot: SnapshotID, below: Tree, actions: Sequence[operations.FileAction], sources: Sequence[Tree]
     ) -> None:
         lowers = self.directories(below)
-        async with self._making(snapshot, lowers) as directory:
-            given = {
+        async with self._new_snapshot(snapshot, lowers) as directory:
+            fields = {
                 # Volatile, because an unfinished tree is not used again after a power failure.
                 "target": Overlay(lowers, f"{directory}/diff", f"{directory}/work", volatile=True),
                 "upper": _files_of(directory) if lowers else None,
                 "sources": [self._overlay(source) for source in sources],
-                "actions": [_described(action) for action in actions],
+                "actions": [_action_fields(action) for action in actions],
             }
-            await self._run("edit_tree", given)
+            await self._run("edit_tree", fields)
 
     async def receive(
         self,
@@ -216,7 +217,7 @@ class LinuxBuildTrees:
         progress: Progress | None = None,
         preload: Sequence[str] = (),
     ) -> None:
-        async with self._making(snapshot, ()) as directory:
+        async with self._new_snapshot(snapshot, ()) as directory:
             fields = {"directory": _files_of(directory), "preload": preload[:PATHS_MAX]}
             contents = await feed(self._workers, "receive_tree", fields, archive, progress)
         self._preloaded.add(snapshot, contents)
@@ -229,10 +230,10 @@ class LinuxBuildTrees:
         progress: Progress | None = None,
         preload: Sequence[str] = (),
     ) -> Received:
-        before = self._places.built(previous) if previous else ""
-        if before and not os.path.isdir(f"{before}/diff"):
-            before = ""
-        async with self._making(snapshot, ()) as directory:
+        previous_directory = self._places.built(previous) if previous else ""
+        if previous_directory and not os.path.isdir(f"{previous_directory}/diff"):
+            previous_directory = ""
+        async with self._new_snapshot(snapshot, ()) as directory:
             with as_driver_error("receive files"):
                 listing = new_output_file(f"{directory}/{_RECEIVED}")
             fields = {
@@ -242,16 +243,18 @@ class LinuxBuildTrees:
                 "previous_listing": "",
                 "preload": preload[:PATHS_MAX],
             }
-            if before:  # Unchanged files become hard links.
+            if previous_directory:  # Unchanged files become hard links.
                 fields["directory"] = Bind(f"{directory}/diff", writable=True, shared_parent=self._places.builds)
-                fields["previous"] = Bind(f"{before}/diff", writable=True, shared_parent=self._places.builds)
-                fields["previous_listing"] = Bind(f"{before}/{_RECEIVED}")
+                fields["previous"] = Bind(
+                    f"{previous_directory}/diff", writable=True, shared_parent=self._places.builds
+                )
+                fields["previous_listing"] = Bind(f"{previous_directory}/{_RECEIVED}")
             outcome = await exchange(self._workers, "receive_files", fields, peer, progress)
             with as_driver_error("receive files"):
                 if (
-                    before and outcome["unchanged"] and os.path.getsize(listing.source)
+                    previous_directory and outcome["unchanged"] and os.path.getsize(listing.source)
                 ):  # only times of directories differ
-                    os.replace(listing.source, f"{before}/{_RECEIVED}")
+                    os.replace(listing.source, f"{previous_directory}/{_RECEIVED}")
         if outcome["unchanged"]:
             await self.discard(snapshot)
         else:
@@ -275,20 +278,20 @@ class LinuxBuildTrees:
             await worker.outcome()
 
     async def save(self, snapshot: SnapshotID, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
-        async with self._making(snapshot, ()) as directory:
+        async with self._new_snapshot(snapshot, ()) as directory:
             with as_driver_error("save file"):
-                _write_note(f"{directory}/{_RECEIVED}", b"")
+                _write_metadata(f"{directory}/{_RECEIVED}", b"")
                 return await save(f"{directory}/diff", file, chunks)
 
     @contextlib.asynccontextmanager
     async def populate(self, snapshot: SnapshotID) -> AsyncIterator[str]:
-        async with self._making(snapshot, ()) as directory:
+        async with self._new_snapshot(snapshot, ()) as directory:
             yield f"{directory}/diff"
 
     async def write(
         self, snapshot: SnapshotID, files: Mapping[str, bytes], mode: int = 0o644, mtime_ns: int = 0
     ) -> None:
-        async with self._making(snapshot, ()) as directory:
+        async with self._new_snapshot(snapshot, ()) as directory:
             with as_driver_error("write files"):
                 await trio.to_thread.run_sync(
                     _write_files, f"{directory}/diff", files, mode, mtime_ns, limiter=self._limiter
@@ -297,8 +300,14 @@ class LinuxBuildTrees:
     async def digests(self, tree: Tree, selections: Sequence[Selection]) -> tuple[str, ...]:
         if not selections:
             return ()
-        noted = len(tree) == 1 and os.path.exists(f"{next(self._paths(tree))[: -len('/diff')]}/{_RECEIVED}")
-        fields = {"tree": self._overlay(tree), "noted": noted, "selections": msgspec.to_builtins(selections)}
+        has_cached_digests = len(tree) == 1 and os.path.exists(
+            f"{next(self._paths(tree))[: -len('/diff')]}/{_RECEIVED}"
+        )
+        fields = {
+            "tree": self._overlay(tree),
+            "noted": has_cached_digests,
+            "selections": msgspec.to_builtins(selections),
+        }
         return tuple(await self._run("digest_tree", fields))
 
     async def read(self, tree: Tree, paths: Sequence[str], offset: int = 0, length: int = 0) -> Mapping[str, bytes]:
@@ -310,18 +319,20 @@ class LinuxBuildTrees:
         return {path: base64.b64decode(data) for path, data in zip(paths, contents, strict=True) if data is not None}
 
     async def store(self, snapshot: SnapshotID, imported: ImportedLayer, parent: ChainID | None) -> Layer:
-        """The layer borrows the snapshot's directory. It is unpacked from the blob instead if another layer has done
-        so, or unless the snapshot is exactly what the blob says: other images with the same digest get this layer
-        too."""
+        """Let the layer borrow the snapshot's directory, or else unpack it from the blob.
+
+        Borrowing requires that no other layer has done so, and that the snapshot is exactly what the blob says, because
+        other images with the same digest get this layer too.
+        """
         chain_id = chain_id_of(parent, imported.diff_id)
-        known = await self._layers.lookup(chain_id)
-        if known is not None:
-            return known
+        existing = await self._layers.lookup(chain_id)
+        if existing is not None:
+            return existing
         with as_driver_error("store layer"):
             directory = self._places.new_temporary("layer")
             size = b""
             with contextlib.suppress(FileNotFoundError):  # `pack` notes it if the blob omits nothing
-                size = _read_note(f"{self._places.built(snapshot)}/{_SIZE}")
+                size = _read_metadata(f"{self._places.built(snapshot)}/{_SIZE}")
         try:
             with as_driver_error("store layer"):
                 below = self._layers.lowers((parent,) if parent else ())
@@ -340,15 +351,15 @@ class LinuxBuildTrees:
             self._places.discard(directory)
 
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[operations.Stat, ...]:
-        given = {"tree": self._overlay(tree), "path": path, "inside": inside, "pattern": pattern}
-        encoded = await self._run("list_entries", given)
+        fields = {"tree": self._overlay(tree), "path": path, "inside": inside, "pattern": pattern}
+        encoded = await self._run("list_entries", fields)
         entries = (to_value(decode(base64.b64decode(entry), llb_pb2.Stat), operations.Stat) for entry in encoded)
         return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
 
     async def attest(self, snapshot: SnapshotID, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
-        given = {"tree": self._overlay(tree), "statements": msgspec.to_builtins(statements)}
-        async with self._making(snapshot, ()) as directory:
-            await self._run("attest_tree", {**given, "directory": _files_of(directory)})
+        fields = {"tree": self._overlay(tree), "statements": msgspec.to_builtins(statements)}
+        async with self._new_snapshot(snapshot, ()) as directory:
+            await self._run("attest_tree", {**fields, "directory": _files_of(directory)})
 
     async def common_file(self, first: Tree, second: Tree) -> str:
         return str(await self._run("common_file", {"trees": [self._overlay(first), self._overlay(second)]}))
@@ -364,17 +375,17 @@ class LinuxBuildTrees:
     async def subtract(self, snapshot: SnapshotID, lower: Tree, upper: Tree) -> None:
         merged = self._overlay(upper)
         layers = [Bind(path) for path in self.directories(lower)]
-        async with self._making(snapshot, merged.lowers) as directory:
+        async with self._new_snapshot(snapshot, merged.lowers) as directory:
             await self._run("subtract_tree", {"lower": layers, "upper": merged, "directory": _files_of(directory)})
 
     async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: ImportedLayer) -> None:
         """Unpacks the blob a second time, because only snapshots lend their files."""
         lowers = self.directories((layer,))
-        async with self._making(snapshot, lowers) as directory, self._tasks:
+        async with self._new_snapshot(snapshot, lowers) as directory, self._tasks:
             with as_driver_error("restore step"), io.FileIO(self._places.blob(imported.blob.digest)) as blob:
                 await self._layers.trees.unpack(blob.fileno(), directory)
                 await self._layers.trees.inherit_directories(directory, lowers)
-                _write_note(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
+                _write_metadata(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
 
     async def pack(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
@@ -389,7 +400,9 @@ class LinuxBuildTrees:
 
     async def _existing_blob(self, snapshot: SnapshotID, claim: Claim, latest_s: int | None) -> ImportedLayer | None:
         try:
-            layer = msgspec.json.decode(_read_note(self._blob_note(snapshot, latest_s)), type=ImportedLayer)
+            layer = msgspec.json.decode(
+                _read_metadata(self._blob_metadata_path(snapshot, latest_s)), type=ImportedLayer
+            )
         except (FileNotFoundError, msgspec.DecodeError):
             return None
         await claim([layer.blob.digest])
@@ -423,11 +436,11 @@ class LinuxBuildTrees:
         layer = ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
         with as_driver_error("store layer"):
             if archive["exact"]:
-                _write_note(f"{self._places.built(snapshot)}/{_SIZE}", b"%d" % archive["content"])
-            _write_note(self._blob_note(snapshot, latest_s), msgspec.json.encode(layer))
+                _write_metadata(f"{self._places.built(snapshot)}/{_SIZE}", b"%d" % archive["content"])
+            _write_metadata(self._blob_metadata_path(snapshot, latest_s), msgspec.json.encode(layer))
         return layer
 
-    def _blob_note(self, snapshot: SnapshotID, latest_s: int | None) -> str:
+    def _blob_metadata_path(self, snapshot: SnapshotID, latest_s: int | None) -> str:
         suffix = "" if latest_s is None else f".{latest_s}"
         return f"{self._places.built(snapshot)}/{_LAYER}{suffix}"
 
@@ -463,8 +476,10 @@ class LinuxBuildTrees:
     # ---------------------------------------------------------------------------------------------------------
 
     def _make(self, snapshot: SnapshotID, lowers: Sequence[str]) -> str:
-        """Create the snapshot's directory. Its root takes the attributes of the root below, because the overlay shows
-        those of the upper directory."""
+        """Create a snapshot's directory.
+
+        Its root takes the attributes of the root below, because an overlay shows those of its upper directory.
+        """
         directory = self._places.built(snapshot)
         os.makedirs(self._places.builds, DIRECTORY_MODE, exist_ok=True)
         self._spreading.make(directory, DIRECTORY_MODE)
@@ -477,7 +492,7 @@ class LinuxBuildTrees:
         return directory
 
     @contextlib.asynccontextmanager
-    async def _making(self, snapshot: SnapshotID, lowers: Sequence[str]) -> AsyncIterator[str]:
+    async def _new_snapshot(self, snapshot: SnapshotID, lowers: Sequence[str]) -> AsyncIterator[str]:
         """Yield a snapshot's new directory. Commits it at the end of the block, or deletes it after an error."""
         with as_driver_error("make step"):
             directory = self._make(snapshot, lowers)
@@ -490,9 +505,9 @@ class LinuxBuildTrees:
 
     def directories(self, tree: Tree) -> tuple[str, ...]:
         """Return the directories of a tree, topmost first. Raises DriverError for a missing one, or too many."""
-        if self._whole:
-            words = "building images needs the storage driver overlay2: not supported with vfs"
-            raise DriverError("build", words, kind=ErrorKind.NOT_IMPLEMENTED)
+        if self._uses_vfs:
+            message = "building images needs the storage driver overlay2: not supported with vfs"
+            raise DriverError("build", message, kind=ErrorKind.NOT_IMPLEMENTED)
         directories: dict[int, str] = {}  # by inode: a snapshot and its layer count once, as the upper of them
         for snapshot, path in reversed(list(zip(tree, self._paths(tree), strict=True))):
             try:
@@ -533,16 +548,16 @@ def _root_of(lowers: Sequence[str]) -> tuple[int, int, int]:
     """Return permissions, uid and gid of a tree's root, which no blob contains."""
     if not lowers:
         return LAYER_ROOT_MODE, 0, 0
-    found = os.stat(lowers[0])
-    return stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid
+    status = os.stat(lowers[0])
+    return stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid
 
 
-def _described(action: operations.FileAction) -> dict[str, Any]:
+def _action_fields(action: operations.FileAction) -> dict[str, Any]:
     """Convert an action for the worker: the fields of its kind, with the kind's name and its source."""
     for kind in ("copy", "mkfile", "mkdir", "rm", "symlink"):
-        one = getattr(action, kind)
-        if one is not None:
-            return {**json.loads(msgspec.json.encode(one)), "kind": kind, "source": action.secondary_input}
+        operation = getattr(action, kind)
+        if operation is not None:
+            return {**json.loads(msgspec.json.encode(operation)), "kind": kind, "source": action.secondary_input}
     raise AssertionError("the graph was checked: an action is of one kind")
 
 
@@ -557,12 +572,12 @@ def _write_files(directory: str, files: Mapping[str, bytes], mode: int, mtime_ns
         os.utime(path, ns=(mtime_ns, mtime_ns))
 
 
-def _read_note(path: str) -> bytes:
+def _read_metadata(path: str) -> bytes:
     """Notes have a few bytes and are not synced, so a thread would take longer than the call."""
     with open(path, "rb") as file:
         return file.read()
 
 
-def _write_note(path: str, body: bytes) -> None:
+def _write_metadata(path: str, body: bytes) -> None:
     with open(path, "wb") as file:
         file.write(body)

@@ -26,24 +26,23 @@ def names_in(path: str) -> list[str]:
 
 def recover_snapshots(places: Places) -> None:
     os.makedirs(places.builds, DIRECTORY_MODE, exist_ok=True)
-    noted = f"{places.builds}/{_BOOT}"
+    boot_file = f"{places.builds}/{_BOOT}"
     boot = boot_id()
-    with contextlib.suppress(FileNotFoundError), open(noted) as file:
+    with contextlib.suppress(FileNotFoundError), open(boot_file) as file:
         if file.read() == boot:
             return
     for name in names_in(places.builds):
         if len(name) == 64 and not os.path.exists(f"{places.builds}/{name}/{_SYNCED}"):
             discard_snapshot(places, name)
-    with open(noted, "w") as file:
+    with open(boot_file, "w") as file:
         file.write(boot)
 
 
 def sync_snapshots(places: Places) -> None:
-    fresh = [
+    directories = (f"{places.builds}/{name}" for name in names_in(places.builds) if len(name) == 64)
+    unsynced = [
         directory
-        for name in names_in(places.builds)
-        if len(name) == 64
-        and not os.path.exists(f"{(directory := f'{places.builds}/{name}')}/{_SYNCED}")
-        and not os.path.exists(f"{directory}/work")
+        for directory in directories
+        if not os.path.exists(f"{directory}/{_SYNCED}") and not os.path.exists(f"{directory}/work")
     ]
-    mark_durable(places.builds, fresh, _SYNCED)
+    mark_durable(places.builds, unsynced, _SYNCED)

@@ -19,12 +19,15 @@ _BORROWER = "borrower"
 
 
 def lend(places: Places, snapshot: str, layer: ChainID, directory: str) -> bool:
-    """Create `directory`, which the caller renames to the layer. Returns False if the snapshot is promised to another
-    layer: an overlay takes a directory only once. Raises OSError."""
-    promise, wanted = f"{places.built(snapshot)}/{_BORROWER}", f"../../layers/{hex_of(layer)}"
+    """Create `directory` with a link to the snapshot's files. The caller renames it to the layer. Raises OSError.
+
+    Returns:
+        False if the snapshot is already lent to another layer, because an overlay takes a directory only once.
+    """
+    borrower_link, target = f"{places.built(snapshot)}/{_BORROWER}", f"../../layers/{hex_of(layer)}"
     with contextlib.suppress(FileExistsError):
-        os.symlink(wanted, promise)
-    if os.readlink(promise) != wanted:
+        os.symlink(target, borrower_link)
+    if os.readlink(borrower_link) != target:
         return False
     os.mkdir(directory, DIRECTORY_MODE)
     os.symlink(_link_to(snapshot), f"{directory}/diff")

@@ -14,17 +14,20 @@ _READ_BYTES = 1 << 18
 
 
 def skip_if_same(path: str, chunks: Iterator[bytes]) -> tuple[bool, Iterator[bytes]]:
-    """Return whether the stream begins with the listing in a file. If so, also the rest of the stream; if not, all of
-    it."""
+    """Compare the start of a stream with the listing in a file.
+
+    Returns:
+        (True, the rest of the stream) if they are equal, otherwise (False, the whole stream).
+    """
     with open(path, "rb") as listing:
-        same = 0
+        matched_bytes = 0
         for chunk in chunks:
             expected = listing.read(len(chunk))
             if not expected or not chunk.startswith(expected):
-                return False, chain(_beginning(os.dup(listing.fileno()), same), (chunk,), chunks)
+                return False, chain(_beginning(os.dup(listing.fileno()), matched_bytes), (chunk,), chunks)
             if not listing.peek(1):
                 return True, chain((chunk[len(expected) :],), chunks)
-            same += len(chunk)
+            matched_bytes += len(chunk)
     return False, chunks
 
 

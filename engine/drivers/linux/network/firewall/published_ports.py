@@ -1,7 +1,7 @@
-"""Published ports as elements of the firewall's maps: nfnetlink messages, and reading the maps.
+"""Turns published ports into DNAT rules, by adding them as elements to the firewall's maps.
 
-Owns: the binary format of keys and data (each part of a concatenation is padded to four bytes), and the transactions.
-Does not know: the rules that use the maps (ruleset.py), and the owners of the ports.
+Owns: the nfnetlink messages, and the binary format of keys and data (each part of a concatenation is padded to four
+bytes). Does not know: the static rules that look packets up in the maps (ruleset.py), and the owners of the ports.
 """
 
 from __future__ import annotations
@@ -34,9 +34,13 @@ _ELEMENTS_AT_ONCE = 256
 
 
 class Publication(msgspec.Struct, frozen=True, kw_only=True):
-    """One element: packets to `port` are sent to `address` (a container's), which has the same family as port.host_ip.
-    routed: they are sent to that address directly, and let through to the container's port; the rest of `port` is
-    ignored."""
+    """One element of the firewall: packets for `port` are sent to a container.
+
+    Attributes:
+        address: The container's address, of the same family as `port.host_ip`.
+        routed: Clients send to that address directly, and are let through to the container's port. The host side of
+            `port` is ignored.
+    """
 
     port: PublishedPort
     address: str
@@ -116,8 +120,10 @@ def publish(
     *,
     before_replacing: Callable[[], None] = lambda: None,
 ) -> None:
-    """Add elements, all or none, and replace those that a crash left behind. Idempotent. before_replacing: called if
-    there are such elements, and may raise."""
+    """Add elements, all or none, replacing those that a crash left behind. Idempotent.
+
+    `before_replacing` is called if there are such elements, and may raise.
+    """
     if not publications:
         return
     added = _requests(_NEW, NLM_F_CREATE | NLM_F_EXCL, publications)
@@ -156,7 +162,7 @@ def withdraw(netfilter: socket.socket, publications: Sequence[Publication]) -> N
 def published(netfilter: socket.socket, version: int) -> list[Publication]:
     """Return the current contents of the maps of one family."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
-    found: list[Publication] = []
+    publications: list[Publication] = []
     for map_name in ("published_any", "published_at", "opened"):
         try:
             answers = transport.query(netfilter, _message(family, map_name), _GET, dump=True)
@@ -164,13 +170,13 @@ def published(netfilter: socket.socket, version: int) -> list[Publication]:
             if error.errno != errno.ENOENT:
                 raise
             continue  # there is no table: it was deleted, or no engine has run here
-        read = _opened if map_name == "opened" else _decoded
+        read = _decode_routed if map_name == "opened" else _decode_dnat
         for answer in answers:
-            found += [read(element, version) for element in answer.get_attr("NFTA_SET_ELEM_LIST_ELEMENTS") or ()]
-    return found
+            publications += [read(element, version) for element in answer.get_attr("NFTA_SET_ELEM_LIST_ELEMENTS") or ()]
+    return publications
 
 
-def _decoded(element: nla, version: int) -> Publication:
+def _decode_dnat(element: nla, version: int) -> Publication:
     key = element.get_attr("NFTA_SET_ELEM_KEY").get_attr("NFTA_DATA_VALUE")
     data = element.get_attr("NFTA_SET_ELEM_DATA").get_attr("NFTA_DATA_VALUE")
     protocol, host_port = struct.unpack(">B3xH2x", key[-8:])
@@ -184,7 +190,7 @@ def _decoded(element: nla, version: int) -> Publication:
     return Publication(port=port, address=str(ipaddress.ip_address(data[:-4])))
 
 
-def _opened(element: nla, _version: int) -> Publication:
+def _decode_routed(element: nla, _version: int) -> Publication:
     key = element.get_attr("NFTA_SET_ELEM_KEY").get_attr("NFTA_DATA_VALUE")
     protocol, container_port = struct.unpack(">B3xH2x", key[-8:])
     address = str(ipaddress.ip_address(key[:-8]))

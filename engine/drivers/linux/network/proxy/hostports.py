@@ -79,19 +79,19 @@ def release(reservations: Sequence[Reservation]) -> None:
 def _open(family: socket.AddressFamily, protocol: str) -> socket.socket:
     kind = socket.SOCK_DGRAM if protocol == "udp" else socket.SOCK_STREAM
     number = socket.IPPROTO_SCTP if protocol == "sctp" else 0
-    opened = socket.socket(family, kind | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK, number)
+    sock = socket.socket(family, kind | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK, number)
     if protocol == "tcp":
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if family == socket.AF_INET6:
-        opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-    return opened
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+    return sock
 
 
-def _drop_everything(opened: socket.socket) -> None:
+def _drop_everything(sock: socket.socket) -> None:
     program = ctypes.create_string_buffer(_DROP_EVERYTHING, len(_DROP_EVERYTHING))
     # An additional safeguard: without it, stray packets would wait in a queue that is never read
     with contextlib.suppress(OSError):
-        opened.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HxxxxxxP", 1, ctypes.addressof(program)))
+        sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HxxxxxxP", 1, ctypes.addressof(program)))
 
 
 def _bind_failed(port: PublishedPort, container_address: str, error: OSError) -> DriverError:

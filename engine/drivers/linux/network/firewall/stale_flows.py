@@ -15,7 +15,7 @@ from functools import partial
 
 import trio
 
-from engine.drivers.linux.network.firewall.nft_elements import Publication
+from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.namespaces import NamespaceThread
 from engine.drivers.linux.network.netlink import conntrack, links, transport
 
@@ -24,7 +24,7 @@ DELAY_S = 0.5
 
 
 class StaleFlows:
-    """Create it on the event loop's thread."""
+    """Collects changed ports and deletes their stale flows. Create it on the event loop's thread."""
 
     def __init__(self, thread: NamespaceThread) -> None:
         self._thread = thread

@@ -1,5 +1,4 @@
-"""A relay in the engine from a host port to a container port, for connections that DNAT cannot serve
-(docs/design/network.md).
+"""The userland proxy: relays from a host port to a container port what DNAT cannot serve (docs/design/network.md).
 
 Owns: copying TCP streams with half-close, and UDP datagrams with one upstream socket per client. Does not know:
 hostports.py, which binds the socket, and closes it after the relay was cancelled.
@@ -17,7 +16,7 @@ from functools import partial
 import trio
 
 from engine.concurrency.bulkhead import Bulkhead
-from engine.drivers.linux.network.connections import Place, Places, serve_connections
+from engine.drivers.linux.network.connections import ConnectionLimiter, Slot, serve_connections
 from engine.sockets.accepting import SHORT_OF_DESCRIPTORS
 
 _CHUNK_BYTES = 65536
@@ -32,29 +31,31 @@ Connect = Callable[[], Awaitable[trio.socket.SocketType]]
 
 
 class Relays:
-    """The common part of all relays of an engine: the limits of their connections."""
+    """Runs the relays of an engine, which share the limits on connections."""
 
     def __init__(self, open_socket: OpenSocket) -> None:
         self._open_socket = open_socket
-        self._tcp_places = Places(_connections_max())
+        self._tcp_limiter = ConnectionLimiter(_connections_max())
         # The sender of a datagram can be forged, so UDP flows must not displace TCP connections.
-        self._udp_places = Places(_connections_max())
+        self._udp_limiter = ConnectionLimiter(_connections_max())
         self._bulkhead = Bulkhead("port relay")
 
     async def run(self, scope: trio.CancelScope, bound: socket.socket, target: tuple[str, int]) -> None:
         """Serve until `scope` is cancelled. A client's error ends only that client. SCTP is not relayed."""
-        served = trio.socket.from_stdlib_socket(bound)
-        connect = partial(_connected, self._open_socket, served.type, target)
+        listener = trio.socket.from_stdlib_socket(bound)
+        connect = partial(_connected, self._open_socket, listener.type, target)
 
-        async def serve(client: trio.SocketStream, place: Place) -> None:
+        async def serve(client: trio.SocketStream, slot: Slot) -> None:
             with contextlib.suppress(OSError):
-                await _join_streams(client, connect, place)
+                await _join_streams(client, connect, slot)
 
         with scope:
-            if served.type == socket.SOCK_DGRAM:
-                await self._bulkhead.keep_up(partial(_serve_udp, served, connect, self._udp_places, self._bulkhead))
-            elif served.proto in (0, socket.IPPROTO_TCP):
-                await serve_connections(trio.SocketListener(served), serve, self._tcp_places, _peer_of, self._bulkhead)
+            if listener.type == socket.SOCK_DGRAM:
+                await self._bulkhead.keep_up(partial(_serve_udp, listener, connect, self._udp_limiter, self._bulkhead))
+            elif listener.proto in (0, socket.IPPROTO_TCP):
+                await serve_connections(
+                    trio.SocketListener(listener), serve, self._tcp_limiter, _peer_of, self._bulkhead
+                )
 
 
 def _connections_max() -> int:
@@ -77,13 +78,13 @@ def _peer_of(stream: trio.SocketStream) -> str | bytes:
         return ""
 
 
-async def _join_streams(client: trio.SocketStream, connect: Connect, place: Place) -> None:
+async def _join_streams(client: trio.SocketStream, connect: Connect, slot: Slot) -> None:
     upstream = trio.SocketStream(await connect())
     with _detached(upstream) as inner, _detached(client) as outer:
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_copy, outer, inner, place)
-                nursery.start_soon(_copy, inner, outer, place)
+                nursery.start_soon(_copy, outer, inner, slot)
+                nursery.start_soon(_copy, inner, outer, slot)
         except* OSError:
             pass  # One side has reset its connection, which ends both directions.
 
@@ -95,7 +96,7 @@ def _detached(stream: trio.SocketStream) -> socket.socket:
     return sock
 
 
-async def _copy(source: socket.socket, sink: socket.socket, place: Place) -> None:
+async def _copy(source: socket.socket, sink: socket.socket, slot: Slot) -> None:
     while True:
         await trio.lowlevel.wait_readable(source)
         moved_bytes = _move(source, sink)
@@ -103,7 +104,7 @@ async def _copy(source: socket.socket, sink: socket.socket, place: Place) -> Non
             break
         if moved_bytes is None:
             await trio.lowlevel.wait_writable(sink)
-        place.used()
+        slot.used()
     sink.shutdown(socket.SHUT_WR)
 
 
@@ -127,23 +128,25 @@ def _move(source: socket.socket, sink: socket.socket) -> int | None:
 
 
 class _UdpClient:
-    """upstream: the socket for this client's datagrams."""
+    """A UDP flow, with the socket through which its datagrams reach the container."""
 
-    __slots__ = ("address", "place", "upstream")
+    __slots__ = ("address", "slot", "upstream")
 
     def __init__(self, address: tuple[object, ...], upstream: trio.socket.SocketType) -> None:
         self.address = address
         self.upstream = upstream
-        self.place: Place | None = None
+        self.slot: Slot | None = None
 
 
-async def _serve_udp(listener: trio.socket.SocketType, connect: Connect, places: Places, bulkhead: Bulkhead) -> None:
+async def _serve_udp(
+    listener: trio.socket.SocketType, connect: Connect, limiter: ConnectionLimiter, bulkhead: Bulkhead
+) -> None:
     clients: dict[tuple[object, ...], _UdpClient] = {}
 
     async def answer(client: _UdpClient) -> None:
         with bulkhead.contain():
             try:
-                with client.upstream, places.take(_client_of(str(client.address[0]))) as client.place:
+                with client.upstream, limiter.take(_client_of(str(client.address[0]))) as client.slot:
                     await _answer_udp(listener, client)
             finally:
                 clients.pop(client.address, None)
@@ -160,11 +163,11 @@ async def _serve_udp(listener: trio.socket.SocketType, connect: Connect, places:
                     client = clients[address] = _UdpClient(address, await connect())
                 except OSError as error:
                     if error.errno in SHORT_OF_DESCRIPTORS:
-                        places.free_one()
+                        limiter.free_one()
                     continue
                 nursery.start_soon(answer, client)
-            elif client.place is not None:
-                client.place.used()
+            elif client.slot is not None:
+                client.slot.used()
             with contextlib.suppress(OSError, trio.ClosedResourceError):
                 await client.upstream.send(data)
 
@@ -180,10 +183,10 @@ async def _answer_udp(listener: trio.socket.SocketType, client: _UdpClient) -> N
 
 async def _connected(open_socket: OpenSocket, kind: int, target: tuple[str, int]) -> trio.socket.SocketType:
     family = socket.AF_INET if ipaddress.ip_address(target[0]).version == 4 else socket.AF_INET6
-    opened = await open_socket(family, kind)
+    sock = await open_socket(family, kind)
     try:
-        await opened.connect(target)
+        await sock.connect(target)
     except BaseException:
-        opened.close()
+        sock.close()
         raise
-    return opened
+    return sock

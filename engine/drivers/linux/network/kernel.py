@@ -24,15 +24,15 @@ from engine.aggregates.values.network.drivers import BRIDGED
 from engine.concurrency.bulkhead import run_forever
 from engine.drivers.interfaces.network import Join
 from engine.drivers.linux.network import marks, namespaces
-from engine.drivers.linux.network.firewall.firewall import Disabled, Firewall, NftablesFirewall
+from engine.drivers.linux.network.firewall.firewall import DisabledFirewall, Firewall, NftablesFirewall
 from engine.drivers.linux.network.firewall.host_firewall import HostFirewall
 from engine.drivers.linux.network.firewall.ruleset import Policy
+from engine.drivers.linux.network.firewall.stale_flows import StaleFlows
 from engine.drivers.linux.network.link_driver import LinkDriver
 from engine.drivers.linux.network.monitor import Monitor
 from engine.drivers.linux.network.namespaces import NamespaceThread, SandboxPool
 from engine.drivers.linux.network.netlink import transport
 from engine.drivers.linux.network.netlink.deletion import LinkDeletions
-from engine.drivers.linux.network.publishing.stale_flows import StaleFlows
 from engine.errors import DriverError, ErrorKind
 
 if TYPE_CHECKING:
@@ -53,11 +53,18 @@ _DISABLE_IPV6 = {"net.ipv6.conf.default.disable_ipv6": "1"}
 
 
 class NetworkingOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """pool_size: the number of prepared namespaces (about 100 KB of kernel memory each). forwarding: may turn on
-    ip_forward (`--ip-forward`); drops_strangers: the host then forwards only for the engine's networks. firewall:
-    writes rules (`--iptables`). relays: serves in the engine what DNAT cannot serve (`--userland-proxy`). id_map: of
-    the user namespaces to which most sandboxes belong, None for none. prepared: `run` writes the static rules;
-    otherwise `prepare` does, and a driver that only reads never calls it. engine_id: for the marks (marks.py)."""
+    """The settings of the network driver.
+
+    Attributes:
+        pool_size: The number of prepared namespaces, each about 100 KB of kernel memory.
+        forwarding: The driver may turn on IP forwarding (`--ip-forward`).
+        forward_policy_drop: If it does, the host forwards only for the engine's networks.
+        firewall: Write firewall rules (`--iptables`).
+        relays: Run the userland proxy for what DNAT cannot serve (`--userland-proxy`).
+        id_map: The mapping of the user namespaces to which most sandboxes belong, if any.
+        prepared: `run` writes the static rules. Otherwise `prepare` does, which a read-only driver never calls.
+        engine_id: Identifies the engine in its marks (marks.py).
+    """
 
     pool_size: int = 4
     forwarding: bool = True
@@ -77,7 +84,7 @@ class NetworkingOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Kernel:
-    """The host side. `route`, `firewall` and `deletions` may only be used on the link thread."""
+    """The driver's threads and sockets. Use `route`, `firewall` and `deletions` only on the link thread."""
 
     def __init__(
         self, options: NetworkingOptions, drivers: Sequence[LinkDriver] = (), uplink: Uplink | None = None
@@ -138,8 +145,10 @@ class Kernel:
         return trio.socket.from_stdlib_socket(await self.names.call(make) if self.uplink else make())
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Open everything, write the base rules, and keep the pool full until cancelled. Call it from a thread in the
-        engine's namespace."""
+        """Open everything, write the static rules, and keep the pool full until cancelled.
+
+        Call it from a thread in the engine's namespace.
+        """
         for thread in (self.links, self._pool_thread, self.names, self.host, self._flows_thread):
             thread.start(self.uplink.open() if self.uplink else -1)
         try:
@@ -181,7 +190,9 @@ class Kernel:
         options = self.options
         policy = msgspec.structs.replace(options.policy, ipv6=self.ipv6 and options.policy.ipv6)
         self._firewall = (
-            NftablesFirewall(policy, options.engine_id, stale_flows.port_changed) if options.firewall else Disabled()
+            NftablesFirewall(policy, options.engine_id, stale_flows.port_changed)
+            if options.firewall
+            else DisabledFirewall()
         )
         if options.firewall and self.uplink is None:  # A rootless engine's bridges are not in the host's namespace.
             self.host_firewall = HostFirewall(policy.families)
@@ -195,7 +206,7 @@ class Kernel:
         if self.ipv6 and self.options.firewall and not self.options.policy.ipv6:
             # Nobody would withdraw the ports of an earlier start with IPv6, and their addresses are used again.
             with contextlib.closing(NftablesFirewall(Policy(), self.options.engine_id)) as earlier:
-                earlier.withdraw([each for each in earlier.published() if ":" in each.address])
+                earlier.withdraw([publication for publication in earlier.published() if ":" in publication.address])
         self._enable_forwarding("net.ipv4.ip_forward", "ip")
 
     def teardown(self) -> bool:
@@ -241,8 +252,10 @@ class Kernel:
 
 
 def _keep_router_advertisements() -> None:
-    """When forwarding is turned on, the kernel deletes the routes that routers have advertised, and accepts no more,
-    except on interfaces with accept_ra=2. Give that to those that accept them now."""
+    """Set accept_ra=2 on the interfaces that accept router advertisements now.
+
+    On all others, turning forwarding on makes the kernel delete the advertised routes and accept no more.
+    """
     settings = Path("/proc/sys/net/ipv6/conf")
     for interface in settings.iterdir() if (settings / "all/forwarding").read_text() == "0\n" else ():
         with contextlib.suppress(FileNotFoundError):  # It has just been removed.
@@ -250,7 +263,7 @@ def _keep_router_advertisements() -> None:
                 (interface / "accept_ra").write_text("2")
 
 
-def _running(part: T | None) -> T:
-    if part is None:
+def _running(resource: T | None) -> T:
+    if resource is None:
         raise DriverError("network", "the network driver is not running", kind=ErrorKind.UNAVAILABLE)
-    return part
+    return resource

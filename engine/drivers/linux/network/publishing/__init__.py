@@ -1,1 +1,0 @@
-"""Published ports: the sockets that reserve them, and the userland proxy."""
