@@ -1,0 +1,11 @@
+"""The command `replay`, which reads an engine's log without the engine.
+
+A package imports only those below it:
+
+    cli                        one module per command; parses arguments and prints
+    fork, report, sql, verify  alternative histories, the HTML page, SQL tables, proofs and backups
+    explain                    the sentences of `replay why`
+    history                    timelines, differences, blame and statistics
+    output                     sentences for events, Docker's tables, times, JSON
+    log                        finds, reads and folds log files
+"""

@@ -1,75 +1,42 @@
-"""`replay diff A B`: the changes of all objects between two moments. Pure."""
+"""The command `diff`: what changed between two moments."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from msgspec.structs import replace
 
-import msgspec
-
-from replay.log.world import World
+from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from replay.cli import render
+from replay.cli.arguments import Commands
+from replay.cli.invocation import Invocation, UsageError
+from replay.history.diff import between
+from replay.log.state import PEOPLE_KINDS, living_at
 from replay.output.to_plain import plain
 
-
-class FieldChange(msgspec.Struct, frozen=True, kw_only=True):
-    """One place in a state: `endpoints.0.ipv4_address`, before and after (None: missing)."""
-
-    path: str
-    before: Any
-    after: Any
+DEFAULT_KINDS = frozenset(PEOPLE_KINDS) - {"exec"}
 
 
-class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """The change of one object. kind: `added`, `removed` or `changed`."""
-
-    kind: str
-    stream: str
-    label: str
-    fields: tuple[FieldChange, ...] = ()
+def add(commands: Commands) -> None:
+    summary = "objects that were created, removed or changed between two moments"
+    examples = "diff yesterday now\ndiff 02:00 04:00"
+    parser = commands.add("diff", summary, "before", "after", run=_diff, examples=examples, moments=True)
+    parser.add_argument("-a", "--all", action="store_true", help="also execs, transfers, and reserved names and ports")
 
 
-def living_states(world: World, kinds: frozenset[str] | None) -> dict[str, Any]:
-    """Return plain states of existing objects, by stream; call it before the world advances."""
-    return {
-        stream: plain(state)
-        for stream, state in world.states.items()
-        if not world.ended(stream) and (kinds is None or stream.partition(":")[0] in kinds)
-    }
-
-
-def between(before: World, after: World) -> list[Change]:
-    """Return the changes from one world to a later one, which learns the names of the earlier one."""
-    after.names = {**before.names, **after.names}
-    return compare(living_states(before, None), living_states(after, None), after)
-
-
-def compare(before: dict[str, Any], after: dict[str, Any], world: World) -> list[Change]:
-    """`world` is only used for names."""
+def _diff(invocation: Invocation) -> int:
+    arguments = invocation.arguments
+    start = invocation.moment(arguments.before, allow_early=True)
+    end = invocation.moment(arguments.after)
+    if start.position > end.position:
+        raise UsageError(f"{arguments.before} comes after {arguments.after}")
+    deciders = [decider for decider in EVERY_DECIDER if arguments.all or decider.name in DEFAULT_KINDS]
     changes = []
-    for stream in sorted(before.keys() | after.keys()):
-        label = world.label(stream)
-        if stream not in before:
-            changes.append(Change(kind="added", stream=stream, label=label))
-        elif stream not in after:
-            changes.append(Change(kind="removed", stream=stream, label=label))
-        elif fields := tuple(fields_between(before[stream], after[stream])):
-            changes.append(Change(kind="changed", stream=stream, label=label, fields=fields))
-    return changes
-
-
-def fields_between(before: dict[str, Any], after: dict[str, Any]) -> Iterator[FieldChange]:
-    """Yield the smallest places in which two plain states differ."""
-    return _fields("", before, after)
-
-
-def _fields(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
-    if before == after:
-        return
-    if isinstance(before, dict) and isinstance(after, dict):
-        for key in sorted(before.keys() | after.keys()):
-            yield from _fields(f"{path}.{key}" if path else key, before.get(key), after.get(key))
-    elif isinstance(before, list) and isinstance(after, list) and len(before) == len(after):
-        for index, (old, new) in enumerate(zip(before, after, strict=True)):
-            yield from _fields(f"{path}.{index}", old, new)
+    for log in invocation.per_log:
+        before = living_at(log.reader, deciders, log.locate(start).position)
+        after = living_at(log.reader, deciders, log.locate(end).position)
+        prefix = log.log_name and f"{log.log_name}: "
+        changes += [replace(change, label=prefix + change.label) for change in between(before, after)]
+    if arguments.json:
+        invocation.print_json(plain(changes))
     else:
-        yield FieldChange(path=path, before=before, after=after)
+        render.changes(invocation.out, changes)
+    return 0

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING
 from engine.clock import SystemClock
 from engine.eventlog.codec import EventCodec, LogError
 from engine.printable import printable
-from replay.arguments import Verbs
+from replay.cli import render
+from replay.cli.arguments import Commands
 from replay.log import log_set
 from replay.log.log_end import grows
-from replay.log.moments import moment
+from replay.log.moments import parse_moment
 from replay.log.reader import LogReader
-from replay.output import render
 from replay.output.to_plain import plain
 from replay.verify import signed_heads
 from replay.verify.signed_heads import Head, HeadError
@@ -35,11 +35,11 @@ WHOLE, DAMAGED = 0, 1
 UNPROVEN = "A missing end can only be found with a head that was kept elsewhere: see `replay head`."
 
 
-def add(verbs: Verbs) -> None:
+def add(commands: Commands) -> None:
     """Declare the commands, with `proof`: it is called with the arguments and returns the exit code. Raises HeadError,
     OSError."""
     about = "check the log's hashes"
-    proof = verbs.add("verify", about, proof=_verify, examples="verify\nverify --head heads.txt")
+    proof = commands.add("verify", about, run_without_log=_verify, examples="verify\nverify --head heads.txt")
     proof.add_argument(
         "--expect", metavar="POSITION:SEAL", help="a position and its seal, as an earlier verify printed them"
     )
@@ -50,7 +50,7 @@ def add(verbs: Verbs) -> None:
     about = "compare with the log of another manager of the same cluster"
     proof.add_argument("--against", metavar="PATH", type=Path, help=about)
     about = "print the signed seal of the latest commit, to be kept elsewhere"
-    head = verbs.add("head", about, proof=_head, examples="head | ssh elsewhere 'cat >> heads'")
+    head = commands.add("head", about, run_without_log=_head, examples="head | ssh elsewhere 'cat >> heads'")
     head.add_argument(
         "--key",
         metavar="FILE",
@@ -59,7 +59,7 @@ def add(verbs: Verbs) -> None:
     )
     about = "copy the log and its archive, also while an engine runs"
     about += "; `ishmaeld restore` puts it back"
-    copy = verbs.add("backup", about, proof=_backup, examples="backup /mnt/elsewhere/log")
+    copy = commands.add("backup", about, run_without_log=_backup, examples="backup /mnt/elsewhere/log")
     copy.add_argument("folder", type=Path, metavar="FOLDER", help="it must be empty, or not exist")
     copy.add_argument(
         "--keys", action="store_true", help="also copy the keys of encrypted values; keep such a copy secret"
@@ -133,7 +133,7 @@ def _backup(arguments: argparse.Namespace) -> int:
     swarm, until = beside or arguments.path, 0
     if arguments.swarm_until:
         with LogReader(swarm, EventCodec(())) as reader:
-            until = moment(arguments.swarm_until, reader, SystemClock()).position if reader.is_of_cluster else 0
+            until = parse_moment(arguments.swarm_until, reader, SystemClock()).position if reader.is_of_cluster else 0
         if not until:
             raise LogError(f"{swarm.parent} has no log of a swarm at {arguments.swarm_until!r}")
     targets = {arguments.path: arguments.folder} | (

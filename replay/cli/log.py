@@ -13,39 +13,38 @@ from itertools import repeat
 
 from engine.aggregates.decider import Recorded
 from engine.printable import printable_json
-from replay.arguments import Verbs
-from replay.invocation import Question
+from replay.cli import render
+from replay.cli.arguments import Commands, add_time_range
+from replay.cli.invocation import Invocation
+from replay.history.timeline import Filter, timeline
 from replay.log.labels import FEW_EVENTS, Labeller, Labels
 from replay.log.log_set import full_codec
 from replay.log.reader import LogReader
-from replay.log.timeline import Filter, timeline
-from replay.output import render
 from replay.output.local_time import LocalTime
 from replay.output.to_plain import record
 
 FOLLOW_S = 0.25
 
 
-def add(verbs: Verbs) -> None:
+def add(commands: Commands) -> None:
     examples = "log web\nlog --since 'last night' --until 'last night'\nlog -n 20 -f\nlog --actor carol --since today"
-    verb = verbs.add("log", "what happened, one event per line", question=_log, examples=examples, moments=True)
+    verb = commands.add("log", "what happened, one event per line", run=_log, examples=examples, moments=True)
     verb.add_argument("word", nargs="?", default="", metavar="OBJECT", help="a name, an id, or its beginning")
     verb.add_argument("-a", "--all", action="store_true", help="also the engine's bookkeeping, with positions and ids")
     verb.add_argument("--object", default="", metavar="OBJECT", help="the same as the argument")
     verb.add_argument("--actor", default="", metavar="TEXT", help="only events by this person or program: carol, uid=0")
     verb.add_argument("--correlation", default="", metavar="ID", help="only the results of one request")
     verb.add_argument("--name", default="", metavar="PATTERN", help="only events with this name: 'container.*'")
-    verb.add_argument("--since", default="", metavar="MOMENT", help="only events from then on")
-    verb.add_argument("--until", default="", metavar="MOMENT", help="only events until then")
+    add_time_range(verb)
     verb.add_argument("-n", "--limit", type=int, default=0, metavar="N", help="print only the last N")
     verb.add_argument("-f", "--follow", action="store_true", help="keep printing new events")
 
 
-def _log(question: Question) -> int:
-    arguments = question.arguments
+def _log(invocation: Invocation) -> int:
+    arguments = invocation.arguments
     word = arguments.object or arguments.word
-    stream = question.in_any_log(lambda one: one.stream(word)) if word else ""
-    parts = [_Part(one, stream) for one in question.each]
+    stream = invocation.in_any_log(lambda one: one.find_stream(word)) if word else ""
+    parts = [_Part(one, stream) for one in invocation.per_log]
     _print(parts, [part.past() for part in parts], arguments.limit)
     codec = full_codec()
     while arguments.follow:
@@ -68,10 +67,10 @@ def _print(parts: Sequence[_Part], events: Sequence[Iterable[Recorded]], limit: 
 class _Part:
     """The lines of one log."""
 
-    def __init__(self, question: Question, stream: str) -> None:
-        arguments = question.arguments
-        self._question, self.path = question, question.reader.path
-        first, self._last = question.first(arguments.since), question.last(arguments.until)
+    def __init__(self, invocation: Invocation, stream: str) -> None:
+        arguments = invocation.arguments
+        self._invocation, self.path = invocation, invocation.reader.path
+        first, self._last = invocation.first_position(arguments.since), invocation.last_position(arguments.until)
         self._wanted = Filter(
             stream=stream,
             actor=arguments.actor,
@@ -82,21 +81,25 @@ class _Part:
             last=self._last,
         )
         few = bool(stream or arguments.limit or arguments.json) or self._last - first < FEW_EVENTS
-        self._names: Labeller = Labels(question.reader) if few else question.world(tolerant=True)
-        self._where = question.name and question.name.ljust(max(len(one.name) for one in question.sources) + 2)
+        self._names: Labeller = Labels(invocation.reader) if few else invocation.state_at(tolerant=True)
+        self._where = invocation.log_name and invocation.log_name.ljust(
+            max(len(one.name) for one in invocation.sources) + 2
+        )
 
     def past(self) -> Iterator[Recorded]:
-        return timeline(self._question.reader, self._wanted, limit=self._question.arguments.limit)
+        return timeline(self._invocation.reader, self._wanted, limit=self._invocation.arguments.limit)
 
     def news(self, reader: LogReader) -> Iterator[Recorded]:
         after, self._last, self._names = self._last, reader.head, Labels(reader)
         return filter(self._wanted.matches, reader.events(after=after, upto=self._last))
 
     def tell(self, recorded: Recorded) -> None:
-        question = self._question
-        if question.arguments.json:
-            sys.stdout.write(printable_json(json.dumps(question.marked(record(recorded)), ensure_ascii=False)) + "\n")
-        elif question.arguments.all:
-            render.log_line(question.out, recorded, self._names, self._where)
+        invocation = self._invocation
+        if invocation.arguments.json:
+            sys.stdout.write(
+                printable_json(json.dumps(invocation.with_log_name(record(recorded)), ensure_ascii=False)) + "\n"
+            )
+        elif invocation.arguments.all:
+            render.log_line(invocation.out, recorded, self._names, self._where)
         else:
-            render.brief_line(question.out, recorded, self._names, LocalTime(question.clock.now_ns()), self._where)
+            render.brief_line(invocation.out, recorded, self._names, LocalTime(invocation.clock.now_ns()), self._where)

@@ -1,69 +1,27 @@
-"""`replay stats`: the number and size of events."""
+"""The command `stats`: the number and size of events."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
-
-import msgspec
-
-from engine.aggregates.decider import Recorded
-from replay.log.reader import name_of
-from replay.log.world import World
-from replay.output.to_plain import rfc3339
+from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from replay.cli import render
+from replay.cli.arguments import Commands
+from replay.cli.invocation import Invocation
+from replay.history.stats import stats
+from replay.log.state import StateAt
+from replay.output.to_plain import plain
 
 
-class Objects(msgspec.Struct, frozen=True, kw_only=True):
-    """One aggregate: the number of objects that ever existed, and of those that have not ended."""
-
-    kind: str
-    ever: int
-    living: int
+def add(commands: Commands) -> None:
+    commands.add("stats", "number and size of events", run=_stats)
 
 
-class Stats(msgspec.Struct, frozen=True, kw_only=True):
-    """Counts, the largest first. days: by UTC date, in order. actors: programs and reactors, without process ids."""
-
-    events: int
-    file_bytes: int
-    first: str
-    last: str
-    names: tuple[tuple[str, int], ...]
-    actors: tuple[tuple[str, int], ...]
-    days: tuple[tuple[str, int], ...]
-    objects: tuple[Objects, ...]
-
-
-def stats(events: Iterable[Recorded], world: World, file_bytes: int) -> Stats:
-    """`world` also folds the counted events, in one pass."""
-    names: Counter[str] = Counter()
-    actors: Counter[str] = Counter()
-    days: Counter[str] = Counter()
-    first = last = ""
-    for recorded in events:
-        world.advance([recorded])
-        last = rfc3339(recorded.time_ns)
-        first = first or last
-        names[name_of(recorded.event)] += 1
-        actors[who(recorded.cause.actor)] += 1
-        days[last[:10]] += 1
-    ever = Counter(stream.partition(":")[0] for stream in world.states)
-    living = Counter(stream.partition(":")[0] for stream in world.states if not world.ended(stream))
-    return Stats(
-        events=names.total(),
-        file_bytes=file_bytes,
-        first=first,
-        last=last,
-        names=tuple(names.most_common()),
-        actors=tuple(actors.most_common()),
-        days=tuple(sorted(days.items())),
-        objects=tuple(Objects(kind=kind, ever=ever[kind], living=living[kind]) for kind in sorted(ever)),
-    )
-
-
-def who(actor: str) -> str:
-    """Return an actor without the parts that change with every connection: `uid=0 exe=/usr/bin/docker`,
-    `tcp:10.0.0.7`."""
-    if actor.startswith("tcp:"):
-        return actor.rpartition(":")[0]
-    return " ".join(word for word in actor.split() if not word.startswith(("pid=", "gid=")))
+def _stats(invocation: Invocation) -> int:
+    reader = invocation.reader
+    engine_state = StateAt({decider.name: decider for decider in EVERY_DECIDER}, tolerant=True)
+    file_bytes = reader.path.stat().st_size + sum(segment.size for segment in reader.archive.segments)
+    result = stats(reader.events(), engine_state, file_bytes)
+    if invocation.arguments.json:
+        invocation.print_json(plain(result))
+    else:
+        render.stats(invocation.out, result)
+    return 0

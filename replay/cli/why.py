@@ -1,7 +1,7 @@
 """The commands `why` and `why-rebuilt`. They select the question that a word means, and print the answer.
 
-The sentences are written in verdicts.py for containers, shared_objects.py for images, networks and volumes,
-explain/content.py for layers and blobs, swarm/why.py for a swarm, and rebuilt.py for builds.
+The sentences are written in state_sentences.py for containers, image_network_volume.py for images, networks and
+volumes, explain/content.py for layers and blobs, explain/swarm/nodes.py for a swarm, and rebuilt.py for builds.
 """
 
 from __future__ import annotations
@@ -15,42 +15,43 @@ from typing import Any
 from msgspec.structs import replace
 
 from engine.aggregates.system.refusal import RequestRefused
+from engine.clock import SECOND_NS
 from engine.gocompat import regexp
-from replay.arguments import Verbs
+from replay.cli import render
+from replay.cli.arguments import Commands
+from replay.cli.invocation import Invocation, UsageError
 from replay.explain import refusals
-from replay.explain.container import Story, steps, why
+from replay.explain.container.facts import why
+from replay.explain.container.requested_ends import requested_ends
 from replay.explain.content import why_content
-from replay.explain.failures import FAILURES_MAX, Failure, suspects
-from replay.explain.overview import failures_in
+from replay.explain.explanation import FAILURES_MAX, Explanation, Failure, steps
+from replay.explain.failures.host import suspects
+from replay.explain.failures.overview import failures_in
+from replay.explain.image_network_volume import why_image, why_network, why_volume
 from replay.explain.rebuilt import why_rebuilt
-from replay.explain.requested_ends import requested_ends
-from replay.explain.shared_objects import why_image, why_network, why_volume
-from replay.invocation import Question
+from replay.explain.swarm.nodes import SwarmExplainer
+from replay.explain.swarm.tasks import TaskExplainer
+from replay.history.timeline import Filter, timeline
+from replay.log import swarm_objects
 from replay.log.labels import Labels
 from replay.log.log_end import end_of
 from replay.log.lookup import find_stream
-from replay.log.moments import MomentError
 from replay.log.reader import LogReader
-from replay.log.timeline import Filter, timeline
-from replay.log.world import NotFoundError, World
-from replay.output import render
+from replay.log.state import NotFoundError, StateAt, UnknownNameError
 from replay.output.local_time import LocalTime
-from replay.output.to_plain import SECOND_NS, plain, record, rfc3339
-from replay.swarm import objects
-from replay.swarm.why import SwarmStories
-from replay.swarm.why_task import TaskStories
+from replay.output.to_plain import plain, record, rfc3339
 
 _TASK = regexp.compile(r"[^.]+\.\w+\.[0-9a-z]{25}")
 LATELY_NS = 24 * 3600 * SECOND_NS
 LATELY_EVENTS_MAX = 20_000
 
 
-def add(verbs: Verbs) -> None:
+def add(commands: Commands) -> None:
     about = "the cause of a container's end or state; also for images, networks, volumes and a swarm"
-    asked = verbs.add(
+    asked = commands.add(
         "why",
         about,
-        question=_why,
+        run=_why,
         examples="why\nwhy --since monday\nwhy web\nwhy --all web\nwhy shop_default\nwhy swarm\nwhy web.1",
         moments=True,
     )
@@ -59,60 +60,60 @@ def add(verbs: Verbs) -> None:
     asked.add_argument("-a", "--all", action="store_true", help="also print all its events")
     asked.add_argument("--since", metavar="MOMENT", default="", help="without an object: list the failures since then")
     about = "why a build did steps again: the last one, or one by its id or its image's name"
-    rebuilt = verbs.add(
-        "why-rebuilt", about, question=_why_rebuilt, examples="why-rebuilt\nwhy-rebuilt app:v2 'pip install'"
+    rebuilt = commands.add(
+        "why-rebuilt", about, run=_why_rebuilt, examples="why-rebuilt\nwhy-rebuilt app:v2 'pip install'"
     )
     rebuilt.add_argument("build", nargs="?", default="", metavar="BUILD")
     rebuilt.add_argument("step", nargs="?", default="", metavar="STEP", help="part of what it is called")
 
 
-def _why(question: Question) -> int:
-    arguments = question.arguments
+def _why(invocation: Invocation) -> int:
+    arguments = invocation.arguments
     if not arguments.object:
-        return _what_went_wrong(question)
+        return _what_went_wrong(invocation)
     if arguments.since:
-        raise MomentError("--since is for `replay why` without an object")
-    times = LocalTime(question.clock.now_ns())
-    question, told = _in_best_log(question, arguments.object, times)
-    reader = question.reader
+        raise UsageError("--since is for `replay why` without an object")
+    times = LocalTime(invocation.clock.now_ns())
+    invocation, told = _in_best_log(invocation, arguments.object, times)
+    reader = invocation.reader
     if (arguments.all or arguments.json) and not told.steps:
         told = replace(told, steps=steps(tuple(timeline(reader, Filter(stream=told.stream)))))
     if arguments.json:
-        question.print_json(_as_json(told))
+        invocation.print_json(_as_json(told))
         return 0
-    render.story(question.out, replace(told, facts=_with_hint(told.facts, arguments)), times)
+    render.story(invocation.out, replace(told, facts=_with_hint(told.facts, arguments)), times)
     if arguments.all:
-        render.steps(question.out, told, Labels(reader))
+        render.steps(invocation.out, told, Labels(reader))
     return 0
 
 
-def _in_best_log(question: Question, word: str, times: LocalTime) -> tuple[Question, Story]:
+def _in_best_log(invocation: Invocation, word: str, times: LocalTime) -> tuple[Invocation, Explanation]:
     """A name means a task, then a container or the refused request for one, then any other object."""
     if _TASK.fullmatch(word):
         with contextlib.suppress(NotFoundError):
-            return question.of_swarm, _of_word(question.of_swarm, word, times)
+            return invocation.for_swarm, _of_word(invocation.for_swarm, word, times)
     try:
-        question, told = question.in_any_log(lambda one: (one, _of_word(one, word, times)))
+        invocation, told = invocation.in_any_log(lambda one: (one, _of_word(one, word, times)))
     except NotFoundError:
-        latest = _latest_refusal(question.reader, word)
+        latest = _latest_refusal(invocation.reader, word)
         if latest is None:
             raise
     else:
-        latest = _latest_refusal(question.reader, word)
+        latest = _latest_refusal(invocation.reader, word)
         if latest is None:
-            return question, told
+            return invocation, told
         if latest.refusal.denied or not told.stream.startswith(("network:", "volume:", "image:")):
-            return question, replace(told, facts=(("refused", latest.sentence(times)), *told.facts))
+            return invocation, replace(told, facts=(("refused", latest.sentence(times)), *told.facts))
     label = word.removeprefix("/")
-    return question, Story(stream=latest.last.stream, label=label, verdict=latest.sentence(times), failure=True)
+    return invocation, Explanation(stream=latest.last.stream, label=label, verdict=latest.sentence(times), failure=True)
 
 
-def _of_word(question: Question, word: str, times: LocalTime) -> Story:
-    if question.reader.is_of_cluster:
-        stories = TaskStories(SwarmStories(question.reader, question.sources, times))
-        return stories.why(objects.find(question.reader, word))
-    stream = find_stream(question.reader, word)
-    return _of_stream(question, stream, times) if stream else _story(question, question.world(), word, times)
+def _of_word(invocation: Invocation, word: str, times: LocalTime) -> Explanation:
+    if invocation.reader.is_of_cluster:
+        stories = TaskExplainer(SwarmExplainer(invocation.reader, invocation.sources, times))
+        return stories.why(swarm_objects.find(invocation.reader, word))
+    stream = find_stream(invocation.reader, word)
+    return _of_stream(invocation, stream, times) if stream else _story(invocation, invocation.state_at(), word, times)
 
 
 def _latest_refusal(reader: LogReader, word: str) -> refusals.Refused | None:
@@ -129,38 +130,38 @@ def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tupl
     """Make the proposed command work for a log that was named, and leave it out if it is this one."""
     if arguments.all:
         return tuple(fact for fact in facts if fact[0] != "more")
-    program = "replay " + "".join(f"--log {shlex.quote(path)} " for path in arguments.named)
+    program = "replay " + "".join(f"--log {shlex.quote(path)} " for path in arguments.log_options)
     # With the user's own word, because the object's name may belong to another one by now.
     again = f"replay why --all {shlex.quote(arguments.object)}"
     facts = tuple((name, again if text.startswith("replay why --all ") else text) for name, text in facts)
     return tuple((name, program + text.removeprefix("replay ") if name == "more" else text) for name, text in facts)
 
 
-def _what_went_wrong(question: Question) -> int:
+def _what_went_wrong(invocation: Invocation) -> int:
     """Answer `replay why` without an object: list the failures of the last day, or of the log's last day."""
-    log_end, now, since = question.log_end, question.clock.now_ns(), question.arguments.since
+    log_end, now, since = invocation.log_end, invocation.clock.now_ns(), invocation.arguments.since
     found: list[Failure] = []
     ended: list[str] = []
-    for one in question.each:
-        reader, where = one.reader, one.name and f"{one.name}: "
-        first = one.first(since) if since else reader.position_at((log_end or now) - LATELY_NS - 1) + 1
+    for one in invocation.per_log:
+        reader, where = one.reader, one.log_name and f"{one.log_name}: "
+        first = one.first_position(since) if since else reader.position_at((log_end or now) - LATELY_NS - 1) + 1
         events = list(reader.events(after=first - 1) if reader.is_of_cluster else suspects(reader, first))
         found += [replace(each, text=where + each.text) for each in failures_in(reader, one.sources, events)]
         lately = reader.events(after=max(first - 1, reader.head - LATELY_EVENTS_MAX), kinds=("container",))
-        if not question.arguments.json:  # Programs get only failures.
+        if not invocation.arguments.json:  # Programs get only failures.
             ended += [where + text for text in requested_ends(reader, lately, LocalTime(now))]
     found.sort(key=attrgetter("since_ms"))
-    if question.arguments.json:
-        question.print_json([plain(failure) for failure in found])
+    if invocation.arguments.json:
+        invocation.print_json([plain(failure) for failure in found])
     else:
-        render.failures(question.out, found, LocalTime(now), log_end, since)
+        render.failures(invocation.out, found, LocalTime(now), log_end, since)
         if len(found) >= FAILURES_MAX:
-            question.out.print("These are only the newest failures. `replay report --until MOMENT` has earlier ones.")
-        render.requested_ends(question.out, ended)
+            invocation.out.print("These are only the newest failures. `replay report --until MOMENT` has earlier ones.")
+        render.requested_ends(invocation.out, ended)
     return 0
 
 
-def _as_json(told: Story) -> dict[str, Any]:
+def _as_json(told: Explanation) -> dict[str, Any]:
     asked = [
         {"correlation": step.correlation, "asked_by": step.asked_by, "events": [record(one) for one in step.events]}
         for step in told.steps
@@ -177,26 +178,26 @@ def _as_json(told: Story) -> dict[str, Any]:
     }
 
 
-def _why_rebuilt(question: Question) -> int:
-    told = why_rebuilt(question.reader, question.arguments.build, question.arguments.step)
-    question.print_json(plain(told)) if question.arguments.json else render.rebuilt(question.out, told)
+def _why_rebuilt(invocation: Invocation) -> int:
+    told = why_rebuilt(invocation.reader, invocation.arguments.build, invocation.arguments.step)
+    invocation.print_json(plain(told)) if invocation.arguments.json else render.rebuilt(invocation.out, told)
     return 0
 
 
-def _story(question: Question, world: World, word: str, times: LocalTime) -> Story:
+def _story(invocation: Invocation, engine_state: StateAt, word: str, times: LocalTime) -> Explanation:
     """Explain an object that was found by the beginning of its id, or content by its digest."""
     try:
-        stream = world.find(word, ("container", "image", "network", "volume"))
+        stream = engine_state.find(word, ("container", "image", "network", "volume"))
     except NotFoundError as error:
         try:
-            return why_content(question.reader, world, word)
-        except NotFoundError as other:
-            raise (other if "beginning of" in str(other) else error) from None
-    return _of_stream(question, stream, times)
+            return why_content(invocation.reader, engine_state, word)
+        except UnknownNameError:
+            raise error from None
+    return _of_stream(invocation, stream, times)
 
 
-def _of_stream(question: Question, stream: str, times: LocalTime) -> Story:
-    reader, log_end = question.reader, end_of(question.reader)
+def _of_stream(invocation: Invocation, stream: str, times: LocalTime) -> Explanation:
+    reader, log_end = invocation.reader, end_of(invocation.reader)
     if not stream.startswith("container:"):
         told = _of_shared(reader, stream, times)
         end = f"{times.mark(log_end)}; later changes are not in it"
@@ -204,7 +205,7 @@ def _of_stream(question: Question, stream: str, times: LocalTime) -> Story:
     return why(reader, stream, times, reader.path.parent, log_end=log_end)
 
 
-def _of_shared(reader: LogReader, stream: str, times: LocalTime) -> Story:
+def _of_shared(reader: LogReader, stream: str, times: LocalTime) -> Explanation:
     match stream.partition(":")[0]:
         case "image":
             return why_image(reader, stream, times)

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence, Set
 
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.image import content, image, transfer
-from replay.explain.container import Story, steps
+from replay.explain.explanation import Explanation, steps
 from replay.log.reader import LogReader
-from replay.log.world import NotFoundError, World, familiar
+from replay.log.state import AmbiguousNameError, StateAt, UnknownNameError, familiar
 from replay.output import event_sentences
 from replay.output.to_plain import clock_time
 
@@ -21,13 +21,13 @@ USERS_MAX = 8
 _ENDS = (image.ImageRemoved, transfer.TransferDone, transfer.TransferFailed, transfer.LeaseReleased)
 
 
-def why_content(reader: LogReader, world: World, word: str) -> Story:
+def why_content(reader: LogReader, engine_state: StateAt, word: str) -> Explanation:
     """Explain a blob or layer. Raises NotFoundError if no image and no transfer ever named it."""
-    digest = _find(reader, world, word)
+    digest = _find(reader, engine_state, word)
     streams: set[str] = set()
     told: list[Recorded] = []
     same = {digest}
-    for recorded in reader.events(upto=world.position):
+    for recorded in reader.events(upto=engine_state.position):
         event = recorded.event
         if isinstance(event, image.ImageAdded):
             same |= {layer.chain_id for layer in event.layers if layer.diff_id == digest}
@@ -36,8 +36,8 @@ def why_content(reader: LogReader, world: World, word: str) -> Story:
             told.append(recorded)
         elif recorded.stream in streams and isinstance(event, (*_ENDS, *_TURNS)):
             told.append(recorded)
-    verdict = _of_content(world, digest, told, same)
-    return Story(stream=digest, label=f"content {digest}", steps=steps(told), verdict=verdict)
+    verdict = _of_content(engine_state, digest, told, same)
+    return Explanation(stream=digest, label=f"content {digest}", steps=steps(told), verdict=verdict)
 
 
 _TURNS = (image.ImageRemoveRequested, transfer.TransferInterrupted)
@@ -60,22 +60,22 @@ def mentioned(event: Event) -> frozenset[str]:
             return frozenset()
 
 
-def _find(reader: LogReader, world: World, word: str) -> str:
+def _find(reader: LogReader, engine_state: StateAt, word: str) -> str:
     wanted = word.removeprefix("sha256:")
     found: set[str] = set()
     if len(wanted) >= DIGEST_CHARACTERS_MIN:
-        for recorded in reader.events(upto=world.position):
+        for recorded in reader.events(upto=engine_state.position):
             found |= {each for each in mentioned(recorded.event) if each.removeprefix("sha256:").startswith(wanted)}
     if len(found) > 1:
-        raise NotFoundError(f"{word!r} is the beginning of {len(found)} digests: {', '.join(sorted(found)[:4])}")
+        raise AmbiguousNameError(f"{word!r} is the beginning of {len(found)} digests: {', '.join(sorted(found)[:4])}")
     if not found:
-        raise NotFoundError(f"the log has nothing that is called {word!r}")
+        raise UnknownNameError(word)
     return found.pop()
 
 
-def _of_content(world: World, digest: str, told: Sequence[Recorded], same: Set[str]) -> str:
+def _of_content(engine_state: StateAt, digest: str, told: Sequence[Recorded], same: Set[str]) -> str:
     """same: the content's names in events: its own digest, and the ChainIDs of a layer that is given by its DiffID."""
-    users = list(_users(world, digest))
+    users = list(_users(engine_state, digest))
     if users:
         more = f" and {len(users) - USERS_MAX} more" if len(users) > USERS_MAX else ""
         return f"It is kept by {', '.join(users[:USERS_MAX])}{more}."
@@ -88,7 +88,7 @@ def _of_content(world: World, digest: str, told: Sequence[Recorded], same: Set[s
         return f"Nothing has ever used it. {went}." if went else "Nothing has used it yet."
     last = ends[-1]
     who = event_sentences.actor(last.cause.actor)
-    label = world.label(last.stream)
+    label = engine_state.label(last.stream)
     story = f"It has been unused since @{last.position}: {label} {event_sentences.sentence(last)} ({who})."
     if gone is None or gone.position < last.position:
         return f"{story} The next collection discards it."
@@ -102,17 +102,17 @@ def _discarded(event: Event) -> frozenset[str]:
     return mentioned(event) if isinstance(event, image.ImageRemoved | content.ContentDiscarded) else frozenset()
 
 
-def _users(world: World, digest: str) -> Iterator[str]:
+def _users(engine_state: StateAt, digest: str) -> Iterator[str]:
     chains = set()
-    for state in world.living("image"):
+    for state in engine_state.living("image"):
         own = {each for layer in state.layers for each in (layer.diff_id, layer.chain_id, layer.blob.digest)}
         if digest in own | state.blobs:
             chains |= {layer.chain_id for layer in state.layers if digest in (layer.diff_id, layer.chain_id)}
-            yield world.label(f"image:{state.image_id}")
-    for state in world.living("container"):
+            yield engine_state.label(f"image:{state.image_id}")
+    for state in engine_state.living("container"):
         if (chains | {digest}) & set(state.layers):
-            yield world.label(f"container:{state.container_id}")
-    for state in world.living("transfer"):
+            yield engine_state.label(f"container:{state.container_id}")
+    for state in engine_state.living("transfer"):
         if digest in state.blobs | state.layers:
             until = f" until {clock_time(state.kept_until)}" if state.kept_until else ""
             of = f" of {familiar(state.reference)}" if state.reference else ""

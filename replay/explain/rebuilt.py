@@ -24,7 +24,7 @@ from engine.aggregates.builder.cache import ResultsDiscarded
 from engine.gocompat import regexp
 from engine.llb.keys import COMMAND, Key, identity
 from replay.log.reader import LogReader
-from replay.log.world import NotFoundError, familiar
+from replay.log.state import NotFoundError, familiar
 
 _PLACE = regexp.compile(r"^\[([^\]]*)\] ")
 _NETWORK = "network "

@@ -9,16 +9,13 @@ import msgspec
 from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image.transfer import TransferBegun, TransferFailed
-from engine.aggregates.system.refusal import CREATE_CONTAINER, Refusal, RequestRefused
-from engine.gocompat import regexp
+from engine.aggregates.system.refusal import Refusal, RequestRefused
 from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, person
-from replay.output.to_plain import with_short_ids
+from replay.output.refusal_sentences import NO_IMAGE, attempt, reason
 
 KINDS = ("refusal", "container", "transfer")
 """The aggregates whose events `refused` reads."""
-_NAME_TAKEN = regexp.compile(r'Conflict\. The container name .* by container "([0-9a-f]{12})')
-_NO_IMAGE = "No such image"
 
 
 class Refused(msgspec.Struct, kw_only=True):
@@ -38,22 +35,6 @@ class Refused(msgspec.Struct, kw_only=True):
         return as_sentences(f"{who} {attempt(self.refusal)} {when}: {why}.{again}")
 
 
-def attempt(refusal: Refusal) -> str:
-    """Return `could not create web` or `was denied container.stop of web`."""
-    if refusal.action == CREATE_CONTAINER and not refusal.denied:
-        return f"could not create {refusal.subject or f'a container from {refusal.image}'}"
-    return f"was denied {refusal.action}" + (f" of {with_short_ids(refusal.subject)}" if refusal.subject else "")
-
-
-def reason(refusal: Refusal) -> str:
-    """Return the message, with plain words for the most common ones."""
-    if taken := _NAME_TAKEN.match(refusal.message):
-        return f"container {taken[1]} has that name"
-    if refusal.message.startswith(_NO_IMAGE):
-        return f"the image {refusal.image} is not on the host"
-    return with_short_ids(refusal.message).removeprefix("authorization denied: ").rstrip(".")
-
-
 def refused(events: Iterable[Recorded]) -> list[Refused]:
     """Return the refusals among consecutive events, oldest first. A creation that succeeded later is left out: `docker
     run` learns that it has to pull an image by being refused."""
@@ -68,7 +49,7 @@ def refused(events: Iterable[Recorded]) -> list[Refused]:
                 same.last, same.count = recorded, same.count + 1 + unrecorded
                 if not refusal.denied:
                     creations.setdefault((refusal.subject, "" if refusal.subject else refusal.image), []).append(key)
-                if refusal.message.startswith(_NO_IMAGE):
+                if refusal.message.startswith(NO_IMAGE):
                     pulling[recorded.cause.actor] = same
             case TransferBegun() if recorded.cause.actor in pulling:
                 pulling[recorded.stream] = pulling.pop(recorded.cause.actor)

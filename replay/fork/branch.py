@@ -20,7 +20,7 @@ from engine.projections.containers import Containers
 from engine.projections.images import Images
 from engine.projections.networks import Networks
 from engine.projections.volumes import Volumes
-from replay.log.world import World
+from replay.log.state import StateAt
 
 _BY_COMMAND = {command: decider for decider in ALL_DECIDERS for command in decider.commands}
 
@@ -37,22 +37,22 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
 class Branch:
     """`world` advances with each transaction; `events` are the new events, numbered from the moment of the fork."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
+    def __init__(self, engine_state: StateAt) -> None:
+        self.engine_state = engine_state
         self.events: list[Recorded] = []
         self._versions: dict[str, int] = {}
 
     def state(self, kind: str, key: str) -> Any:
         """Return the fold of a stream; the initial state for an unknown key."""
-        decider = self.world.deciders[kind]
-        state = self.world.states.get(decider.stream(key))
+        decider = self.engine_state.deciders[kind]
+        state = self.engine_state.states.get(decider.stream(key))
         return decider.initial(key) if state is None else state
 
     def living(self, kind: str, key: str) -> Any:
         """Return the fold of a stream that has not ended, or None."""
-        stream = self.world.deciders[kind].stream(key)
-        there = stream in self.world.states and not self.world.ended(stream)
-        return self.world.states[stream] if there else None
+        stream = self.engine_state.deciders[kind].stream(key)
+        there = stream in self.engine_state.states and not self.engine_state.ended(stream)
+        return self.engine_state.states[stream] if there else None
 
     def execute(self, commands: Iterable[Command], *, cause: Cause, time_ns: int) -> Sequence[Recorded]:
         """Execute one transaction. Raises Rejected; then nothing has changed."""
@@ -74,7 +74,7 @@ class Branch:
 
     def copy(self, recorded: Recorded) -> bool:
         """Add a recorded event with a number of this history. Return False if it is impossible here."""
-        decider = self.world.deciders[recorded.kind]
+        decider = self.engine_state.deciders[recorded.kind]
         try:
             decider.evolve(self.state(recorded.kind, recorded.key), recorded.event)
         except (AssertionError, LookupError, ValueError):
@@ -86,29 +86,29 @@ class Branch:
         views = Views(containers=Containers(), images=Images(), networks=Networks(), volumes=Volumes())
         for view in (views.containers, views.images, views.networks, views.volumes):
             (kind,) = view.kinds
-            for stream, state in self.world.states.items():
-                if stream.startswith(f"{kind}:") and not self.world.ended(stream):
+            for stream, state in self.engine_state.states.items():
+                if stream.startswith(f"{kind}:") and not self.engine_state.ended(stream):
                     view.settle(stream, state)
         return views
 
     def used_content(self, *, without: str) -> tuple[frozenset[Digest], frozenset[ChainID]]:
         """Return the blobs and layers in use. without: an image that is ignored."""
-        images = (image for image in self.world.living("image") if image.image_id != without)
-        return content.used(images, self.world.living("container"), self.world.living("transfer"))
+        images = (image for image in self.engine_state.living("image") if image.image_id != without)
+        return content.used(images, self.engine_state.living("container"), self.engine_state.living("transfer"))
 
     def find_network(self, word: str) -> NetworkState | None:
         """Return a network by id or name."""
-        for state in self.world.living("network"):
+        for state in self.engine_state.living("network"):
             if word in (state.network_id, state.settings.name):
                 return state if isinstance(state, NetworkState) else None
         return None
 
     def _append(self, stream: str, event: Any, cause: Cause, time_ns: int) -> Recorded:
         version = self._versions[stream] = self._versions.get(stream, 0) + 1
-        position = self.world.position + 1
+        position = self.engine_state.position + 1
         recorded = Recorded(
             position=position, stream=stream, version=version, time_ns=time_ns, cause=cause, event=event
         )
-        self.world.advance([recorded])
+        self.engine_state.advance([recorded])
         self.events.append(recorded)
         return recorded

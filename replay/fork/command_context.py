@@ -46,7 +46,7 @@ class Scene:
         self.host = host
         self.beside = beside
         self.at = at
-        self._seed = f"{branch.world.position} {words}"
+        self._seed = f"{branch.engine_state.position} {words}"
         self._drawn = 0
 
     def hex_id(self) -> str:
@@ -61,7 +61,7 @@ class Scene:
     @property
     def data_root(self) -> str:
         """The engine's data root, derived from the containers' volumes; without any, that of the log."""
-        for state in self.branch.world.living("container"):
+        for state in self.branch.engine_state.living("container"):
             for point in state.mounts:
                 place = f"/volumes/{point.name}/_data"
                 if point.type == "volume" and point.source.endswith(place):
@@ -70,12 +70,12 @@ class Scene:
 
     def container(self, word: str) -> ContainerState:
         """Raises NotFoundError."""
-        state = self.branch.world.states[self.branch.world.find(word, ("container",))]
+        state = self.branch.engine_state.states[self.branch.engine_state.find(word, ("container",))]
         assert isinstance(state, ContainerState)
         return state
 
     def network(self, word: str) -> NetworkState:
         """Raises NotFoundError."""
-        state = self.branch.world.states[self.branch.world.find(word, ("network",))]
+        state = self.branch.engine_state.states[self.branch.engine_state.find(word, ("network",))]
         assert isinstance(state, NetworkState)
         return state

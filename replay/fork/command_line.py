@@ -73,9 +73,9 @@ def _shown(words: str, tokens: Iterable[str], env: Sequence[str]) -> str:
 
 def _parser() -> Parser:
     root = Parser(prog="--what-if")
-    verbs = root.add_subparsers(required=True, metavar="COMMAND", parser_class=Parser)
-    lifecycle.add(verbs)
-    creation.add(verbs)
-    networks_volumes.add(verbs)
-    images.add(verbs)
+    commands = root.add_subparsers(required=True, metavar="COMMAND", parser_class=Parser)
+    lifecycle.add(commands)
+    creation.add(commands)
+    networks_volumes.add(commands)
+    images.add(commands)
     return root

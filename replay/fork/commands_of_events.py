@@ -46,7 +46,7 @@ def in_the_way(recorded: Recorded, branch: Branch) -> str:
     if it can."""
     match recorded.event:
         case ImageRemoveRequested():
-            users = [each.name for each in branch.world.living("container") if each.image_id == recorded.key]
+            users = [each.name for each in branch.engine_state.living("container") if each.image_id == recorded.key]
             return f"image {recorded.key} is used by container {users[0]}" if users else ""
         case ExecCreated() as event if not branch.state("container", event.container_id).alive:
             return f"container {event.container_id} is not running"

@@ -27,15 +27,15 @@ from replay.fork import options, specs
 from replay.fork.branch import Views
 from replay.fork.command_context import Scene, Transaction
 from replay.fork.lifecycle import started
-from replay.fork.options import Parser, Verbs
+from replay.fork.options import Commands, Parser
 
 ENOUGH = RuleFacts(cpus=frozenset(range(8192)), mems=frozenset(range(1024)), cgroup_v2=True)
 """A host that has everything that is requested, because the log does not describe the host."""
 
 
-def add(verbs: Verbs) -> None:
+def add(commands: Commands) -> None:
     for name, made in (("create", _create), ("run", _run)):
-        parser = options.verb(verbs, name, made)
+        parser = options.verb(commands, name, made)
         _add_options(parser)
         parser.add_argument("image")
         parser.add_argument("command", nargs=argparse.REMAINDER)

@@ -18,7 +18,7 @@ from replay.fork.commands_of_events import commands_of, in_the_way, is_copied, l
 from replay.fork.host import Host
 from replay.fork.record import Record
 from replay.log.reader import UnknownEvent
-from replay.log.world import World
+from replay.log.state import StateAt
 
 Given = Callable[[Branch, Host], Iterable[tuple[Command, ...]]]
 """A command: returns its transactions for a given state, one after the other. The next one is requested when all
@@ -41,7 +41,7 @@ class Forked(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def fork(
-    world: World,
+    engine_state: StateAt,
     given: Sequence[tuple[str, Given]],
     *,
     time_ns: int,
@@ -50,7 +50,7 @@ def fork(
 ) -> Forked:
     """Continue `world`. given: commands and their texts, at `time_ns`. rest: the recorded history from there. without:
     correlations of omitted requests."""
-    branch, record = Branch(world), Record(rest)
+    branch, record = Branch(engine_state), Record(rest)
     host = Host(branch, record)
     refused: list[Refused] = []
     you = Cause(actor="you", correlation="fork")

@@ -57,8 +57,8 @@ class Host:
             self._branch.execute(answers, cause=_CAUSE, time_ns=at)
 
     def _answers(self, at: int) -> Iterator[tuple[Command, ...]]:
-        world = self._branch.world
-        for network in world.living("network"):
+        engine_state = self._branch.engine_state
+        for network in engine_state.living("network"):
             match network.status:
                 case NetworkStatus.CREATING:
                     yield (ReportNetworkReady(network_id=network.network_id),)
@@ -66,14 +66,14 @@ class Host:
                     owner, name = network.network_id, network.settings.name
                     gone = ReleaseName(kind=NameKind.NETWORK, name=name, owner=owner)
                     yield (ReportNetworkRemoved(network_id=network.network_id), gone)
-        for volume in world.living("volume"):
+        for volume in engine_state.living("volume"):
             if volume.status is VolumeStatus.REMOVING:
                 yield (ReportVolumeRemoved(name=volume.name),)
-        for state in world.living("container"):
+        for state in engine_state.living("container"):
             for effect in effects.plan(state):
                 if answer := self._answer(state, effect, at):
                     yield answer
-        for exec_ in world.living("exec"):
+        for exec_ in engine_state.living("exec"):
             container = self._branch.state("container", exec_.container_id)
             if exec_.status is ExecStatus.RUNNING and not container.alive:
                 yield (ReportExecExited(exec_id=exec_.exec_id, at=at, exit_code=128 + SIGKILL),)
@@ -161,14 +161,18 @@ class Host:
                 exit_code=recorded.exit_code,
             )  # fmt: skip
             return (failed, *transactions.release(state, self._branch.find_network))
-        world = self._branch.world
+        engine_state = self._branch.engine_state
         endpoints = tuple(
             network.endpoints[state.container_id]
             for network_id in transactions.held(state, self._branch.find_network)
             if (network := self._branch.find_network(network_id)) is not None
             and state.container_id in network.endpoints
         )
-        ports = world.states["ports:host"].held.get(state.container_id, ()) if "ports:host" in world.states else ()
+        ports = (
+            engine_state.states["ports:host"].held.get(state.container_id, ())
+            if "ports:host" in engine_state.states
+            else ()
+        )
         return (
             c.ReportStarted(
                 container_id=state.container_id,
@@ -226,6 +230,6 @@ class Host:
             for volume in volumes
             if state.remove_volumes and volume.anonymous and volume.references <= mine
         )
-        execs = [each for each in self._branch.world.living("exec") if each.container_id == state.container_id]
+        execs = [each for each in self._branch.engine_state.living("exec") if each.container_id == state.container_id]
         gone = tuple(RemoveExec(exec_id=each.exec_id) for each in execs)
         return (*transactions.removed(state, at, self._branch.find_network), *gone, *anonymous)

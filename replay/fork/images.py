@@ -11,12 +11,12 @@ from engine.planning.image.references import tag_reference
 from engine.planning.image.removal import Removal, RemovalPlans
 from replay.fork import options
 from replay.fork.command_context import Scene, Transaction
-from replay.fork.options import Verbs
+from replay.fork.options import Commands
 
 
-def add(verbs: Verbs) -> None:
-    options.verb(verbs, "tag", _tag, "image", "name")
-    remove = options.verb(verbs, "rmi", _remove, "names")
+def add(commands: Commands) -> None:
+    options.verb(commands, "tag", _tag, "image", "name")
+    remove = options.verb(commands, "rmi", _remove, "names")
     remove.add_argument("-f", "--force", action="store_true")
     remove.add_argument("--no-prune", action="store_true")
 

@@ -10,30 +10,30 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import Resources
 from engine.aggregates.values.container.signals import parse_signal
 from engine.aggregates.values.ids import ContainerID
+from engine.clock import SECOND_NS
 from engine.errors import Reason, Rejected
 from engine.planning import transactions
 from replay.fork import options
 from replay.fork.command_context import Scene, Transaction
 from replay.fork.commands_of_events import restart
-from replay.fork.options import Verbs, WhatIfError
+from replay.fork.options import Commands, WhatIfError
 
 STOP_TIMEOUT_S = 10
-SECOND_NS = 1_000_000_000
 
 
-def add(verbs: Verbs) -> None:
+def add(commands: Commands) -> None:
     for name, made in (("start", _start), ("pause", _pause), ("unpause", _unpause)):
-        options.verb(verbs, name, made, "names")
+        options.verb(commands, name, made, "names")
     for name, made in (("stop", _stop), ("restart", _restart)):
-        ending = options.verb(verbs, name, made, "names")
+        ending = options.verb(commands, name, made, "names")
         ending.add_argument("-s", "--signal", default="")
         ending.add_argument("-t", "--timeout", "--time", type=int)
-    options.verb(verbs, "kill", _kill, "names").add_argument("-s", "--signal", default="KILL")
-    remove = options.verb(verbs, "rm", _remove, "names")
+    options.verb(commands, "kill", _kill, "names").add_argument("-s", "--signal", default="KILL")
+    remove = options.verb(commands, "rm", _remove, "names")
     remove.add_argument("-f", "--force", action="store_true")
     remove.add_argument("-v", "--volumes", action="store_true")
-    options.verb(verbs, "rename", _rename, "name", "new")
-    options.add_limits(options.verb(verbs, "update", _update, "names"))
+    options.verb(commands, "rename", _rename, "name", "new")
+    options.add_limits(options.verb(commands, "update", _update, "names"))
 
 
 def started(scene: Scene, of: ContainerID) -> Iterator[Transaction]:

@@ -22,11 +22,11 @@ from engine.planning.network.requests import CreateNetworkBody, IPAMBody, IPAMCo
 from engine.planning.volume import check_name
 from replay.fork import options
 from replay.fork.command_context import Scene, Transaction
-from replay.fork.options import Parser, Verbs, WhatIfError
+from replay.fork.options import Commands, Parser, WhatIfError
 
 
-def add(verbs: Verbs) -> None:
-    network = _group(verbs, "network")
+def add(commands: Commands) -> None:
+    network = _group(commands, "network")
     connect = options.verb(network, "connect", _connect, "network", "name")
     for option in ("--ip", "--ip6"):
         connect.add_argument(option, default="")
@@ -40,13 +40,13 @@ def add(verbs: Verbs) -> None:
         create.add_argument(*option.split(), action="append", default=[])
     for flag in ("--internal", "--ipv6", "--attachable"):
         create.add_argument(flag, action="store_true")
-    volume = _group(verbs, "volume")
+    volume = _group(commands, "volume")
     options.verb(volume, "create", _create_volume, "name")
     options.verb(volume, "rm", _remove_volume, "names")
 
 
-def _group(verbs: Verbs, name: str) -> Verbs:
-    parser: Parser = verbs.add_parser(name)
+def _group(commands: Commands, name: str) -> Commands:
+    parser: Parser = commands.add_parser(name)
     return parser.add_subparsers(required=True, metavar="COMMAND", parser_class=Parser)
 
 
@@ -125,5 +125,5 @@ def _create_volume(asked: argparse.Namespace, scene: Scene) -> Iterator[Transact
 
 
 def _remove_volume(asked: argparse.Namespace, scene: Scene) -> Iterator[Transaction]:
-    scene.branch.world.find(asked.name, ("volume",))
+    scene.branch.engine_state.find(asked.name, ("volume",))
     yield (RemoveVolume(name=VolumeName(asked.name), at=scene.at),)

@@ -24,13 +24,13 @@ class Parser(argparse.ArgumentParser):
         raise WhatIfError(message)
 
 
-Verbs: TypeAlias = "argparse._SubParsersAction[Parser]"
+Commands: TypeAlias = "argparse._SubParsersAction[Parser]"
 
 
-def verb(verbs: Verbs, name: str, made: object, *positional: str) -> Parser:
+def verb(commands: Commands, name: str, made: object, *positional: str) -> Parser:
     """Declare a command. made: returns transactions for its arguments and a scene. A positional `names` accepts
     several, as in the CLI: the command is executed for each, as `name`."""
-    parser = verbs.add_parser(name)
+    parser = commands.add_parser(name)
     for each in positional:
         parser.add_argument(each, nargs="+" if each == "names" else None)
     parser.set_defaults(made=made)

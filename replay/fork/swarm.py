@@ -6,25 +6,19 @@ start every task at once, and none fails. Requests that came later are not repea
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
 
-from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
 from engine.aggregates.swarm.node import NodeStatus
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.swarm.cluster import HOUR_NS
 from engine.errors import Rejected
 from engine.planning.swarm.model import ClusterModel
-from replay.fork.options import WhatIfError
 from replay.fork.swarm_commands import commands_of
-from replay.invocation import Question
-from replay.log.world import World, living_at
-from replay.output import render
-from replay.output.tables import Table
-from replay.output.to_plain import plain
-from replay.swarm.event_sentences import image_of
+from replay.log.state import StateAt
+from replay.output.swarm_event_sentences import image_of
 
 HORIZON_NS = 12 * HOUR_NS
 
@@ -45,46 +39,42 @@ class _Slot(NamedTuple):
     image: str
 
 
-def what_if(question: Question) -> int:
-    """question: for the swarm's log. Raises WhatIfError."""
-    arguments = question.arguments
-    if arguments.without or arguments.until:
-        raise WhatIfError("--without and --until are for the containers of one host, and not for a swarm")
-    then = question.moment(arguments.moment or "now")
-    world = living_at(question.reader, CLUSTER_DECIDERS, then.position)
-    told, changed = _model(world, then.time_ns), _model(world, then.time_ns)
-    refused = []
-    for words in arguments.what_if:
+class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+    """The effect of what-if commands on a swarm.
+
+    Attributes:
+        refusals: Each refused command, with the engine's message.
+        has_quorum: Whether enough managers would be up to elect a leader.
+    """
+
+    moves: tuple[Move, ...]
+    refusals: tuple[tuple[str, str], ...]
+    has_quorum: bool
+
+
+def what_if(engine_state: StateAt, now_ns: int, command_lines: Sequence[str]) -> Outcome:
+    """Apply `docker node` and `docker service` commands to a model of the swarm.
+
+    Raises:
+        WhatIfError: A command cannot be parsed.
+    """
+    baseline = _model(engine_state, now_ns)
+    changed = _model(engine_state, now_ns)
+    refusals = []
+    for command_line in command_lines:
         try:
-            changed.execute(*commands_of(words, changed))
-        except Rejected as no:
-            refused.append({"wish": words, "message": no.message})
-    managers = [node.status is NodeStatus.READY for node in changed.views.nodes if node.peer]
-    notes = []
-    if 2 * sum(managers) <= len(managers):
-        notes.append("Too few managers would be up to elect a leader. No task would change before more are back.")
-    moves = list(_moves(_settled(told), _settled(changed)))
-    if arguments.json:
-        question.print_json({"at": then.position, "tasks": plain(moves), "refused": refused, "notes": notes})
-        return 0
-    for line in (*(f"{one['wish']} would be refused: {one['message']}" for one in refused), *notes):
-        question.out.print(f"[red]{render.escape(line)}[/]")
-    rows = tuple((one.task, one.would, _name(world, one.before), _name(world, one.after), one.detail) for one in moves)
-    if rows:
-        render.table(question.out, Table(columns=("TASK", "WOULD", "FROM", "TO", "DETAIL"), rows=rows))
-    else:
-        question.out.print("No task would change.")
-    return 0
+            changed.execute(*commands_of(command_line, changed))
+        except Rejected as error:
+            refusals.append((command_line, error.message))
+    is_ready = [node.status is NodeStatus.READY for node in changed.views.nodes if node.peer]
+    moves = tuple(_moves(_settled(baseline), _settled(changed)))
+    return Outcome(moves=moves, refusals=tuple(refusals), has_quorum=2 * sum(is_ready) > len(is_ready))
 
 
-def _name(world: World, node_id: str) -> str:
-    return node_id and world.label(f"node:{node_id}").removeprefix("node ")
-
-
-def _model(world: World, now_ns: int) -> ClusterModel:
+def _model(engine_state: StateAt, now_ns: int) -> ClusterModel:
     model = ClusterModel(now_ns)
-    for stream, state in world.states.items():
-        if not world.ended(stream):
+    for stream, state in engine_state.states.items():
+        if not engine_state.ended(stream):
             model.put(stream, state)
     return model
 

@@ -9,10 +9,10 @@ from typing import Protocol
 
 from engine.aggregates.image.image import ImageTagged
 from engine.aggregates.values.ids import short
-from replay.explain.container import network_name
-from replay.explain.host_events import Log, container_name
-from replay.log.world import PEOPLE_KINDS, SINGLE, familiar
-from replay.swarm import objects
+from replay.log import swarm_objects
+from replay.log.names import container_name, network_name
+from replay.log.reader import Log
+from replay.log.state import PEOPLE_KINDS, SINGLE, familiar
 
 FEW_EVENTS = 20_000
 
@@ -56,4 +56,4 @@ class Labels:
             case "volume":
                 return key
             case _:
-                return objects.name_of(self._log, f"{kind}:{key}") if kind in objects.KINDS else ""
+                return swarm_objects.name_of(self._log, f"{kind}:{key}") if kind in swarm_objects.KINDS else ""

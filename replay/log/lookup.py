@@ -11,10 +11,10 @@ from engine.aggregates.values.ids import short
 from engine.aggregates.values.image.reference import DEFAULT_TAG, parse
 from engine.errors import Rejected
 from engine.gocompat import regexp
-from replay.explain.host_events import container_name, owner_of
+from replay.log import swarm_objects
+from replay.log.names import container_name, owner_of
 from replay.log.reader import LogReader
-from replay.log.world import NotFoundError
-from replay.swarm import objects
+from replay.log.state import AmbiguousNameError, UnknownNameError
 
 _ID = regexp.compile(r"[0-9a-f]{1,64}")
 _DIGEST = regexp.compile(r"(?:sha256:)?[0-9a-f]{6,64}")
@@ -25,7 +25,7 @@ def find_stream(log: LogReader, word: str) -> str | None:
     """Return the stream of a container, image, network or volume. Return None if the word may be a part of an image's
     id or a digest, which need the whole log. Raises NotFoundError."""
     if log.is_of_cluster:
-        return objects.find(log, word)
+        return swarm_objects.find(log, word)
     name = word.removeprefix("/")
     container = owner_of(log, NameKind.CONTAINER, name)
     if container:
@@ -50,10 +50,10 @@ def _by_id(log: LogReader, word: str) -> str | None:
     if begun:
         some = ", ".join(_label(log, stream) for stream in sorted(begun)[:SHOWN_MAX])
         more = ", ..." if len(begun) > SHOWN_MAX else ""
-        raise NotFoundError(f"{word!r} is the beginning of {len(begun)} ids: {some}{more}")
+        raise AmbiguousNameError(f"{word!r} is the beginning of {len(begun)} ids: {some}{more}")
     if _DIGEST.fullmatch(word):
         return None
-    raise NotFoundError(f"the log has nothing that is called {word!r}")
+    raise UnknownNameError(word)
 
 
 def _label(log: LogReader, stream: str) -> str:

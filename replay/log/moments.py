@@ -12,11 +12,10 @@ from datetime import UTC, datetime, time, timedelta, tzinfo
 
 import msgspec
 
-from engine.clock import Clock
+from engine.clock import SECOND_NS, Clock
 from engine.gocompat import regexp
 from replay.log.reader import LogReader
 
-SECOND_NS = 10**9
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _UNIT_NS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6} | {unit: n * SECOND_NS for unit, n in _SECONDS.items()}
 _WORDS = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d", "week": "w"}
@@ -49,7 +48,7 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
     is_now: bool = False
 
 
-def moment(text: str, reader: LogReader, clock: Clock, *, edge: int | None = None) -> Moment:
+def parse_moment(text: str, reader: LogReader, clock: Clock, *, edge: int | None = None) -> Moment:
     """Return the last position at a moment. edge: 0 for the beginning of a range, 1 for its end. Raises MomentError."""
     head = reader.head
     text = text.strip()
@@ -63,7 +62,8 @@ def moment(text: str, reader: LogReader, clock: Clock, *, edge: int | None = Non
 
 
 def parse_time(text: str, now_ns: int, *, zone: tzinfo | None = None, edge: int | None = None) -> int:
-    """Return UTC nanoseconds. zone: None is the zone of the environment. edge: see `moment`. Raises MomentError."""
+    """Return UTC nanoseconds. zone: None is the zone of the environment. edge: see `parse_moment`. Raises
+    MomentError."""
     found = _back_from_now(text, now_ns)
     if found is None:
         found = _spoken(text.lower(), now_ns, zone, edge)

@@ -16,7 +16,7 @@ import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Protocol, TypeVar
 from urllib.parse import quote
 
 from engine.aggregates.decider import Event, Recorded
@@ -56,6 +56,19 @@ def streams_of(stream: str) -> tuple[str, ...]:
 def name_of(event: Event) -> str:
     """The stored name."""
     return event.stored_name if isinstance(event, UnknownEvent) else event.NAME
+
+
+class Log(Protocol):
+    """A log file or a history in memory."""
+
+    @property
+    def head(self) -> int: ...
+
+    def history(self, stream: str, *, upto: int | None = None) -> Iterator[Recorded]: ...
+
+    def events(self, *, after: int = 0, upto: int | None = None) -> Iterator[Recorded]: ...
+
+    def newest_first(self, *, upto: int) -> Iterator[Recorded]: ...
 
 
 class LogReader:

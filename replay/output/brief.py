@@ -10,8 +10,8 @@ from engine.aggregates.image import transfer
 from engine.aggregates.network import grants, network
 from engine.aggregates.swarm.task import Phase, TaskRemoved, TaskReported
 from replay.output import event_sentences
+from replay.output.swarm_event_sentences import BOOKKEEPING
 from replay.output.to_plain import with_short_ids
-from replay.swarm.event_sentences import BOOKKEEPING
 
 _PROBES_MAX = 10
 """Further failed health checks in a row are left out."""

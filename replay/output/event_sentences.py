@@ -20,12 +20,12 @@ from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.gocompat.duration import human_duration
-from replay.explain.refusals import attempt, reason
 from replay.log.reader import name_of
-from replay.log.world import familiar
+from replay.log.state import familiar
 from replay.output.people import PEER, process_of
+from replay.output.refusal_sentences import attempt, reason
+from replay.output.swarm_event_sentences import of_swarm
 from replay.output.to_plain import clock_time, payload, plain
-from replay.swarm.event_sentences import of_swarm
 
 VALUE_LENGTH_MAX = 60
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, tzinfo
 
+from engine.clock import SECOND_NS
 from engine.gocompat.duration import human_duration
-from replay.output.to_plain import SECOND_NS
 
 
 class LocalTime:

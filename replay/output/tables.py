@@ -14,7 +14,7 @@ from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.volume import VolumeState
 from engine.gocompat.duration import human_duration
 from engine.gocompat.units import human_size
-from replay.log.world import World
+from replay.log.state import StateAt
 
 COMMAND_LENGTH_MAX = 20
 
@@ -26,9 +26,9 @@ class Table(msgspec.Struct, frozen=True, kw_only=True):
     rows: tuple[tuple[str, ...], ...]
 
 
-def containers(world: World, now_ns: int, *, all_: bool) -> Table:
+def containers(engine_state: StateAt, now_ns: int, *, all_: bool) -> Table:
     """Docker's `ps`; only running containers, unless `all_`."""
-    states: list[ContainerState] = [state for state in world.living("container") if all_ or state.alive]
+    states: list[ContainerState] = [state for state in engine_state.living("container") if all_ or state.alive]
     states.sort(key=lambda state: state.created_at, reverse=True)
     rows = tuple(
         (
@@ -45,9 +45,9 @@ def containers(world: World, now_ns: int, *, all_: bool) -> Table:
     return Table(columns=("CONTAINER ID", "IMAGE", "COMMAND", "CREATED", "STATUS", "PORTS", "NAMES"), rows=rows)
 
 
-def images(world: World, now_ns: int) -> Table:
+def images(engine_state: StateAt, now_ns: int) -> Table:
     rows = []
-    for state in sorted(world.living("image"), key=lambda state: state.created_at, reverse=True):
+    for state in sorted(engine_state.living("image"), key=lambda state: state.created_at, reverse=True):
         created = f"{human_duration(now_ns - state.created_at)} ago" if state.created_at else "N/A"
         rows += [
             (repository, tag, short(state.image_id), created, human_size(state.size))
@@ -56,8 +56,8 @@ def images(world: World, now_ns: int) -> Table:
     return Table(columns=("REPOSITORY", "TAG", "IMAGE ID", "CREATED", "SIZE"), rows=tuple(rows))
 
 
-def networks(world: World) -> Table:
-    states: list[NetworkState] = sorted(world.living("network"), key=lambda state: state.settings.name)
+def networks(engine_state: StateAt) -> Table:
+    states: list[NetworkState] = sorted(engine_state.living("network"), key=lambda state: state.settings.name)
     rows = tuple(
         (
             short(state.network_id),
@@ -71,8 +71,8 @@ def networks(world: World) -> Table:
     return Table(columns=("NETWORK ID", "NAME", "DRIVER", "SUBNET", "ENDPOINTS"), rows=rows)
 
 
-def volumes(world: World) -> Table:
-    states: list[VolumeState] = sorted(world.living("volume"), key=lambda state: state.name)
+def volumes(engine_state: StateAt) -> Table:
+    states: list[VolumeState] = sorted(engine_state.living("volume"), key=lambda state: state.name)
     rows = tuple((state.driver, state.name, str(len(state.references))) for state in states)
     return Table(columns=("DRIVER", "VOLUME NAME", "CONTAINERS"), rows=rows)
 

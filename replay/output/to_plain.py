@@ -17,12 +17,12 @@ import msgspec
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import short
+from engine.clock import SECOND_NS
 from engine.gocompat import regexp
 from replay.log.reader import UnknownEvent, name_of
 
 SEALED = "<sealed>"
 _ID = regexp.compile(r"\b[0-9a-f]{64}\b")
-SECOND_NS = 1_000_000_000
 _SEALED_FIELDS = {"owner", "box"}
 
 

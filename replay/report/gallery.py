@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Recorded
 from engine.aggregates.swarm.catalog import EVERY_DECIDER
-from replay.explain.failures import Failure
-from replay.explain.overview import failures_in
+from replay.explain.explanation import Failure
+from replay.explain.failures.overview import failures_in
 from replay.log.log_set import SWARM, Source
-from replay.log.world import living_at
+from replay.log.state import living_at
 from replay.report.model import Lane, Mark, Painter, Picture
 
 

@@ -30,13 +30,13 @@ from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import short
 from engine.aggregates.volume import VolumeState
 from engine.gocompat import regexp
-from replay.explain.failures import Failure
+from replay.explain.explanation import Failure
 from replay.log.reader import name_of
-from replay.log.world import SINGLE, World, familiar
+from replay.log.state import SINGLE, StateAt, familiar
 from replay.output import event_sentences
 from replay.output.people import is_person
+from replay.output.swarm_event_sentences import BOOKKEEPING, image_of, with_node_names
 from replay.output.to_plain import with_short_ids
-from replay.swarm.event_sentences import BOOKKEEPING, image_of, with_node_names
 
 LANES = (
     "container",
@@ -114,27 +114,27 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
 class Painter:
     """Builds a Picture from events, in order. world: the state before them; it is updated."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, engine_state: StateAt) -> None:
+        self._engine_state = engine_state
         self._lanes: list[Lane] = []
         self._by_stream: dict[str, int] = {}
         self._actors: dict[str, int] = {}
         self._marks: list[Mark] = []
         self._host = ""
-        for stream, state in world.states.items():
-            if not world.ended(stream):
+        for stream, state in engine_state.states.items():
+            if not engine_state.ended(stream):
                 lane = self._lane(stream)
                 if lane is not None and self._lanes[lane].stream == stream:
                     self._lanes[lane].status, self._lanes[lane].says = self._status(state), _said(state)
 
     @property
     def position(self) -> int:
-        return self._world.position
+        return self._engine_state.position
 
     def take(self, events: Iterable[Recorded]) -> None:
         for recorded in events:
-            before = self._world.states.get(recorded.stream)
-            self._world.advance([recorded])
+            before = self._engine_state.states.get(recorded.stream)
+            self._engine_state.advance([recorded])
             if isinstance(recorded.event, DaemonStarted):
                 self._host = recorded.event.host_name or self._host
             lane = self._lane(recorded.stream)
@@ -146,27 +146,29 @@ class Painter:
         marks = [mark for mark in self._marks if mark.position > after]
         cut = max(0, len(marks) - events_max) if events_max else 0
         for lane in self._lanes:
-            lane.names = [familiar(name) for name in self._world.names.get(lane.stream, {})]
+            lane.names = [familiar(name) for name in self._engine_state.names.get(lane.stream, {})]
             key = lane.stream.partition(":")[2]
             nameless = (
                 "refusals" if lane.stream == REFUSALS else lane.kind if lane.kind in SINGLE.values() else short(key)
             )
             nameless = "membership" if lane.stream.startswith("membership:") else nameless
             lane.label = lane.names[-1] if lane.names else nameless
-            lane.node = key if lane.kind == "node" else getattr(self._world.states.get(lane.stream), "node_id", "")
-            lane.group = self._world.label(f"node:{lane.node}") if lane.node else ""
+            lane.node = (
+                key if lane.kind == "node" else getattr(self._engine_state.states.get(lane.stream), "node_id", "")
+            )
+            lane.group = self._engine_state.label(f"node:{lane.node}") if lane.node else ""
         return Picture(
             lanes=tuple(self._lanes),
             actors=tuple(event_sentences.actor(actor) if is_person(actor) else "the engine" for actor in self._actors),
             marks=tuple(marks[cut:]),
-            head=self._world.position,
+            head=self._engine_state.position,
             cut=cut,
             host=self._host,
         )
 
     def _lane(self, stream: str) -> int | None:
         """Return the row of a stream's events. It is created if necessary."""
-        state = self._world.states.get(stream)
+        state = self._engine_state.states.get(stream)
         if isinstance(state, ExecState):
             stream = f"container:{state.container_id}"
         kind = stream.partition(":")[0]
@@ -181,15 +183,15 @@ class Painter:
 
     def _status(self, state: object) -> str:
         if isinstance(state, ClusterState) and state.leader:
-            return f"led by {self._world.label(f'node:{state.leader}').removeprefix('node ')}"
+            return f"led by {self._engine_state.label(f'node:{state.leader}').removeprefix('node ')}"
         return state.seen.phase.value if isinstance(state, TaskState) else status_of(state)
 
     def _mark(self, recorded: Recorded, lane: int, *, bad: bool) -> Mark:
         stream = self._lanes[lane].stream
-        state = self._world.states.get(stream)
-        ended = state is not None and self._world.ended(stream)
+        state = self._engine_state.states.get(stream)
+        ended = state is not None and self._engine_state.ended(stream)
         cause = _POSITION.match(recorded.cause.causation)
-        sentence = with_node_names(with_short_ids(event_sentences.sentence(recorded)), self._world.label)
+        sentence = with_node_names(with_short_ids(event_sentences.sentence(recorded)), self._engine_state.label)
         return Mark(
             position=recorded.position,
             time_ms=recorded.time_ns / 1e6,

@@ -18,8 +18,8 @@ from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.store import FOLDER, manifest
 from engine.eventlog.codec import LogError
 from replay.log.reader import UNREADABLE, open_read_only
-from replay.swarm.rewind import rewind
 from replay.verify.hash_chain import Verification, verify
+from replay.verify.rewind import rewind
 
 TRIES = 3
 """Retention may replace a segment after the manifest was copied."""

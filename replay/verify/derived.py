@@ -138,7 +138,7 @@ class _Comparison:
         self._codec = codec
         self._find = find
         self._note = note
-        self._world = _World()
+        self._engine_state = _World()
         self._position = 0
         self._marks = {decider.name: fingerprint_of(decider) for decider in EVERY_DECIDER}
 
@@ -176,7 +176,7 @@ class _Comparison:
                 self._feed.see(rows)
             return rows
 
-        followers: list[tuple[Projection, int]] = [(self._world, 0)]
+        followers: list[tuple[Projection, int]] = [(self._engine_state, 0)]
         if self._feed is not None:
             followers.append((self._feed, 0))
         catch_up(followers, self._codec, batches)
@@ -196,8 +196,8 @@ class _Comparison:
 
     def _compare(self, kind: str, own: Mapping[str, msgspec.Raw | bytes], label: str, where: str) -> None:
         """Compare all states of an aggregate's existing objects."""
-        decoder = msgspec.msgpack.Decoder(type(self._world.deciders[kind].initial("")))
-        actual = self._world.states[kind]
+        decoder = msgspec.msgpack.Decoder(type(self._engine_state.deciders[kind].initial("")))
+        actual = self._engine_state.states[kind]
         for key in own.keys() | actual.keys():
             try:
                 said = decoder.decode(own[key]) if key in own else None
@@ -228,7 +228,7 @@ class _Comparison:
     def _compare_live(self, row: SavedView) -> None:
         with contextlib.suppress(msgspec.MsgspecError):
             for kind, keys in msgspec.msgpack.decode(row.data, type=dict[str, list[str]]).items():
-                if kind in self._world.states and set(keys) != self._world.states[kind].keys():
+                if kind in self._engine_state.states and set(keys) != self._engine_state.states[kind].keys():
                     self._find(self._position, "views", f"views.db ({row.name}) has others of {kind} than the log")
 
     def _compare_stream(self, row: SavedView) -> None:
@@ -236,10 +236,10 @@ class _Comparison:
         kind, _, key = row.name.partition(":")
         if row.fingerprint != self._marks.get(kind):
             return
-        decider = self._world.deciders[kind]
+        decider = self._engine_state.deciders[kind]
         with contextlib.suppress(msgspec.MsgspecError):
             said = msgspec.msgpack.decode(row.data, type=type(decider.initial("")))
-            if said == self._world.states[kind].get(key):
+            if said == self._engine_state.states[kind].get(key):
                 return
             state = decider.initial(key)
             for recorded in self._reader.history(row.name, upto=self._position):

@@ -20,7 +20,7 @@ import pytest
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from replay.log.world import World
+from replay.log.state import StateAt
 from tests.crash.clients import STEADY_IMAGE, Client, agree, at_work, keep, one_life, push_images
 from tests.crash.workload import ENDLESS, Workload, check_log
 from tests.support.audit import containers_of, events_of, settled_without_leaks, world_of
@@ -63,7 +63,7 @@ class Steady:
                 policy,
             )
 
-    def check(self, world: World) -> None:
+    def check(self, world: StateAt) -> None:
         for container_id, (workload, policy) in list(self.workloads.items()):
             state = world.states[f"container:{container_id}"]
             over = state.status is Status.EXITED
@@ -144,7 +144,7 @@ def check(engine: Engine, steady: Steady, clients: list[Client]) -> None:
     assert verified.returncode == 0, verified.stdout + verified.stderr
 
 
-def check_promises(engine: Engine, world: World, client: Client) -> None:
+def check_promises(engine: Engine, world: StateAt, client: Client) -> None:
     """Check that acknowledged changes exist. Interrupted ones may exist or not, and from now on their state is
     known."""
     by_name = {state.name: state for state in containers_of(world)}
@@ -167,7 +167,7 @@ def check_promises(engine: Engine, world: World, client: Client) -> None:
     check_others(world, client)
 
 
-def check_existence(world: World, client: Client) -> None:
+def check_existence(world: StateAt, client: Client) -> None:
     """Check only that the containers exist, because their exits are lost."""
     by_name = {state.name: state for state in containers_of(world)}
     for thing in client.containers.values():
@@ -177,7 +177,7 @@ def check_existence(world: World, client: Client) -> None:
     check_others(world, client)
 
 
-def check_others(world: World, client: Client) -> None:
+def check_others(world: StateAt, client: Client) -> None:
     present = {state.settings.name for state in world.living("network")}
     for thing in client.networks.values():
         agree(thing, thing.name in present)

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from replay.log.world import World
+from replay.log.state import StateAt
 from tests.crash.clients import Client, Thing, agree, at_work, one_life
 from tests.support.audit import settled_without_leaks
 from tests.support.engine import Engine, running_engine
@@ -136,7 +136,7 @@ def check(engine: Engine, clients: list[ImageClient]) -> None:
             agree(thing, bool({thing.name, f"docker.io/library/{thing.name}"} & present))
 
 
-def check_content(engine: Engine, world: World) -> None:
+def check_content(engine: Engine, world: StateAt) -> None:
     """Check that every blob matches its digest, and that every layer of an image has its original size."""
     for path in (engine.data_root / "content" / "sha256").iterdir():
         with path.open("rb") as file:

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from replay.log.world import World
+from replay.log.state import StateAt
 from tests.e2e.daemon.test_doctor import found
 from tests.support.audit import containers_of, settled_without_leaks
 from tests.support.engine import Engine, running_engine
@@ -145,7 +145,7 @@ class Wirer(threading.Thread):
             self.ask("DELETE", f"/networks/{name}")
 
 
-def given_twice(world: World) -> list[str]:
+def given_twice(world: StateAt) -> list[str]:
     """Return addresses of one network, MAC addresses of one network, and host ports that are allocated twice."""
     wrong = []
     for network in world.living("network"):

@@ -27,7 +27,7 @@ from engine.clock import SystemClock
 from engine.eventlog.codec import EventCodec
 from engine.eventlog.write.application import Application
 from replay.log.reader import LogReader
-from replay.log.world import World, world_at
+from replay.log.state import StateAt, state_at
 from replay.verify.hash_chain import verify
 from tests.simulation.machine import Key, Machine
 from tests.support.audit import ledgers, results_of_steps, unsettled
@@ -41,9 +41,9 @@ def history(log: Path) -> list[Recorded]:
         return list(reader.events())
 
 
-def world_of(log: Path) -> World:
+def world_of(log: Path) -> StateAt:
     with LogReader(log, CODEC) as reader:
-        return world_at(reader, ALL_DECIDERS, reader.head)
+        return state_at(reader, ALL_DECIDERS, reader.head)
 
 
 # -- at any position ---------------------------------------------------------------------------------------------------
@@ -214,11 +214,11 @@ def settled(log: Path, machine: Machine, now_ns: int) -> list[str]:
     ]
 
 
-def _alive(world: World) -> dict[str, Any]:
+def _alive(world: StateAt) -> dict[str, Any]:
     return {state.container_id: state for state in world.living("container") if state.alive}
 
 
-def _processes(world: World, machine: Machine) -> Iterator[str]:
+def _processes(world: StateAt, machine: Machine) -> Iterator[str]:
     alive = _alive(world)
     firsts = {p.key[0]: p for p in machine.processes.values() if not p.key[2]}
     for container_id, state in alive.items():
@@ -240,13 +240,13 @@ def _processes(world: World, machine: Machine) -> Iterator[str]:
     yield from (f"the exit {key} is still in the journal" for key in machine.journal)
 
 
-def _deadlines(world: World, now_ns: int) -> Iterator[str]:
+def _deadlines(world: StateAt, now_ns: int) -> Iterator[str]:
     for state in world.living("container"):
         if state.status is Status.RESTARTING and state.restart_due_at < now_ns - 1_000_000_000:
             yield f"{state.name} was to start {(now_ns - state.restart_due_at) / 1e9} s ago"
 
 
-def _network(world: World, machine: Machine) -> Iterator[str]:
+def _network(world: StateAt, machine: Machine) -> Iterator[str]:
     bridges = {
         s.network_id: s
         for s in world.living("network")
@@ -280,7 +280,7 @@ def _same(what: str, there: Iterable[str], wanted: Iterable[str]) -> Iterator[st
     yield from (f"{what} {name[:12]} is missing" for name in sorted(wanted - there))
 
 
-def _disk(world: World, machine: Machine) -> Iterator[str]:
+def _disk(world: StateAt, machine: Machine) -> Iterator[str]:
     existing = {state.container_id for state in world.living("container")}
     yield from (f"read-write layer {name[:12]} is nobody's" for name in sorted(machine.rootfs - existing))
     yield from (f"folder {name[:12]} is nobody's" for name in sorted(machine.folders.keys() - existing))

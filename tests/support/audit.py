@@ -32,7 +32,7 @@ from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.volume import VolumeStatus
 from engine.eventlog.codec import EventCodec
 from replay.log.reader import LogReader
-from replay.log.world import World, world_at
+from replay.log.state import StateAt, state_at
 from tests.support.engine import Engine
 from tests.support.processes import content, everybody
 from tests.support.ways import runner_of
@@ -42,11 +42,11 @@ POOL_MAX = 6
 SETTLED = frozenset({Status.CREATED, Status.RUNNING, Status.PAUSED, Status.RESTARTING, Status.EXITED})
 
 
-def world_of(engine: Engine) -> World:
+def world_of(engine: Engine) -> StateAt:
     """Return the current state according to the log."""
     codec = EventCodec(event for decider in ALL_DECIDERS for event in decider.events)
     with LogReader(engine.data_root / "events.db", codec) as reader:
-        return world_at(reader, ALL_DECIDERS, reader.head)
+        return state_at(reader, ALL_DECIDERS, reader.head)
 
 
 def events_of(engine: Engine) -> list[Recorded]:
@@ -56,11 +56,11 @@ def events_of(engine: Engine) -> list[Recorded]:
         return list(reader.events())
 
 
-def containers_of(world: World) -> list[ContainerState]:
+def containers_of(world: StateAt) -> list[ContainerState]:
     return world.living("container")
 
 
-def unsettled(world: World) -> list[str]:
+def unsettled(world: StateAt) -> list[str]:
     """Return intents without an outcome."""
     found = []
     for state in containers_of(world):
@@ -89,7 +89,7 @@ def unsettled(world: World) -> list[str]:
     return found
 
 
-def overdue(world: World, now_ns: int) -> list[str]:
+def overdue(world: StateAt, now_ns: int) -> list[str]:
     """Return containers that their policy, or a requested restart, should have started by now."""
     return [
         f"container {state.name} was to start {(now_ns - state.restart_due_at) / 1e9:.3f} s ago"
@@ -98,7 +98,7 @@ def overdue(world: World, now_ns: int) -> list[str]:
     ]
 
 
-def leaks(engine: Engine, world: World | None = None) -> list[str]:
+def leaks(engine: Engine, world: StateAt | None = None) -> list[str]:
     """Return everything that is not in the log, and everything in the log that does not exist."""
     world = world if world is not None else world_of(engine)
     known = {stream.partition(":")[2] for stream in world.states if stream.startswith("container:")}
@@ -118,7 +118,7 @@ def leaks(engine: Engine, world: World | None = None) -> list[str]:
     return sorted(found)
 
 
-def _alive(world: World) -> dict[str, ContainerState]:
+def _alive(world: StateAt) -> dict[str, ContainerState]:
     return {state.container_id: state for state in containers_of(world) if state.alive or state.starting}
 
 
@@ -137,7 +137,7 @@ def members() -> dict[str, set[int]]:
     return found
 
 
-def _processes(engine: Engine, world: World, known: set[str]) -> Iterator[str]:
+def _processes(engine: Engine, world: StateAt, known: set[str]) -> Iterator[str]:
     """known: the ids of all containers and build steps in the log."""
     here = members()
     alive = _alive(world)
@@ -176,14 +176,14 @@ def _hierarchies() -> list[Path]:
     return [path / "docker" for path in found if (path / "docker").is_dir()]
 
 
-def _cgroups(world: World, known: set[str]) -> Iterator[str]:
+def _cgroups(world: StateAt, known: set[str]) -> Iterator[str]:
     alive = _alive(world)
     for hierarchy in _hierarchies():
         for name in known.intersection(os.listdir(hierarchy)) - alive.keys():
             yield f"cgroup {hierarchy}/{name} is of a container that does not run"
 
 
-def _mounts(engine: Engine, world: World) -> Iterator[str]:
+def _mounts(engine: Engine, world: StateAt) -> Iterator[str]:
     """Volumes may be mounted while a running container uses them, and the files of tasks while there are any;
     nothing else may be mounted."""
     used = {point.name for state in _alive(world).values() for point in state.mounts if point.type == "volume"}
@@ -201,7 +201,7 @@ def _mounts(engine: Engine, world: World) -> Iterator[str]:
                     yield f"{place} is mounted in the mount namespace of process {pid}"
 
 
-def _links(engine: Engine, world: World) -> Iterator[str]:
+def _links(engine: Engine, world: StateAt) -> Iterator[str]:
     listed = json.loads(engine.in_namespace("ip", "-j", "-d", "link").stdout)
     networks = [s for s in world.living("network") if s.settings.driver == "bridge" and s.status is NetworkStatus.READY]
     bridges = {_bridge(state) for state in networks}
@@ -215,7 +215,7 @@ def _bridge(state: Any) -> str:
     return state.settings.options.get("com.docker.network.bridge.name") or f"br-{state.network_id[:12]}"
 
 
-def _firewall(engine: Engine, world: World) -> Iterator[str]:
+def _firewall(engine: Engine, world: StateAt) -> Iterator[str]:
     listed = json.loads(engine.in_namespace("nft", "-j", "list", "table", "ip", "ishmael").stdout)["nftables"]
     kinds = ("set", "map")
     sets = {each[kind]["name"]: each[kind].get("elem", []) for each in listed for kind in kinds if kind in each}
@@ -237,7 +237,7 @@ def _firewall(engine: Engine, world: World) -> Iterator[str]:
 # -- the log against itself --------------------------------------------------------------------------------------------
 
 
-def ledgers(world: World) -> Iterator[str]:
+def ledgers(world: StateAt) -> Iterator[str]:
     alive = _alive(world)
     existing = {state.container_id for state in containers_of(world)}
     for network in world.living("network"):
@@ -270,7 +270,7 @@ def hexadecimal(digests: Iterable[str]) -> set[str]:
     return {each.partition(":")[2] for each in digests}
 
 
-def _disk(engine: Engine, world: World) -> Iterator[str]:
+def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
     root = engine.data_root
     existing = {state.container_id for state in containers_of(world)}
     yield from _strange("read-write layer", _names(root / "rootfs") - existing)
@@ -312,7 +312,7 @@ def results_of_steps(events: Iterable[Recorded]) -> set[str]:
     return {part for step in kept.values() if step.parts for tree in (step.parts, *step.outputs) for part in tree}
 
 
-def _exec_root(engine: Engine, world: World) -> Iterator[str]:
+def _exec_root(engine: Engine, world: StateAt) -> Iterator[str]:
     yield from _strange("claim of a cgroup", _names(engine.exec_root / "groups") - _alive(world).keys())
     yield from _strange("file in the mount point", _names(engine.exec_root / "rootfs"))
 
@@ -324,7 +324,7 @@ def _strange(what: str, names: Iterable[str]) -> Iterator[str]:
 # -- descriptors -------------------------------------------------------------------------------------------------------
 
 
-def _descriptors(engine: Engine, world: World) -> Iterator[str]:
+def _descriptors(engine: Engine, world: StateAt) -> Iterator[str]:
     """Pipes in supervisor and copier disappear with their processes, and so do network namespaces in the engine."""
     alive = len(_alive(world)) + sum(state.status is ExecStatus.RUNNING for state in world.living("exec"))
     for pid in engine.supervisors():
@@ -354,7 +354,7 @@ TRASH = "piece of trash"
 """The prefix of findings about files that are swept every few seconds."""
 
 
-def settled_without_leaks(engine: Engine, timeout_s: float = 30.0, *, besides: str = "") -> World:
+def settled_without_leaks(engine: Engine, timeout_s: float = 30.0, *, besides: str = "") -> StateAt:
     """Wait until every intent has its outcome and nothing is left over. Return the state then, or fail with the
     findings. besides: the prefix of findings that are ignored."""
     deadline = time.monotonic() + timeout_s

@@ -9,12 +9,12 @@ from socket import gethostname
 from typing import Any
 
 from engine.aggregates.catalog import ALL_DECIDERS
-from replay.cli.diff import fields_between
 from replay.fork.command_context import Beside
 from replay.fork.command_line import given
 from replay.fork.fork import fork
+from replay.history.diff import fields_between
 from replay.log.reader import LogReader
-from replay.log.world import World, world_at
+from replay.log.state import StateAt, state_at
 from replay.output.to_plain import without_defaults
 from tests.simulation.checkers import CODEC
 from tests.support.engine import Engine
@@ -49,7 +49,7 @@ def without_ids(text: str) -> str:
     return re.sub(r"\b[0-9a-f]{12}\b", "<id>", text)
 
 
-def comparable(world: World) -> dict[str, Any]:
+def comparable(world: StateAt) -> dict[str, Any]:
     """Return all existing objects, with names instead of ids, and without times."""
     names = {state.container_id: f"<{state.name}>" for state in world.living("container")}
     names |= {state.network_id: f"<network {state.settings.name}>" for state in world.living("network")}
@@ -81,7 +81,7 @@ def test_what_fork_says_of_commands_is_what_the_engine_makes_of_them(engine: Eng
     engine.cli("commit", "-c", "LABEL alone=1", "base", "alone:v1")
     engine.cli("rm", "base")
     with LogReader(engine.data_root / "events.db", CODEC) as reader:
-        world = world_at(reader, ALL_DECIDERS, reader.head)
+        world = state_at(reader, ALL_DECIDERS, reader.head)
         time_ns = next(reader.newest_first(upto=reader.head)).time_ns
     beside = Beside(engine.data_root)
     all_asked = [asked for words in COMMANDS for asked in given(words, time_ns, beside)]
@@ -97,6 +97,6 @@ def test_what_fork_says_of_commands_is_what_the_engine_makes_of_them(engine: Eng
     assert all(without_ids(each.message) in without_ids(refused[each.request]) for each in told.refused)
 
     with LogReader(engine.data_root / "events.db", CODEC) as reader:
-        made = world_at(reader, ALL_DECIDERS, reader.head)
+        made = state_at(reader, ALL_DECIDERS, reader.head)
     differences = fields_between(comparable(world), comparable(made))
     assert [(each.path, each.before, each.after) for each in differences] == []

@@ -23,7 +23,7 @@ from engine.reactors.swarm.agent.session import Agent
 from engine.reactors.swarm.manager.manager import Manager
 from engine.reactors.swarm.node.worker import Worker
 from replay.cli.main import main as replay
-from replay.swarm.quorum import outages
+from replay.explain.swarm.quorum import outages
 from tests.simulation.lives import Cut
 from tests.simulation.swarm.clients import NOT_LINEARIZABLE, Clients
 from tests.simulation.swarm.hosts import Host

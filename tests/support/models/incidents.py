@@ -16,7 +16,8 @@ from engine.aggregates.values.container.config import ContainerConfig, HostConfi
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment
-from replay.explain.container import Story, why
+from replay.explain.container.facts import why
+from replay.explain.explanation import Explanation
 from replay.output.local_time import LocalTime
 from tests.support.memory import Memory
 
@@ -63,7 +64,7 @@ class Incident:
         self.engine_starts()
         self.wait(10)
 
-    def why(self, name: str = "web", *, after_s: float = 60) -> Story:
+    def why(self, name: str = "web", *, after_s: float = 60) -> Explanation:
         """Return the explanation, this long after the last event."""
         now = self.now + int(after_s * SECOND)
         return why(MemoryLog(self.memory.log), f"container:{self.ids[name]}", LocalTime(now, UTC))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from engine.aggregates.decider import Cause, Recorded
-from replay.log.blame import Life, PredicateError, bisect, blame, predicate
+from replay.history.blame import Life, PredicateError, bisect, blame, predicate
 from tests.support.models.counter import Added
 from tests.support.models.story import WEB
 from tests.unit.replay.conftest import Replay

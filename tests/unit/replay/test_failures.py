@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from replay.explain.failures import failures
+from replay.explain.failures.host import failures
 from tests.support.models.incidents import NETWORKS, Incident, MemoryLog
 
 NAMES = {network_id: name for name, network_id in NETWORKS.items()}

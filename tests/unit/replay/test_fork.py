@@ -10,11 +10,11 @@ import pytest
 from engine.aggregates.catalog import ALL_DECIDERS
 from replay.fork.fork import fork
 from replay.log.reader import LogReader
-from replay.log.world import World, world_at
+from replay.log.state import StateAt, state_at
 from replay.output.to_plain import plain
 from tests.simulation.checkers import CODEC
 from tests.simulation.machine import Behaviour
-from tests.simulation.test_regressions import World as Engine
+from tests.simulation.test_regressions import StateAt as Engine
 from tests.simulation.test_regressions import play
 from tests.support.models.story import JOB, LONE, WEB
 from tests.unit.replay.conftest import Replay
@@ -132,7 +132,7 @@ def test_nothing_is_written(replay: Replay) -> None:
 # -- the model --------------------------------------------------------------------------------------------------------
 
 
-def states(world: World) -> dict[str, Any]:
+def states(world: StateAt) -> dict[str, Any]:
     """Return all existing objects, without the position of the next address."""
     found = {}
     for kind in ("container", "image", "network", "volume"):
@@ -171,11 +171,11 @@ def test_the_model_of_the_host_makes_of_an_engines_requests_what_the_engine_made
     (log,) = tmp_path.glob("*/events.db")
     with LogReader(log, CODEC) as reader:
         events = list(reader.events())
-        real = states(world_at(reader, ALL_DECIDERS, reader.head))
+        real = states(state_at(reader, ALL_DECIDERS, reader.head))
         for here, there in zip(events, events[1:], strict=False):
             if (here.cause, here.time_ns) == (there.cause, there.time_ns):
                 continue  # within a transaction
-            world = world_at(reader, ALL_DECIDERS, here.position)
+            world = state_at(reader, ALL_DECIDERS, here.position)
             told = fork(world, (), time_ns=here.time_ns, rest=events[here.position :])
             assert states(world) == real, here.position
             assert not told.refused

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from replay.explain.failures import Failure
+from replay.explain.explanation import Failure
 from replay.report.model import Lane, Mark, Picture
 from replay.report.page import page
 from replay.report.serve import CLIENTS_MAX

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from engine.aggregates.decider import Recorded
 from engine.aggregates.swarm.membership import MembershipLeft, MembershipQuorumChanged
-from replay.explain.failures import Failure
+from replay.explain.explanation import Failure
 from replay.output.local_time import LocalTime, duration
 
 

@@ -10,14 +10,15 @@ from engine.aggregates.container import events as c
 from engine.aggregates.container.decide import DECIDER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event, Recorded
+from engine.clock import SECOND_NS
 from replay.log.reader import UnknownEvent
 from replay.output.people import is_person
 
-LONG_RUN_NS = 600 * 10**9
+LONG_RUN_NS = 600 * SECOND_NS
 """A container that fails after such a run is not in a restart loop."""
 
 
-RECORDED_WITHIN_NS = 10**9
+RECORDED_WITHIN_NS = SECOND_NS
 """A running engine records an end within this time."""
 
 
@@ -156,9 +157,9 @@ def asked_to_end(run: Run) -> Recorded | None:
     return found
 
 
-SOON_NS = 30 * 10**9
+SOON_NS = 30 * SECOND_NS
 """An exit within this time after a stop signal is a result of the signal."""
-AT_ONCE_NS = 2 * 10**9
+AT_ONCE_NS = 2 * SECOND_NS
 """The same for other signals."""
 
 

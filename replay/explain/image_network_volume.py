@@ -12,21 +12,20 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.image import image
 from engine.aggregates.network import network
 from engine.aggregates.values.ids import short
-from replay.explain.container import Story
-from replay.explain.host_events import Log, container_name
-from replay.explain.recent_changes import CHANGES_MAX, Change
-from replay.log.reader import LogReader, UnknownEvent
-from replay.log.world import familiar, living_at
+from replay.explain.explanation import CHANGES_MAX, Change, Explanation
+from replay.log.names import container_name
+from replay.log.reader import Log, LogReader, UnknownEvent
+from replay.log.state import familiar, living_at
+from replay.log.swarm_objects import state_of
 from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, is_person, person
-from replay.swarm.objects import state_of
 
 _STATUS = {"creating": "is being created", "ready": "exists", "removing": "is being removed"}
 MEMBERS_MAX = 8
 """A sentence names at most this many containers, and counts the others."""
 
 
-def why_network(log: Log, stream: str, times: LocalTime) -> Story:
+def why_network(log: Log, stream: str, times: LocalTime) -> Explanation:
     own = list(log.history(stream))
     state = state_of(log, network.DECIDER, own[0].key)
     name, failed = state.settings.name, state.status is network.NetworkStatus.FAILED
@@ -43,7 +42,7 @@ def why_network(log: Log, stream: str, times: LocalTime) -> Story:
     return _story(stream, name, text, failure=failed, before=_member_changes(log, own), facts=facts)
 
 
-def why_volume(log: Log, stream: str, times: LocalTime) -> Story:
+def why_volume(log: Log, stream: str, times: LocalTime) -> Explanation:
     own = list(log.history(stream))
     state = state_of(log, volume.DECIDER, own[0].key)
     if state.status is volume.VolumeStatus.ABSENT:
@@ -63,7 +62,7 @@ def why_volume(log: Log, stream: str, times: LocalTime) -> Story:
     )
 
 
-def why_image(log: LogReader, stream: str, times: LocalTime) -> Story:
+def why_image(log: LogReader, stream: str, times: LocalTime) -> Explanation:
     own = [each for each in log.history(stream) if not isinstance(each.event, UnknownEvent)]
     state = image.DECIDER.initial(own[0].key)
     names: dict[str, None] = {}
@@ -97,10 +96,10 @@ def _deleted(last: Recorded) -> str:
 def _story(
     stream: str, name: str, text: str, *, failure: bool = False, before: tuple[Change, ...],
     facts: tuple[tuple[str, str], ...],
-) -> Story:  # fmt: skip
+) -> Explanation:  # fmt: skip
     more = ("more", f"replay why --all {name}")
     text = as_sentences(text[0].upper() + text[1:] if text.startswith(("image ", "network ", "volume ")) else text)
-    return Story(
+    return Explanation(
         stream=stream, label=name, verdict=text, failure=failure, before=before, lately=True, facts=(*facts, more)
     )
 

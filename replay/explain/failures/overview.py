@@ -6,23 +6,24 @@ from collections.abc import Sequence
 from functools import partial
 
 from engine.aggregates.decider import Recorded
-from replay.explain.conditions import condition_failures
-from replay.explain.container import network_name
-from replay.explain.failures import Failure, failures
+from replay.explain.explanation import Failure
+from replay.explain.failures.conditions import condition_failures
+from replay.explain.failures.host import failures
+from replay.explain.swarm.nodes import SwarmExplainer
+from replay.explain.swarm.quorum import outages
+from replay.explain.swarm.tasks import TaskExplainer
 from replay.log.log_end import end_of
 from replay.log.log_set import Source
+from replay.log.names import network_name
 from replay.log.reader import LogReader
 from replay.output.local_time import LocalTime
-from replay.swarm.quorum import outages
-from replay.swarm.why import SwarmStories
-from replay.swarm.why_task import TaskStories
 
 
 def failures_in(reader: LogReader, sources: Sequence[Source], events: Sequence[Recorded]) -> tuple[Failure, ...]:
     """Return the failures among consecutive events of one of the logs, newest first."""
     if events and reader.is_of_cluster:
-        swarm = SwarmStories(reader, sources, LocalTime(events[-1].time_ns, yesterday=False))
-        found = (*swarm.failures(events), *TaskStories(swarm).failures(events))
+        swarm = SwarmExplainer(reader, sources, LocalTime(events[-1].time_ns, yesterday=False))
+        found = (*swarm.failures(events), *TaskExplainer(swarm).failures(events))
         return tuple(sorted(found, key=lambda failure: -failure.position))
     first, last = (events[0].position, events[-1].position) if events else (reader.head + 1, reader.head)
     own = (

@@ -14,21 +14,25 @@ import msgspec
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Recorded
-from replay.arguments import Verbs
-from replay.cli.diff import Change, compare, living_states
+from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from replay.cli import render
+from replay.cli.arguments import Commands
+from replay.cli.invocation import Invocation, UsageError
+from replay.fork import swarm
 from replay.fork.command_context import Beside
 from replay.fork.command_line import given
 from replay.fork.fork import Forked, Refused, fork
-from replay.invocation import Question
+from replay.history.diff import Change, compare, living_states
 from replay.log.moments import MomentError
-from replay.log.world import PEOPLE_KINDS, World, living_at
+from replay.log.state import PEOPLE_KINDS, StateAt, living_at
 from replay.output import event_sentences as words
-from replay.output import render
+from replay.output.tables import Table
 from replay.output.to_plain import clock_time, plain, record, with_short_ids
 
 KINDS = frozenset(PEOPLE_KINDS)
 LEDGER_FIELDS = ("cursors.",)
 """The position of the next address, which is not a relevant difference."""
+NO_QUORUM = "Too few managers would be up to elect a leader. No task would change before more are back."
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,11 +48,11 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     notes: Sequence[str]
 
 
-def add(verbs: Verbs) -> None:
+def add(commands: Commands) -> None:
     about = "the result if something else had been requested"
     examples = "fork --what-if 'rm -f web'\nfork '1h ago' --what-if 'stop db' --until now\nfork --without @412"
     examples += "\nfork --what-if 'node update --availability drain n2'\nfork --what-if 'node fail n2'"
-    verb = verbs.add("fork", about, question=_fork, examples=examples, moments=True)
+    verb = commands.add("fork", about, run=_fork, examples=examples, moments=True)
     verb.add_argument("moment", metavar="MOMENT", nargs="?", default="", help="when the request is made (default: now)")
     verb.add_argument(
         "--what-if", metavar="COMMAND", action="append", default=[],
@@ -61,20 +65,18 @@ def add(verbs: Verbs) -> None:
     verb.add_argument("--until", metavar="MOMENT", default="", help="the end of the comparison (default: now)")
 
 
-def _fork(question: Question) -> int:
-    arguments, reader = question.arguments, question.reader
+def _fork(invocation: Invocation) -> int:
+    arguments, reader = invocation.arguments, invocation.reader
     if any(words.split()[:1] in (["node"], ["service"]) for words in arguments.what_if):
-        from replay.fork.swarm import what_if  # here, because no other question needs a swarm's planners
-
-        return what_if(question.of_swarm)
-    left_out = [_event(question, text) for text in arguments.without]
+        return _fork_swarm(invocation.for_swarm)
+    left_out = [_event(invocation, text) for text in arguments.without]
     if arguments.moment or not left_out:
-        moment = question.moment(arguments.moment or "now")
-        at, time_ns = _settled(question, moment.position), moment.time_ns
+        moment = invocation.moment(arguments.moment or "now")
+        at, time_ns = _settled(invocation, moment.position), moment.time_ns
     else:
-        begun = min((_begin(question, each) for each in left_out), key=lambda each: each.position)
+        begun = min((_begin(invocation, each) for each in left_out), key=lambda each: each.position)
         at, time_ns = begun.position - 1, begun.time_ns
-    until = question.last(arguments.until)
+    until = invocation.last_position(arguments.until)
     if until < at or any(each.position <= at for each in left_out):
         raise MomentError(f"history parts at {at}: what is left out, and --until, come behind it")
     beside = Beside(reader.path.parent.resolve())
@@ -85,11 +87,42 @@ def _fork(question: Question) -> int:
     told = fork(told_world, (), time_ns=time_ns, rest=rest)
     changed = fork(changed_world, requests, time_ns=time_ns, rest=rest, without=without)
     answer = _answer(at, (told_world, told), (changed_world, changed), tuple(beside.notes))
-    question.print_json(_document(answer)) if arguments.json else _tell(question, answer, told_world, changed_world)
+    invocation.print_json(_document(answer)) if arguments.json else _tell(invocation, answer, told_world, changed_world)
     return 0
 
 
-def _answer(at: int, told: tuple[World, Forked], changed: tuple[World, Forked], notes: Sequence[str]) -> Answer:
+def _fork_swarm(invocation: Invocation) -> int:
+    arguments = invocation.arguments
+    if arguments.without or arguments.until:
+        raise UsageError("--without and --until are for the containers of one host, and not for a swarm")
+    moment = invocation.moment(arguments.moment or "now")
+    engine_state = living_at(invocation.reader, CLUSTER_DECIDERS, moment.position)
+    outcome = swarm.what_if(engine_state, moment.time_ns, arguments.what_if)
+    notes = [] if outcome.has_quorum else [NO_QUORUM]
+    if arguments.json:
+        refused = [{"wish": command_line, "message": message} for command_line, message in outcome.refusals]
+        invocation.print_json(
+            {"at": moment.position, "tasks": plain(outcome.moves), "refused": refused, "notes": notes}
+        )
+        return 0
+
+    def node_name(node_id: str) -> str:
+        return node_id and engine_state.label(f"node:{node_id}").removeprefix("node ")
+
+    refusals = [f"{command_line} would be refused: {message}" for command_line, message in outcome.refusals]
+    for line in refusals + notes:
+        invocation.out.print(f"[red]{render.escape(line)}[/]")
+    rows = tuple(
+        (move.task, move.would, node_name(move.before), node_name(move.after), move.detail) for move in outcome.moves
+    )
+    if rows:
+        render.table(invocation.out, Table(columns=("TASK", "WOULD", "FROM", "TO", "DETAIL"), rows=rows))
+    else:
+        invocation.out.print("No task would change.")
+    return 0
+
+
+def _answer(at: int, told: tuple[StateAt, Forked], changed: tuple[StateAt, Forked], notes: Sequence[str]) -> Answer:
     in_vain = {each.recorded.position for each in told[1].refused if each.recorded is not None}
     changes = compare(living_states(told[0], KINDS), living_states(changed[0], KINDS), changed[0])
     return Answer(
@@ -145,17 +178,17 @@ def _document(answer: Answer) -> dict[str, Any]:
     }
 
 
-def _tell(question: Question, answer: Answer, told: World, changed: World) -> None:
-    out = question.out
+def _tell(invocation: Invocation, answer: Answer, told: StateAt, changed: StateAt) -> None:
+    out = invocation.out
     out.print(f"[bold]History parts behind @{answer.at}.[/]")
-    for title, events, world in (
+    for title, events, engine_state in (
         ("What would have been", answer.would, changed),
         ("What would not have been", answer.would_not, told),
     ):
         if events:
             out.print(f"\n[bold]{title}[/]")
         for recorded in events:
-            told_of = (world.label(recorded.stream), words.sentence(recorded))
+            told_of = (engine_state.label(recorded.stream), words.sentence(recorded))
             label, sentence = (render.escape(with_short_ids(text)) for text in told_of)
             out.print(f"  [cyan]{label}[/]  {sentence}  [dim]{clock_time(recorded.time_ns)}[/]")
     if answer.refused:
@@ -177,26 +210,26 @@ def _tell(question: Question, answer: Answer, told: World, changed: World) -> No
 # -- moments -----------------------------------------------------------------------------------------------------------
 
 
-def _event(question: Question, text: str) -> Recorded:
-    position = question.moment(text).position
-    recorded = question.reader.event(position)
+def _event(invocation: Invocation, text: str) -> Recorded:
+    position = invocation.moment(text).position
+    recorded = invocation.reader.event(position)
     if recorded is None:
         raise MomentError(f"there is no event at {text}")
     return recorded
 
 
-def _begin(question: Question, recorded: Recorded) -> Recorded:
+def _begin(invocation: Invocation, recorded: Recorded) -> Recorded:
     """Return the first event of its request."""
-    for each in question.reader.newest_first(upto=recorded.position):
+    for each in invocation.reader.newest_first(upto=recorded.position):
         if each.cause.correlation == recorded.cause.correlation:
             recorded = each
     return recorded
 
 
-def _settled(question: Question, position: int) -> int:
+def _settled(invocation: Invocation, position: int) -> int:
     """Return the end of the transaction to which a position belongs."""
-    here = question.reader.event(position) if position else None
-    for each in question.reader.events(after=position):
+    here = invocation.reader.event(position) if position else None
+    for each in invocation.reader.events(after=position):
         if here is None or (each.cause, each.time_ns) != (here.cause, here.time_ns):
             break
         position = each.position

@@ -19,13 +19,13 @@ from engine.aggregates.values.swarm.cluster import Availability
 from engine.aggregates.values.swarm.service import Amounts
 from engine.gocompat.units import human_size
 from engine.planning.swarm.orchestration.restarts import is_in_crash_loop
-from replay.explain.container import Story, why
-from replay.explain.failures import FAILURES_MAX, Failure
+from replay.explain.container.facts import why
+from replay.explain.explanation import FAILURES_MAX, Explanation, Failure
+from replay.explain.swarm.nodes import SwarmExplainer
 from replay.log.log_end import end_of
 from replay.log.probe_output import with_probe_output
-from replay.log.world import living_at
-from replay.swarm.objects import state_of, tasks_made
-from replay.swarm.why import SwarmStories
+from replay.log.state import living_at
+from replay.log.swarm_objects import state_of, tasks_made
 
 FAILED = (Phase.FAILED, Phase.REJECTED)
 TASKS_MAX = 5
@@ -38,12 +38,12 @@ _CHANGES = {
 }
 
 
-class TaskStories:
-    def __init__(self, swarm: SwarmStories) -> None:
+class TaskExplainer:
+    def __init__(self, swarm: SwarmExplainer) -> None:
         self._swarm = swarm
         self._log, self._times = swarm.log, swarm.times
 
-    def why(self, stream: str) -> Story:
+    def why(self, stream: str) -> Explanation:
         """Explain any object of the swarm."""
         explain = {"task": self._of_task, "service": self._of_service}.get(stream.partition(":")[0])
         return explain(list(self._log.history(stream))) if explain else self._swarm.why(stream)
@@ -51,7 +51,7 @@ class TaskStories:
     def _task(self, key: str, upto: int | None = None) -> TaskState:
         return state_of(self._log, task.DECIDER, key, upto)
 
-    def _of_task(self, own: Sequence[Recorded]) -> Story:
+    def _of_task(self, own: Sequence[Recorded]) -> Explanation:
         state = self._task(own[0].key)
         former = self._task(state.origin.replaces) if state.origin.replaces else None
         later = tasks_made(self._log, state.id, after=own[0].position) if not state.is_wanted else ()
@@ -75,7 +75,7 @@ class TaskStories:
         )
         return replace(told, output=container.output if container else ())
 
-    def _container(self, state: TaskState) -> Story | None:
+    def _container(self, state: TaskState) -> Explanation | None:
         log, stream = self._swarm.own_logs.get(state.node_id), f"container:{task.container_of(state.id)}"
         if log is None or not any(log.history(stream)):
             return None
@@ -153,7 +153,7 @@ class TaskStories:
         last = [one for one in self._log.history(stream, upto=position) if type(one.event) in _CHANGES][-1]
         return self._swarm.did(last, f"{_CHANGES[type(last.event)]} {self._swarm.label(stream)}")
 
-    def _of_service(self, own: Sequence[Recorded]) -> Story:
+    def _of_service(self, own: Sequence[Recorded]) -> Explanation:
         state = state_of(self._log, service.DECIDER, own[0].key)
         change, mode = self._last_change(state.id, self._log.head), state.spec.mode
         if not state.is_present:

@@ -1,30 +1,29 @@
 """Collects the answer to `replay why CONTAINER`: the verdict, and the few facts that explain it.
 
-The sentences are written in verdicts.py, endings.py and recent_changes.py, and printed by render.py.
+The sentences are written in state_sentences.py, exit_sentences.py and recent_changes.py, and printed by render.py.
 """
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-import msgspec
-
 from engine.aggregates.container import events as c
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Recorded
-from engine.aggregates.network.network import NetworkCreateRequested
 from engine.aggregates.values.ids import short
-from replay.explain.endings import Wording
-from replay.explain.host_events import Log, host_news
-from replay.explain.recent_changes import Change, recent_changes
-from replay.explain.runs import Past, asked_to_end, past_of
-from replay.explain.start_errors import stripped
-from replay.explain.verdicts import Verdict, verdict
+from replay.explain.container.exit_sentences import Formatter
+from replay.explain.container.host_events import host_news
+from replay.explain.container.recent_changes import recent_changes
+from replay.explain.container.runs import Past, asked_to_end, past_of
+from replay.explain.container.start_error_sentences import stripped
+from replay.explain.container.state_sentences import Verdict, verdict
+from replay.explain.explanation import Explanation
 from replay.log.last_output import last_output
+from replay.log.names import network_name
 from replay.log.probe_output import with_probe_output
+from replay.log.reader import Log
 from replay.output.local_time import LocalTime, duration
 from replay.output.people import as_sentences, process_of
 
@@ -33,38 +32,15 @@ COMMAND_LENGTH_MAX = 160
 NAMING = c.ContainerCreated | c.ContainerRenamed
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """The events that resulted from one request, start-up or exit. asked_by: the first actor."""
-
-    correlation: str
-    asked_by: str
-    events: tuple[Recorded, ...]
-
-
-class Story(msgspec.Struct, frozen=True, kw_only=True):
-    """An answer. output: the container's last lines of output. before: changes shortly before, or, with lately, the
-    latest changes. facts: pairs of name and value. steps: all related events, if they were requested."""
-
-    stream: str
-    label: str
-    verdict: str
-    failure: bool = False
-    output: tuple[str, ...] = ()
-    before: tuple[Change, ...] = ()
-    lately: bool = False
-    facts: tuple[tuple[str, str], ...] = ()
-    steps: tuple[Step, ...] = ()
-
-
-def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, *, log_end: int = 0) -> Story:
-    """Explain a container. data_root: the directory with its output. log_end: see Wording."""
+def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, *, log_end: int = 0) -> Explanation:
+    """Explain a container. data_root: the directory with its output. log_end: see Formatter."""
     past = past_of(with_probe_output(log.history(stream), data_root))
     name = past.state.name or short(past.state.container_id)
 
     named = partial(network_name, log)
-    found = verdict(past, partial(host_news, log), named, Wording(name, times, log_end))
+    found = verdict(past, partial(host_news, log), named, Formatter(name, times, log_end))
     missing = log_end > 0 and data_root is not None and not (data_root / "containers").is_dir()
-    return Story(
+    return Explanation(
         stream=stream,
         label=name,
         verdict=as_sentences(found.text),
@@ -74,14 +50,6 @@ def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, 
         lately=past.state.alive,
         facts=(*(_instead_of_output(past) if missing and past.runs else ()), *_facts(past, found, times)),
     )
-
-
-def network_name(log: Log, network_id: str) -> str:
-    """Return the name that a network was created with."""
-    created = next(log.history(f"network:{network_id}"), None)
-    if created is not None and isinstance(created.event, NetworkCreateRequested):
-        return created.event.settings.name
-    return short(network_id)
 
 
 def _output(past: Past, data_root: Path | None) -> tuple[str, ...]:
@@ -121,14 +89,3 @@ def _facts(past: Past, found: Verdict, times: LocalTime) -> Iterator[tuple[str, 
         yield "name", f"{names[-1]}, before that {', '.join(reversed(names[:-1]))}"
     yield "container", f"{short(state.container_id)}, image {image or short(state.image_id)}"
     yield "more", f"replay why --all {state.name or short(state.container_id)}"
-
-
-def steps(events: Sequence[Recorded]) -> tuple[Step, ...]:
-    """Group events by the request that caused them."""
-    groups: dict[str, list[Recorded]] = {}
-    for recorded in events:
-        groups.setdefault(recorded.cause.correlation, []).append(recorded)
-    return tuple(
-        Step(correlation=correlation, asked_by=group[0].cause.actor, events=tuple(group))
-        for correlation, group in groups.items()
-    )

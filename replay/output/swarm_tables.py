@@ -11,14 +11,14 @@ from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.ids import short
 from engine.gocompat.duration import human_duration
-from replay.log.world import World
+from replay.log.state import StateAt
+from replay.output.swarm_event_sentences import image_of
 from replay.output.tables import Table
-from replay.swarm.event_sentences import image_of
 
 
-def _nodes(world: World, _now_ns: int) -> Table:
-    leader = next((state.leader for state in world.living("cluster")), "")
-    states: list[NodeState] = sorted(world.living("node"), key=lambda state: state.name)
+def _nodes(engine_state: StateAt, _now_ns: int) -> Table:
+    leader = next((state.leader for state in engine_state.living("cluster")), "")
+    states: list[NodeState] = sorted(engine_state.living("node"), key=lambda state: state.name)
     rows = tuple(
         (
             one.id,
@@ -41,21 +41,21 @@ def _managing(state: NodeState, leader: str) -> str:
     return "Leader" if state.id == leader else "Reachable"
 
 
-def _files(kind: str, world: World, now_ns: int) -> Table:
+def _files(kind: str, engine_state: StateAt, now_ns: int) -> Table:
     rows = tuple(
         (one.id, one.name, *(f"{human_duration(now_ns - at)} ago" for at in (one.created_at, one.updated_at)))
-        for one in sorted(world.living(kind), key=lambda state: state.name)
+        for one in sorted(engine_state.living(kind), key=lambda state: state.name)
     )
     return Table(columns=("ID", "NAME", "CREATED", "UPDATED"), rows=rows)
 
 
-def _services(world: World, _now_ns: int) -> Table:
-    wanted: list[TaskState] = [one for one in world.living("task") if one.is_wanted]
+def _services(engine_state: StateAt, _now_ns: int) -> Table:
+    wanted: list[TaskState] = [one for one in engine_state.living("task") if one.is_wanted]
     slots, running = (
         Counter(one.service_id for one in wanted),
         Counter(one.service_id for one in wanted if one.is_running),
     )
-    states: list[ServiceState] = sorted(world.living("service"), key=lambda state: state.name)
+    states: list[ServiceState] = sorted(engine_state.living("service"), key=lambda state: state.name)
     rows = tuple(
         (
             short(one.id),
@@ -71,11 +71,11 @@ def _services(world: World, _now_ns: int) -> Table:
     return Table(columns=("ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"), rows=rows)
 
 
-def _tasks(world: World, now_ns: int) -> Table:
+def _tasks(engine_state: StateAt, now_ns: int) -> Table:
     rows = []
-    states: list[TaskState] = world.living("task")
+    states: list[TaskState] = engine_state.living("task")
     for one in sorted(states, key=lambda one: (one.service_id, one.slot_number, one.slot, -one.serial)):
-        service, node = world.states[f"service:{one.service_id}"], world.states.get(f"node:{one.node_id}")
+        service, node = engine_state.states[f"service:{one.service_id}"], engine_state.states.get(f"node:{one.node_id}")
         name, image = f"{service.name}.{one.slot}", image_of(service.revisions[one.revision].spec)
         current = f"{one.seen.phase.value.title()} {human_duration(now_ns - one.seen_at).lower()} ago"
         where = node.name if node else one.node_id
@@ -83,7 +83,7 @@ def _tasks(world: World, now_ns: int) -> Table:
     return Table(columns=("ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR"), rows=tuple(rows))
 
 
-VIEWS: Mapping[str, tuple[tuple[str, ...], Callable[[World, int], Table]]] = {
+VIEWS: Mapping[str, tuple[tuple[str, ...], Callable[[StateAt, int], Table]]] = {
     "nodes": (("node", "cluster"), _nodes),
     "services": (("service", "task"), _services),
     "tasks": (("task", "service", "node"), _tasks),

@@ -1,7 +1,7 @@
 """Explains why a run of a container ended, in one or two sentences. The person or the cause comes first.
 
 It distinguishes a request, a lack of memory, a signal from elsewhere, a crash, and a failure of the host. The
-container's current state is described in verdicts.py.
+container's current state is described in state_sentences.py.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ import msgspec
 
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
-from replay.explain.host_events import HostNews
-from replay.explain.runs import Run, asked_to_end
-from replay.explain.start_errors import start_reason
+from engine.clock import SECOND_NS
+from replay.explain.container.host_events import HostNews
+from replay.explain.container.runs import Run, asked_to_end
+from replay.explain.container.start_error_sentences import start_reason
 from replay.output.event_sentences import exit_words, signal_name
 from replay.output.local_time import LocalTime, duration
 from replay.output.people import is_person, person
@@ -31,7 +32,7 @@ CRASHES = {
 NEAR_LIMIT = 0.9
 LIMITS = {13: "it wrote to a closed pipe or socket", 24: "its CPU time was used up", 25: "a file grew too large"}
 """Other signals that the kernel sends."""
-MEMORY_NEWS_NS = 10 * 10**9
+MEMORY_NEWS_NS = 10 * SECOND_NS
 """A lack of memory explains an end that follows within this time."""
 
 
@@ -45,7 +46,7 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
     with_host: bool = False
 
 
-class Wording(msgspec.Struct, frozen=True):
+class Formatter(msgspec.Struct, frozen=True):
     """The container's name and the reader's time, as the sentences need them. log_end: the time (ns) of the last event
     of a log that no longer grows, else 0. The present is unknown with such a log."""
 
@@ -64,21 +65,21 @@ class Wording(msgspec.Struct, frozen=True):
         return f"{past} (since {when})" if past else f"has been running{more} since {when}"
 
 
-def ending(run: Run, news: HostNews, say: Wording) -> Ending:
+def ending(run: Run, news: HostNews, formatter: Formatter) -> Ending:
     """Explain the end of a run. The run must have one."""
     if run.exited is None:
-        return _failed_start(run, news, say)
+        return _failed_start(run, news, formatter)
     exited, asked = run.exited, asked_to_end(run)
     if asked is not None and (not exited.lost or isinstance(asked.event, c.ContainerRemoveRequested)):
-        wanted = _as_asked(run, exited, asked, news, say)
+        wanted = _as_asked(run, exited, asked, news, formatter)
         if not _failed_while_stopping(run, exited, asked):
             return wanted
-        who, when = person(asked.cause.actor), say.times.at(asked.time_ns)
-        text = f"{_by_itself(run, exited, say).text} {who} had asked it to stop {when}."
+        who, when = person(asked.cause.actor), formatter.times.at(asked.time_ns)
+        text = f"{_by_itself(run, exited, formatter).text} {who} had asked it to stop {when}."
         return Ending(text=text, at=wanted.at, failure=True)
     if exited.lost:
-        return _lost(run, exited, news, say)
-    return _by_itself(run, exited, say)
+        return _lost(run, exited, news, formatter)
+    return _by_itself(run, exited, formatter)
 
 
 def _failed_while_stopping(run: Run, exited: c.ContainerExited, asked: Recorded) -> bool:
@@ -89,8 +90,8 @@ def _failed_while_stopping(run: Run, exited: c.ContainerExited, asked: Recorded)
     return starved or exited.signal in CRASHES
 
 
-def _as_asked(run: Run, exited: c.ContainerExited, asked: Recorded, news: HostNews, say: Wording) -> Ending:
-    who, when, name = person(asked.cause.actor), say.times.at(asked.time_ns), say.name
+def _as_asked(run: Run, exited: c.ContainerExited, asked: Recorded, news: HostNews, formatter: Formatter) -> Ending:
+    who, when, name = person(asked.cause.actor), formatter.times.at(asked.time_ns), formatter.name
     match asked.event:
         case c.ContainerStopRequested(shutdown=True):
             again = news.started_again
@@ -135,37 +136,39 @@ def _last_code(exited: c.ContainerExited, signal: int) -> str:
     return f" Its program ended with exit code {exit_words(exited.exit_code)}."
 
 
-def _lost(run: Run, exited: c.ContainerExited, news: HostNews, say: Wording) -> Ending:
+def _lost(run: Run, exited: c.ContainerExited, news: HostNews, formatter: Formatter) -> Ending:
     """Explain an exit that was not observed."""
-    started, name = news.started, say.name
+    started, name = news.started, formatter.name
     unknown = "Its exit code is not known."
     began_before = started is not None and run.request.position < news.started_position
     if started is not None and began_before and started.rebooted:
         if not started.crashed:
-            text = f"The host was restarted{_at(started.seen_at, say)}, and {name} ended with it."
+            text = f"The host was restarted{_at(started.seen_at, formatter)}, and {name} ended with it."
         else:
-            text = f"The host went down{_at(started.seen_at, say)} without a shutdown, and {name} with it."
+            text = f"The host went down{_at(started.seen_at, formatter)} without a shutdown, and {name} with it."
         return Ending(text=text, at=started.seen_at or exited.at, failure=True, with_host=started.crashed)
     if began_before or news.supervisor_lost is not None:
         at = news.supervisor_lost.at if news.supervisor_lost is not None else exited.at
-        text = f"{name} ended {say.times.at(at)} because the engine's supervisor process had died. {unknown}"
+        text = f"{name} ended {formatter.times.at(at)} because the engine's supervisor process had died. {unknown}"
         return Ending(text=text, at=at, failure=True, with_host=True)
-    text = f"{name} was no longer running {say.times.at(exited.at)}: the host or the engine had gone down. {unknown}"
+    text = (
+        f"{name} was no longer running {formatter.times.at(exited.at)}: the host or the engine had gone down. {unknown}"
+    )
     return Ending(text=text, at=exited.at, failure=True)
 
 
-def _at(seen_at: int, say: Wording) -> str:
-    return f" {say.times.at(seen_at)}" if seen_at else ""
+def _at(seen_at: int, formatter: Formatter) -> str:
+    return f" {formatter.times.at(seen_at)}" if seen_at else ""
 
 
-def _by_itself(run: Run, exited: c.ContainerExited, say: Wording) -> Ending:
-    name, when, code = say.name, say.times.at(run.ended_at), exited.exit_code
+def _by_itself(run: Run, exited: c.ContainerExited, formatter: Formatter) -> Ending:
+    name, when, code = formatter.name, formatter.times.at(run.ended_at), exited.exit_code
     # A shell or an init process converts the signal of its child to an exit code.
     signal = exited.signal or (code - 128 if 128 < code < 128 + 65 else 0)
     by_child = exited.signal == 0
     failure = True
     if _short_of_memory(run, exited):
-        text = _out_of_memory(run, exited, say, killed=signal == SIGKILL and not by_child)
+        text = _out_of_memory(run, exited, formatter, killed=signal == SIGKILL and not by_child)
     elif signal == SIGKILL and by_child:
         text = f"{name} failed {when}: a process inside it was killed, and its program ended with exit code 137."
     elif signal == SIGKILL and exited.signal is None:
@@ -201,8 +204,8 @@ def _short_of_memory(run: Run, exited: c.ContainerExited) -> bool:
     return exited.at - shortage.time_ns <= MEMORY_NEWS_NS
 
 
-def _out_of_memory(run: Run, exited: c.ContainerExited, say: Wording, *, killed: bool) -> str:
-    limit, when, name = run.state.host.memory, say.times.at(run.ended_at), say.name
+def _out_of_memory(run: Run, exited: c.ContainerExited, formatter: Formatter, *, killed: bool) -> str:
+    limit, when, name = run.state.host.memory, formatter.times.at(run.ended_at), formatter.name
     parent = run.state.host.cgroup_parent
     around = f"The host{f' or the cgroup {parent}' if parent else ''} ran out of memory {when}"
     if 0 < exited.memory_peak_bytes < NEAR_LIMIT * limit:
@@ -228,10 +231,10 @@ def size(amount: int) -> str:
     return f"{amount} bytes"
 
 
-def _failed_start(run: Run, news: HostNews, say: Wording) -> Ending:
+def _failed_start(run: Run, news: HostNews, formatter: Formatter) -> Ending:
     failed = run.last(c.ContainerStartFailed)
     assert failed is not None, "the run has an end"
     assert isinstance(failed.event, c.ContainerStartFailed)
     reason = start_reason(failed.event.error, failed.event.exit_code, news.port_holder, failed.event.port_program)
-    text = f"{say.name} could not be started {say.times.at(run.ended_at)}: {reason}."
+    text = f"{formatter.name} could not be started {formatter.times.at(run.ended_at)}: {reason}."
     return Ending(text=text, at=run.ended_at, failure=True)

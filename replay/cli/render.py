@@ -18,19 +18,18 @@ from rich.tree import Tree
 from engine.aggregates.decider import Recorded
 from engine.gocompat.units import human_size
 from engine.printable import printable, printable_json
-from replay.cli.diff import Change
-from replay.cli.stats import Stats
-from replay.explain.container import Story
-from replay.explain.failures import Failure
+from replay.explain.explanation import Explanation, Failure
 from replay.explain.rebuilt import Rebuilt
-from replay.log.blame import Blamed
+from replay.history.blame import Blamed
+from replay.history.diff import Change
+from replay.history.stats import Stats
 from replay.log.labels import Labeller
 from replay.output import brief, event_sentences
 from replay.output.local_time import LocalTime
 from replay.output.people import is_person, person
+from replay.output.swarm_event_sentences import with_node_names
 from replay.output.tables import Table
 from replay.output.to_plain import clock_time, with_short_ids, without_defaults
-from replay.swarm.event_sentences import with_node_names
 from replay.verify.signed_heads import Head
 
 if TYPE_CHECKING:  # it imports half of the engine, and most commands do not need it
@@ -183,7 +182,7 @@ def stats(out: Console, told: Stats) -> None:
         table(out, Table(columns=(title, "EVENTS"), rows=tuple((name, str(count)) for name, count in counts)))
 
 
-def story(out: Console, told: Story, times: LocalTime) -> None:
+def story(out: Console, told: Explanation, times: LocalTime) -> None:
     """Print the verdict, and the few lines that explain it. A terminal gets lines that end between words."""
     soft_wrap = not out.is_terminal
     out.print(f"[bold {'red' if told.failure else 'green'}]{escape(told.verdict)}[/]", soft_wrap=soft_wrap)
@@ -206,7 +205,7 @@ def story(out: Console, told: Story, times: LocalTime) -> None:
 
 
 def failures(out: Console, found: Sequence[Failure], times: LocalTime, log_end: int, since: str) -> None:
-    """Print failures, each with the time since when it lasts. log_end: see Wording. since: the requested
+    """Print failures, each with the time since when it lasts. log_end: see Formatter. since: the requested
     moment, "" for the last 24 hours."""
     if log_end:
         period = f"since {escape(since)}" if since else "in the 24 hours before that"
@@ -226,7 +225,7 @@ def requested_ends(out: Console, sentences: Sequence[str]) -> None:
         out.print(f"  {escape(sentence)}", soft_wrap=not out.is_terminal)
 
 
-def steps(out: Console, told: Story, names: Labeller) -> None:
+def steps(out: Console, told: Explanation, names: Labeller) -> None:
     """Print all events of an object, grouped by request."""
     tree = Tree(f"[bold cyan]{escape(told.label)}[/]", guide_style="dim")
     for step in told.steps:

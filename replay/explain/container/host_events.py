@@ -2,37 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import islice
-from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.container.events import ContainerCreated, ContainerRenamed
 from engine.aggregates.decider import Recorded
 from engine.aggregates.network import ports
 from engine.aggregates.system import daemon
-from engine.aggregates.system.names import NameKind, NameReserved, name_key
-from engine.aggregates.values.ids import short
-from replay.explain.start_errors import PortHolder
+from replay.explain.container.start_error_sentences import PortHolder
+from replay.log.names import container_name
+from replay.log.reader import Log
 
 LOOKED_AT = 5_000
 """The number of events that are examined before and after the end. Recovery follows directly after a start."""
-
-
-class Log(Protocol):
-    """A log file or a history in memory."""
-
-    @property
-    def head(self) -> int: ...
-
-    def history(self, stream: str, *, upto: int | None = None) -> Iterator[Recorded]: ...
-
-    def events(self, *, after: int = 0, upto: int | None = None) -> Iterator[Recorded]: ...
-
-    def newest_first(self, *, upto: int) -> Iterator[Recorded]: ...
 
 
 class HostNews(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,21 +70,3 @@ def _port_holder(log: Log, position: int, port: int) -> str:
                 if any(each.host_port == port for each in reserved):
                     return container_name(log, container_id, recorded.position)
     return ""
-
-
-def container_name(log: Log, container_id: str, position: int) -> str:
-    """Return the container's name at a position."""
-    name = short(container_id)
-    for recorded in log.history(f"container:{container_id}", upto=position):
-        if isinstance(recorded.event, ContainerCreated | ContainerRenamed):
-            name = recorded.event.name
-    return name
-
-
-def owner_of(log: Log, kind: NameKind, name: str) -> str:
-    """Return the current or latest owner of a name, or ""."""
-    owner = ""
-    for recorded in log.history(f"name:{name_key(kind, name)}"):
-        if isinstance(recorded.event, NameReserved):
-            owner = recorded.event.owner
-    return owner

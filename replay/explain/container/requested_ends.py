@@ -9,9 +9,10 @@ from collections.abc import Iterable
 
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
-from replay.explain.endings import Wording, ending
-from replay.explain.host_events import Log, host_news
-from replay.explain.runs import asked_to_end, past_of
+from replay.explain.container.exit_sentences import Formatter, ending
+from replay.explain.container.host_events import host_news
+from replay.explain.container.runs import asked_to_end, past_of
+from replay.log.reader import Log
 from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, is_person
 
@@ -38,7 +39,7 @@ def requested_ends(log: Log, events: Iterable[Recorded], times: LocalTime) -> tu
             continue  # Another container has taken its place.
         run = past.runs[-1]
         if run.end is not None and asked_to_end(run) is not None:
-            ended = ending(run, host_news(log, run.end.position), Wording(past.state.name, times))
+            ended = ending(run, host_news(log, run.end.position), Formatter(past.state.name, times))
             if not ended.failure:
                 found.insert(0, as_sentences(ended.text))
         if len(found) == ENDS_MAX:

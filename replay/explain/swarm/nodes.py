@@ -14,21 +14,19 @@ from engine.aggregates.swarm import cluster, membership, node
 from engine.aggregates.swarm.catalog import CLUSTER_VOLUME
 from engine.aggregates.system import daemon
 from engine.aggregates.values.swarm.cluster import Role
-from replay.explain.container import Story
-from replay.explain.failures import FAILURES_MAX, Failure
-from replay.explain.recent_changes import Change
+from engine.clock import SECOND_NS
+from replay.explain.explanation import FAILURES_MAX, Change, Explanation, Failure
+from replay.explain.swarm.quorum import outages
 from replay.log.labels import Labels
 from replay.log.log_set import Source
 from replay.log.reader import LogReader
-from replay.log.world import living_at
+from replay.log.state import living_at
+from replay.log.swarm_objects import state_of, swarm_stream
 from replay.output import event_sentences
 from replay.output.brief import is_notable
 from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, is_person, person
-from replay.output.to_plain import SECOND_NS
-from replay.swarm.event_sentences import with_node_names
-from replay.swarm.objects import state_of, swarm_stream
-from replay.swarm.quorum import outages
+from replay.output.swarm_event_sentences import with_node_names
 
 LATELY_MAX = 6
 TROUBLES_MAX = 5
@@ -40,7 +38,7 @@ RECONNECT_NS = 2 * SECOND_NS
 UNEXPLAINED = "its engine went on running. It may have been cut off or frozen; the logs do not show the cause"
 
 
-class SwarmStories:
+class SwarmExplainer:
     """log: the swarm's. sources: all logs of the question."""
 
     def __init__(self, log: LogReader, sources: Sequence[Source], times: LocalTime) -> None:
@@ -48,7 +46,7 @@ class SwarmStories:
         self.own_logs = {source.node_id: source.reader for source in sources if source.node_id}
         self.label = Labels(log).label
 
-    def why(self, stream: str) -> Story:
+    def why(self, stream: str) -> Explanation:
         own = list(self.log.history(stream))
         match own[0].kind:
             case "cluster":
@@ -58,10 +56,10 @@ class SwarmStories:
             case _:
                 return self._of_thing(own)
 
-    def story(self, own: Sequence[Recorded], text: str, *facts: tuple[str, str], failure: bool = False) -> Story:
+    def story(self, own: Sequence[Recorded], text: str, *facts: tuple[str, str], failure: bool = False) -> Explanation:
         """Return a verdict with the latest events of its object."""
         lately = [one for one in own if is_notable(one)][-LATELY_MAX:]
-        return Story(
+        return Explanation(
             stream=own[0].stream,
             label=self.label(own[0].stream),
             verdict=self.readable(text),
@@ -78,7 +76,7 @@ class SwarmStories:
         """`carol removed it at 03:12:04 CET`."""
         return f"{person(recorded.cause.actor)} {what} {self.times.at(recorded.time_ns)}"
 
-    def _of_thing(self, own: Sequence[Recorded]) -> Story:
+    def _of_thing(self, own: Sequence[Recorded]) -> Explanation:
         label = self.label(own[0].stream)
         if own[-1].event.NAME.endswith(".removed"):
             return self.story(own, f"{self.did(own[-1], f'removed {label}')}.")
@@ -86,7 +84,7 @@ class SwarmStories:
             return self.story(own, f"{label} waits for its plugin, which has failed: {trouble}.", failure=True)
         return self.story(own, f"{label} is there: {self.did(own[0], 'created it')}.")
 
-    def _of_swarm(self, own: Sequence[Recorded]) -> Story:
+    def _of_swarm(self, own: Sequence[Recorded]) -> Explanation:
         state = state_of(self.log, cluster.DECIDER, own[0].key)
         led = next((one for one in reversed(own) if isinstance(one.event, cluster.ClusterLed)), own[0])
         managers = [state_of(self.log, node.DECIDER, key) for key in sorted(state.managers)]
@@ -132,7 +130,7 @@ class SwarmStories:
             return f"It took over from node {former}, which was demoted.", False
         return f"It was elected when node {former} no longer answered.{self.own_account(former, led.time_ns)}", True
 
-    def _of_node(self, own: Sequence[Recorded]) -> Story:
+    def _of_node(self, own: Sequence[Recorded]) -> Explanation:
         state = state_of(self.log, node.DECIDER, own[0].key)
         downs = [one for one in own if isinstance(one.event, node.NodeWentDown)]
         leads = state_of(self.log, cluster.DECIDER, swarm_stream(self.log).partition(":")[2]).leader == state.id

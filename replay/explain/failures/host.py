@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from operator import attrgetter
 
-import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.container import events as c
@@ -17,31 +16,21 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.image import transfer
 from engine.aggregates.system import daemon
 from engine.gocompat.units import human_size
-from replay.explain.endings import Wording
-from replay.explain.host_events import Log, news_among
+from replay.explain.container.exit_sentences import Formatter
+from replay.explain.container.host_events import news_among
+from replay.explain.container.runs import LONG_RUN_NS, Past, Run, asked_to_end, past_of
+from replay.explain.container.state_sentences import Verdict, earlier_restarts, verdict
+from replay.explain.explanation import FAILURES_MAX, Failure
 from replay.explain.refusals import KINDS, refused
-from replay.explain.runs import LONG_RUN_NS, Past, Run, asked_to_end, past_of
-from replay.explain.verdicts import Verdict, earlier_restarts, verdict
-from replay.log.reader import LogReader
+from replay.log.reader import Log, LogReader
 from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, person
 from replay.output.to_plain import with_short_ids
 
-FAILURES_MAX = 50
-"""The newest failures are reported."""
 REFUSALS_MAX = 10
 """Refused clients must not push the failures of containers out of the list."""
 NAMES_MAX = 8
 _TROUBLES = c.ContainerExited | c.ContainerStartFailed | c.ContainerHealthReported | c.ContainerOutOfMemory
-
-
-class Failure(msgspec.Struct, frozen=True, kw_only=True):
-    """position: of the event that shows it. since_ms: the time of the first failure of a restart loop, else time_ms."""
-
-    position: int
-    time_ms: float
-    since_ms: float
-    text: str
 
 
 def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
@@ -62,7 +51,7 @@ def failures(
     log: Log, events: Sequence[Recorded], network_name: Callable[[str], str], *, log_end: int = 0
 ) -> tuple[Failure, ...]:
     """Return the failures among consecutive events, newest first. log: also has the events before them. log_end: see
-    Wording."""
+    Formatter."""
     if not events:
         return ()
     first, last = events[0].position, events[-1].position
@@ -76,14 +65,14 @@ def failures(
         if len(found) >= FAILURES_MAX and streams[stream] < sorted(found)[-FAILURES_MAX]:
             break
         for past in _chapters(list(log.history(stream, upto=last)), first):
-            say = Wording(past.state.name, LocalTime(past.own[-1].time_ns, yesterday=False), log_end)
-            told = verdict(past, news, network_name, say)
+            formatter = Formatter(past.state.name, LocalTime(past.own[-1].time_ns, yesterday=False), log_end)
+            told = verdict(past, news, network_name, formatter)
             cause = max((position for position in host if position < told.position), default=0)
             if told.with_host and cause:
-                taken_along.setdefault(cause, []).append(say.name)
+                taken_along.setdefault(cause, []).append(formatter.name)
             elif told.failure and told.position >= first:
                 since = _first_failure(past, told)
-                first_one = f" Its first failure was {say.times.at(since)}." if since else ""
+                first_one = f" Its first failure was {formatter.times.at(since)}." if since else ""
                 text = as_sentences(told.text) + first_one
                 since_ms = (since or told.at) / 1e6
                 time_ms = told.at / 1e6

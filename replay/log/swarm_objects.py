@@ -11,9 +11,9 @@ from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
 from engine.aggregates.swarm.service import ServiceCreated
 from engine.aggregates.system.names import NameKind
 from engine.aggregates.values.ids import short
-from replay.explain.host_events import Log, owner_of
-from replay.log.reader import LogReader, UnknownEvent
-from replay.log.world import NotFoundError, names_of
+from replay.log.names import owner_of
+from replay.log.reader import Log, LogReader, UnknownEvent
+from replay.log.state import AmbiguousNameError, NotFoundError, UnknownNameError, names_of
 
 KINDS = ("service", "node", "secret", "config", "swarm_network", "cluster_volume", "task")
 _LEDGERS = {
@@ -74,12 +74,12 @@ def find(log: LogReader, word: str) -> str:
     found = found or sorted(log.streams(*(f"{kind}:{name}" for kind in kinds)))
     if not found and (stack := log.streams(f"name:service/{word.lower()}_")):
         services = ", ".join(sorted(stream.partition("/")[2] for stream in stack))
-        raise NotFoundError(f"{word!r} is a stack; name one of its services: {services}")
+        raise AmbiguousNameError(f"{word!r} is a stack; name one of its services: {services}")
     if not found:
-        raise NotFoundError(f"the log has nothing that is called {word!r}")
+        raise UnknownNameError(word)
     if found[1:]:
         some = ", ".join(f"{kind} {short(key)}" for kind, _, key in (one.partition(":") for one in found[:SHOWN_MAX]))
-        raise NotFoundError(f"{word!r} may mean {len(found)} objects; name one by its id: {some}")
+        raise AmbiguousNameError(f"{word!r} may mean {len(found)} objects; name one by its id: {some}")
     return found[0]
 
 

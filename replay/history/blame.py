@@ -14,7 +14,7 @@ import msgspec
 from engine.aggregates.decider import Decider, Recorded
 from engine.gocompat import regexp
 from engine.gocompat.regexp_limits import compiled
-from replay.cli.diff import fields_between
+from replay.history.diff import fields_between
 from replay.log.reader import UnknownEvent
 from replay.output.people import is_person
 from replay.output.to_plain import plain

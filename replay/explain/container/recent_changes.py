@@ -10,8 +10,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-import msgspec
-
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
 from engine.aggregates.container.state import ContainerState
@@ -19,32 +17,25 @@ from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.system import daemon
 from engine.aggregates.system.names import NameKind, NameReserved, name_key
 from engine.aggregates.values.container.config import Resources
-from replay.explain.endings import size
-from replay.explain.host_events import Log
-from replay.explain.runs import RECORDED_WITHIN_NS, Past, asked_to_end, past_of
-from replay.explain.verdicts import Verdict
+from engine.clock import SECOND_NS
+from replay.explain.container.exit_sentences import size
+from replay.explain.container.runs import RECORDED_WITHIN_NS, Past, asked_to_end, past_of
+from replay.explain.container.state_sentences import Verdict
+from replay.explain.explanation import CHANGES_MAX, Change
+from replay.log.reader import Log
 from replay.output.event_sentences import exit_words
 from replay.output.people import is_person, person
 
-SHORTLY_NS = 600 * 10**9
+SHORTLY_NS = 600 * SECOND_NS
 EVENTS_MAX = 20_000
 """The number of events that are examined, backwards from the moment."""
-REPLACED_NS = 86_400 * 10**9
+REPLACED_NS = 86_400 * SECOND_NS
 """A container is compared with its predecessor if it was created within this time before the event."""
-CHANGES_MAX = 4
 NEIGHBOURS_MAX = 20
 
 
 Names = Callable[[str], str]
 """Returns the name of a network id."""
-
-
-class Change(msgspec.Struct, frozen=True):
-    """weight: its importance; 0 is the highest."""
-
-    time_ns: int
-    text: str
-    weight: int = 1
 
 
 def recent_changes(log: Log, past: Past, about: Verdict, network_name: Names) -> tuple[Change, ...]:

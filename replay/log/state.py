@@ -55,10 +55,21 @@ SINGLE = {
 
 
 class NotFoundError(LookupError):
-    """The word matches no object, or more than one."""
+    """What the user asked for is not in the log."""
 
 
-class World:
+class UnknownNameError(NotFoundError):
+    """A name or id matches no object."""
+
+    def __init__(self, reference: str) -> None:
+        super().__init__(f"the log has nothing that is called {reference!r}")
+
+
+class AmbiguousNameError(NotFoundError):
+    """A name or id matches several objects."""
+
+
+class StateAt:
     """States by stream, including ended ones, with every name that each ever had."""
 
     def __init__(self, deciders: Mapping[str, Decider[Any]], *, tolerant: bool = False) -> None:
@@ -70,7 +81,7 @@ class World:
         self.skipped: list[Recorded] = []
         """Events that are not in the states: unknown to this version, or, if tolerant, impossible at their position."""
 
-    def advance(self, events: Iterable[Recorded]) -> World:
+    def advance(self, events: Iterable[Recorded]) -> StateAt:
         """Fold further events. Raises LogError if one does not match the earlier ones."""
         for recorded in events:
             self.position = recorded.position
@@ -138,29 +149,31 @@ class World:
         if len(begun) == 1:
             return begun[0]
         if not begun:
-            raise NotFoundError(f"the log has nothing that is called {word!r}")
+            raise UnknownNameError(word)
         some = ", ".join(self.label(stream) for stream in begun[:4])
-        raise NotFoundError(f"{word!r} is the beginning of {len(begun)} ids: {some}{', ...' if begun[4:] else ''}")
+        raise AmbiguousNameError(f"{word!r} is the beginning of {len(begun)} ids: {some}{', ...' if begun[4:] else ''}")
 
 
-def world_at(reader: LogReader, deciders: Iterable[Decider[Any]], position: int, *, tolerant: bool = False) -> World:
+def state_at(reader: LogReader, deciders: Iterable[Decider[Any]], position: int, *, tolerant: bool = False) -> StateAt:
     """Fold everything up to and including a position. tolerant: for names only; events that cannot be folded are
     skipped."""
-    world = World({decider.name: decider for decider in deciders}, tolerant=tolerant)
-    return world.advance(reader.events(upto=position))
+    engine_state = StateAt({decider.name: decider for decider in deciders}, tolerant=tolerant)
+    return engine_state.advance(reader.events(upto=position))
 
 
-def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int) -> World:
-    """Like `world_at`, but only with these aggregates, and with objects that existed then (or ended after the last
+def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int) -> StateAt:
+    """Like `state_at`, but only with these aggregates, and with objects that existed then (or ended after the last
     state snapshot before), so that earlier events need not be folded. Names are those at that moment."""
     # Snapshots have only the aggregates of their own kind of log. Asking for another one would fold the whole archive.
     own = CLUSTER_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
     living = states.living_at(reader.archive, [each for each in deciders if each in own], position)
-    world = World({decider.name: decider for decider in deciders})
-    world.states = living.states
-    world.names = {stream: dict.fromkeys(world.names_now(state)) for stream, state in living.states.items()}
-    world.position = living.position
-    return world.advance(reader.events(after=living.position, upto=position, kinds=world.deciders))
+    engine_state = StateAt({decider.name: decider for decider in deciders})
+    engine_state.states = living.states
+    engine_state.names = {
+        stream: dict.fromkeys(engine_state.names_now(state)) for stream, state in living.states.items()
+    }
+    engine_state.position = living.position
+    return engine_state.advance(reader.events(after=living.position, upto=position, kinds=engine_state.deciders))
 
 
 def names_of(state: Any) -> tuple[str, ...]:

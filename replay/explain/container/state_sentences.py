@@ -1,7 +1,7 @@
 """Answers why a container is in its current state, in a few sentences. The person or the cause comes first.
 Pure.
 
-How a run ended is explained in endings.py.
+How a run ended is explained in exit_sentences.py.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ import msgspec
 from engine.aggregates.container import events as c
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Recorded
-from replay.explain.endings import Ending, Wording, ending, size
-from replay.explain.host_events import HostNews
-from replay.explain.runs import Past, Run, asked_to_end, disconnections, unhealthy_since
+from replay.explain.container.exit_sentences import Ending, Formatter, ending, size
+from replay.explain.container.host_events import HostNews
+from replay.explain.container.runs import Past, Run, asked_to_end, disconnections, unhealthy_since
 from replay.output.event_sentences import exit_words
 from replay.output.local_time import duration
 from replay.output.people import is_person, person
@@ -35,25 +35,26 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     with_host: bool = False
 
 
-def verdict(past: Past, news: News, network_name: Callable[[str], str], say: Wording) -> Verdict:
+def verdict(past: Past, news: News, network_name: Callable[[str], str], formatter: Formatter) -> Verdict:
     """Explain the state of a container with at least one event."""
     created = past.own[0]
     if not past.runs:
-        by = f"{person(created.cause.actor)} created {say.name} {say.times.at(created.time_ns)}; it was never started."
-        return Verdict(text=by + _removal(past, created, say), at=created.time_ns, position=created.position)
+        when = formatter.times.at(created.time_ns)
+        by = f"{person(created.cause.actor)} created {formatter.name} {when}; it was never started."
+        return Verdict(text=by + _removal(past, created, formatter), at=created.time_ns, position=created.position)
     run, state = past.runs[-1], past.state
     if run.end is None and state.starting:
-        text = f"{say.name} {say.now('is being started', 'was being started')}"
-        text += f" (since {say.times.since(run.request.time_ns)})."
+        text = f"{formatter.name} {formatter.now('is being started', 'was being started')}"
+        text += f" (since {formatter.times.since(run.request.time_ns)})."
         return Verdict(text=text, at=run.request.time_ns, position=run.request.position)
     if run.end is None:
-        return _running(past, run, news, network_name, say)
-    ended = ending(run, news(run.end.position), say)
-    text = ended.text + _restarts(past, ended, say) + _removal(past, run.end, say)
+        return _running(past, run, news, network_name, formatter)
+    ended = ending(run, news(run.end.position), formatter)
+    text = ended.text + _restarts(past, ended, formatter) + _removal(past, run.end, formatter)
     stop = _stop_while_waiting(run)
     if stop is not None:
-        who, when = person(stop.cause.actor), say.times.at(stop.time_ns)
-        text = f"{who} stopped {say.name} {when} while it waited to be started again. Before, {_lowered(text)}"
+        who, when = person(stop.cause.actor), formatter.times.at(stop.time_ns)
+        text = f"{who} stopped {formatter.name} {when} while it waited to be started again. Before, {_lowered(text)}"
     return Verdict(text=text, at=ended.at, position=run.end.position, failure=ended.failure, with_host=ended.with_host)
 
 
@@ -69,14 +70,14 @@ def _stop_while_waiting(run: Run) -> Recorded | None:
     return next((one for one in after if isinstance(one.event, stops) and is_person(one.cause.actor)), None)
 
 
-def _restarts(past: Past, ended: Ending, say: Wording) -> str:
+def _restarts(past: Past, ended: Ending, formatter: Formatter) -> str:
     """Describe the reaction of the restart policy."""
     waiting = past.state.status is Status.RESTARTING
     restarts = past.restarts if waiting else earlier_restarts(past)
     policy = past.state.host.restart_policy
     if waiting:
         told = f" {_restart_summary(restarts[:-1])}" if len(restarts) > 1 else ""  # the last is yet to come
-        return f"{told} Its restart policy {say.now('will start it again', 'was about to start it again')}."
+        return f"{told} Its restart policy {formatter.now('will start it again', 'was about to start it again')}."
     if not ended.failure or not restarts:
         return ""
     gave_up = policy.name == "on-failure" and 0 < policy.maximum_retry_count <= past.state.restart_count
@@ -104,48 +105,53 @@ def _restart_summary(restarts: tuple[Run, ...]) -> str:
     return f"It was restarted {times}{', each time' + how if how else ''}."
 
 
-def _removal(past: Past, end: Recorded, say: Wording) -> str:
+def _removal(past: Past, end: Recorded, formatter: Formatter) -> str:
     """Name the person who removed the container after its end."""
     for recorded in past.own:
         event = recorded.event
         if recorded.position > end.position and isinstance(event, c.ContainerRemoveRequested) and not event.auto:
-            return f" {person(recorded.cause.actor)} removed it {say.times.at(recorded.time_ns)}."
+            return f" {person(recorded.cause.actor)} removed it {formatter.times.at(recorded.time_ns)}."
     return ""
 
 
-def _running(past: Past, run: Run, news: News, network_name: Callable[[str], str], say: Wording) -> Verdict:
+def _running(past: Past, run: Run, news: News, network_name: Callable[[str], str], formatter: Formatter) -> Verdict:
     """Describe problems of a running container, or else how it was started."""
-    state, name = past.state, say.name
+    state, name = past.state, formatter.name
     overdue = run.last(c.ContainerKillOverdue)
     if overdue is not None:
-        text = f"{name} was killed, but {say.now('cannot end', 'could not end')}: {state.unkillable}. "
+        text = f"{name} was killed, but {formatter.now('cannot end', 'could not end')}: {state.unkillable}. "
         text += "This is usually a network share or a disk that does not answer; it ends as soon as that call returns."
         return Verdict(text=text, at=overdue.time_ns, position=overdue.position, failure=True)
     paused = run.last(c.ContainerPauseRequested)
     if state.status in (Status.PAUSED, Status.PAUSING) and paused is not None:
-        text = f"{person(paused.cause.actor)} paused {name} {say.times.at(paused.time_ns)}: "
-        text += f"its processes {say.now('are frozen', 'were frozen')}."
+        text = f"{person(paused.cause.actor)} paused {name} {formatter.times.at(paused.time_ns)}: "
+        text += f"its processes {formatter.now('are frozen', 'were frozen')}."
         return Verdict(text=text, at=paused.time_ns, position=paused.position)
     troubles: list[tuple[Recorded, str]] = []
     for left in disconnections(run):
         assert isinstance(left.event, c.ContainerDisconnectRequested | c.ContainerDisconnected)
         network = network_name(left.event.network_id)
         troubles.append(
-            (left, f"{person(left.cause.actor)} disconnected it from network {network} {say.times.at(left.time_ns)}")
+            (
+                left,
+                f"{person(left.cause.actor)} disconnected it from network {network} {formatter.times.at(left.time_ns)}",
+            )
         )
     sick = unhealthy_since(run)
     if sick is not None:
-        has = "had" if say.log_end else "has"
-        troubles.append((sick, f"it {has} been unhealthy since {say.times.since(sick.time_ns)}: {checks(run)}"))
+        has = "had" if formatter.log_end else "has"
+        troubles.append((sick, f"it {has} been unhealthy since {formatter.times.since(sick.time_ns)}: {checks(run)}"))
     shortage = run.last(c.ContainerOutOfMemory)
     if shortage is not None:
-        troubles.append((shortage, f"the kernel killed {_killed(run)} {say.times.at(shortage.time_ns)}"))
+        troubles.append((shortage, f"the kernel killed {_killed(run)} {formatter.times.at(shortage.time_ns)}"))
     if troubles:
         troubles.sort(key=lambda each: each[0].position)
         first = troubles[0][0]
-        text = f"{name} {say.now('is running', 'was running')}, but {'; then '.join(told for _, told in troubles)}."
+        text = (
+            f"{name} {formatter.now('is running', 'was running')}, but {'; then '.join(told for _, told in troubles)}."
+        )
         return Verdict(text=text, at=first.time_ns, position=first.position, failure=bool(sick or shortage))
-    return _how_started(past, run, news, say)
+    return _how_started(past, run, news, formatter)
 
 
 def _killed(run: Run) -> str:
@@ -170,28 +176,28 @@ def checks(run: Run) -> str:
     return f"{count} health checks in a row failed, {last}" if count > 1 else f"its health check failed, {last}"
 
 
-def _how_started(past: Past, run: Run, news: News, say: Wording) -> Verdict:
+def _how_started(past: Past, run: Run, news: News, formatter: Formatter) -> Verdict:
     """Describe how a running container was started."""
-    request, name = run.request, say.name
+    request, name = run.request, formatter.name
     since = (run.last(c.ContainerStarted) or request).time_ns
     before = past.runs[-2] if len(past.runs) > 1 else None
     if is_person(request.cause.actor) or before is None or before.end is None:
         verb = (
             "restarted" if isinstance(request.event, c.ContainerStartRequested) and request.event.restart else "started"
         )
-        text = f"{name} {say.running(since)}; {person(request.cause.actor)} {verb} it."
+        text = f"{name} {formatter.running(since)}; {person(request.cause.actor)} {verb} it."
         if before is not None and before.end is not None:
-            text += f" Before, {_lowered(ending(before, news(before.end.position), say).text)}"
+            text += f" Before, {_lowered(ending(before, news(before.end.position), formatter).text)}"
         return Verdict(text=text, at=request.time_ns, position=request.position)
-    ended = ending(before, news(before.end.position), say)
+    ended = ending(before, news(before.end.position), formatter)
     asked = asked_to_end(before)
     if asked is not None and isinstance(asked.event, c.ContainerStopRequested) and asked.event.restart:
-        text = f"{ended.text} It {say.running(since, again=True)}."
+        text = f"{ended.text} It {formatter.running(since, again=True)}."
     else:
         restarts = past.restarts
         again = f" {_restart_summary(restarts)}" if len(restarts) > 1 else ""
         by = "Its restart policy" if before.restart is not None else "The engine"
-        text = f"{ended.text}{again} {by} started it again, and it {say.running(since)}."
+        text = f"{ended.text}{again} {by} started it again, and it {formatter.running(since)}."
     return Verdict(
         text=text, at=ended.at, position=before.end.position, failure=ended.failure, with_host=ended.with_host
     )

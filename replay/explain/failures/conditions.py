@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from engine.aggregates.decider import Recorded
 from engine.aggregates.system.conditions import HOST, ConditionCleared, ConditionRaised
-from replay.explain.failures import Failure
+from replay.explain.explanation import Failure
 from replay.log.reader import LogReader
 from replay.output.local_time import LocalTime
 

@@ -1,0 +1,1 @@
+"""Explains a container: its state, how its runs ended, and what changed shortly before."""

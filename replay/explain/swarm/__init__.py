@@ -1,0 +1,1 @@
+"""Explains a swarm: its leader, nodes, services and tasks."""

@@ -1,0 +1,1 @@
+"""Queries over the history of objects: timelines, differences, blame and statistics."""

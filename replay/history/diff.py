@@ -1,0 +1,75 @@
+"""`replay diff A B`: the changes of all objects between two moments. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from replay.log.state import StateAt
+from replay.output.to_plain import plain
+
+
+class FieldChange(msgspec.Struct, frozen=True, kw_only=True):
+    """One place in a state: `endpoints.0.ipv4_address`, before and after (None: missing)."""
+
+    path: str
+    before: Any
+    after: Any
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """The change of one object. kind: `added`, `removed` or `changed`."""
+
+    kind: str
+    stream: str
+    label: str
+    fields: tuple[FieldChange, ...] = ()
+
+
+def living_states(engine_state: StateAt, kinds: frozenset[str] | None) -> dict[str, Any]:
+    """Return plain states of existing objects, by stream; call it before the world advances."""
+    return {
+        stream: plain(state)
+        for stream, state in engine_state.states.items()
+        if not engine_state.ended(stream) and (kinds is None or stream.partition(":")[0] in kinds)
+    }
+
+
+def between(before: StateAt, after: StateAt) -> list[Change]:
+    """Return the changes from one world to a later one, which learns the names of the earlier one."""
+    after.names = {**before.names, **after.names}
+    return compare(living_states(before, None), living_states(after, None), after)
+
+
+def compare(before: dict[str, Any], after: dict[str, Any], engine_state: StateAt) -> list[Change]:
+    """`world` is only used for names."""
+    changes = []
+    for stream in sorted(before.keys() | after.keys()):
+        label = engine_state.label(stream)
+        if stream not in before:
+            changes.append(Change(kind="added", stream=stream, label=label))
+        elif stream not in after:
+            changes.append(Change(kind="removed", stream=stream, label=label))
+        elif fields := tuple(fields_between(before[stream], after[stream])):
+            changes.append(Change(kind="changed", stream=stream, label=label, fields=fields))
+    return changes
+
+
+def fields_between(before: dict[str, Any], after: dict[str, Any]) -> Iterator[FieldChange]:
+    """Yield the smallest places in which two plain states differ."""
+    return _fields("", before, after)
+
+
+def _fields(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
+    if before == after:
+        return
+    if isinstance(before, dict) and isinstance(after, dict):
+        for key in sorted(before.keys() | after.keys()):
+            yield from _fields(f"{path}.{key}" if path else key, before.get(key), after.get(key))
+    elif isinstance(before, list) and isinstance(after, list) and len(before) == len(after):
+        for index, (old, new) in enumerate(zip(before, after, strict=True)):
+            yield from _fields(f"{path}.{index}", old, new)
+    else:
+        yield FieldChange(path=path, before=before, after=after)

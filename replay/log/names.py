@@ -1,0 +1,35 @@
+"""Looks up the name of one object, or the owner of one name, without reading the whole log."""
+
+from __future__ import annotations
+
+from engine.aggregates.container.events import ContainerCreated, ContainerRenamed
+from engine.aggregates.network.network import NetworkCreateRequested
+from engine.aggregates.system.names import NameKind, NameReserved, name_key
+from engine.aggregates.values.ids import short
+from replay.log.reader import Log
+
+
+def container_name(log: Log, container_id: str, position: int) -> str:
+    """Return the container's name at a position."""
+    name = short(container_id)
+    for recorded in log.history(f"container:{container_id}", upto=position):
+        if isinstance(recorded.event, ContainerCreated | ContainerRenamed):
+            name = recorded.event.name
+    return name
+
+
+def network_name(log: Log, network_id: str) -> str:
+    """Return the name that a network was created with."""
+    created = next(log.history(f"network:{network_id}"), None)
+    if created is not None and isinstance(created.event, NetworkCreateRequested):
+        return created.event.settings.name
+    return short(network_id)
+
+
+def owner_of(log: Log, kind: NameKind, name: str) -> str:
+    """Return the current or latest owner of a name, or ""."""
+    owner = ""
+    for recorded in log.history(f"name:{name_key(kind, name)}"):
+        if isinstance(recorded.event, NameReserved):
+            owner = recorded.event.owner
+    return owner

@@ -1,0 +1,26 @@
+"""Describes a refused request: what was attempted, and why it failed."""
+
+from __future__ import annotations
+
+from engine.aggregates.system.refusal import CREATE_CONTAINER, Refusal
+from engine.gocompat import regexp
+from replay.output.to_plain import with_short_ids
+
+_NAME_TAKEN = regexp.compile(r'Conflict\. The container name .* by container "([0-9a-f]{12})')
+NO_IMAGE = "No such image"
+
+
+def attempt(refusal: Refusal) -> str:
+    """Return `could not create web` or `was denied container.stop of web`."""
+    if refusal.action == CREATE_CONTAINER and not refusal.denied:
+        return f"could not create {refusal.subject or f'a container from {refusal.image}'}"
+    return f"was denied {refusal.action}" + (f" of {with_short_ids(refusal.subject)}" if refusal.subject else "")
+
+
+def reason(refusal: Refusal) -> str:
+    """Return the message, with plain words for the most common ones."""
+    if taken := _NAME_TAKEN.match(refusal.message):
+        return f"container {taken[1]} has that name"
+    if refusal.message.startswith(NO_IMAGE):
+        return f"the image {refusal.image} is not on the host"
+    return with_short_ids(refusal.message).removeprefix("authorization denied: ").rstrip(".")

@@ -1,1 +1,0 @@
-"""Questions about a swarm's log: its objects, their sentences, tables, failures and causes."""
