@@ -16,7 +16,7 @@ from engine.clock import SystemClock
 from engine.eventlog.codec import LogError
 from engine.printable import printable
 from engine.version import ENGINE_VERSION
-from replay.cli import at, blame, completion, diff, export, fork, integrity, log, report, show, stats, why
+from replay.cli import at, blame, completion, diff, export, fork, integrity, log, report, show, sql, stats, why
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
 from replay.fork.options import WhatIfError
@@ -25,6 +25,7 @@ from replay.log import log_set
 from replay.log.find_log import find_log
 from replay.log.moments import MomentError
 from replay.log.state import NotFoundError
+from replay.sql.database import SqlError
 from replay.verify.signed_heads import HeadError
 
 EXAMPLES = """\
@@ -36,7 +37,7 @@ examples:
   replay report                   a page for the browser
 
 `replay VERB --help` has more."""
-SINGLE_LOG_COMMANDS = frozenset({"backup", "export", "fork", "head", "stats"})
+SINGLE_LOG_COMMANDS = frozenset({"backup", "export", "fork", "head", "sql", "stats"})
 
 NOT_FOUND = 1
 INVALID = 2
@@ -59,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except NotFoundError as error:
         _warn(str(error))
         return NOT_FOUND
-    except (UsageError, MomentError, PredicateError, WhatIfError, HeadError, LogError, OSError) as error:
+    except (UsageError, MomentError, PredicateError, WhatIfError, HeadError, SqlError, LogError, OSError) as error:
         _warn(str(error))
         return INVALID
 
@@ -110,7 +111,7 @@ def parser() -> argparse.ArgumentParser:
     )
     root.add_argument("--version", action="version", version=f"Ishmael version {ENGINE_VERSION}")
     commands = Commands(root.add_subparsers(required=True, metavar="VERB", dest="command"), _common_options("log"))
-    for module in (why, log, at, diff, report, export, completion, show, blame, fork, integrity, stats):
+    for module in (why, log, at, diff, report, export, sql, completion, show, blame, fork, integrity, stats):
         module.add(commands)
     return root
 

@@ -97,7 +97,7 @@ def table(out: Console, content: Table) -> None:
         return
     grid = RichTable(box=None, pad_edge=False, header_style="bold", padding=(0, COLUMN_GAP, 0, 0))
     for column in content.columns:
-        grid.add_column(column, overflow="fold")
+        grid.add_column(escape(column), overflow="fold")
     for row in content.rows:
         grid.add_row(*map(escape, row))
     out.print(grid, soft_wrap=False)

@@ -5,7 +5,7 @@
 #    source ~/.local/share/bash_completion/replay
 # See also: https://github.com/scop/bash-completion/blob/main/doc/configuration.md
 
-_shtab_replay_subparsers=(why why-rebuilt log at diff report serve export completion show blame bisect fork verify head backup stats)
+_shtab_replay_subparsers=(why why-rebuilt log at diff report serve export sql completion show blame bisect fork verify head backup stats)
 
 _shtab_replay_why_option_strings=(-h --help --log --json -a --all --since)
 _shtab_replay_why_rebuilt_option_strings=(-h --help --log --json)
@@ -14,7 +14,8 @@ _shtab_replay_at_option_strings=(-h --help --log --json -a --all)
 _shtab_replay_diff_option_strings=(-h --help --log --json -a --all)
 _shtab_replay_report_option_strings=(-h --help --log --json -o --output --events --since --until)
 _shtab_replay_serve_option_strings=(-h --help --log --json --host --port --browse --control --tlscert --tlskey --events)
-_shtab_replay_export_option_strings=(-h --help --log --json -o --output --since --until)
+_shtab_replay_export_option_strings=(-h --help --log --json -o --output --sqlite --since --until)
+_shtab_replay_sql_option_strings=(-h --help --log --json)
 _shtab_replay_completion_option_strings=(-h --help --log --json)
 _shtab_replay_show_option_strings=(-h --help --log --json)
 _shtab_replay_blame_option_strings=(-h --help --log --json)
@@ -35,7 +36,7 @@ _shtab_replay_bisect_pos_0_COMPGEN=_replay_objects
 
 _shtab_replay_at_pos_1_choices=(ps images networks volumes nodes services tasks secrets configs inspect)
 _shtab_replay_completion_pos_0_choices=(bash zsh)
-_shtab_replay_pos_0_choices=(why why-rebuilt log at diff report serve export completion show blame bisect fork verify head backup stats)
+_shtab_replay_pos_0_choices=(why why-rebuilt log at diff report serve export sql completion show blame bisect fork verify head backup stats)
 
 _shtab_replay_why__h_nargs=0
 _shtab_replay_why___help_nargs=0
@@ -73,6 +74,9 @@ _shtab_replay_serve___control_nargs=0
 _shtab_replay_export__h_nargs=0
 _shtab_replay_export___help_nargs=0
 _shtab_replay_export___json_nargs=0
+_shtab_replay_sql__h_nargs=0
+_shtab_replay_sql___help_nargs=0
+_shtab_replay_sql___json_nargs=0
 _shtab_replay_completion__h_nargs=0
 _shtab_replay_completion___help_nargs=0
 _shtab_replay_completion___json_nargs=0

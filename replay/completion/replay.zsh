@@ -16,13 +16,14 @@ _shtab_replay_commands() {
     blame:'The event behind the value of each field of an object.'
     completion:'Print the completion script for a shell.'
     diff:'Objects that were created, removed or changed between two moments.'
-    export:'All events as JSON, one per line.'
+    export:'All events as JSON, one per line; or the log as SQL tables.'
     fork:'The result if something else had been requested.'
     head:'Print the signed seal of the latest commit, to be kept elsewhere.'
     log:'What happened, one event per line.'
     report:'An HTML page with all failures and events, and the state at any moment.'
     serve:'The same page, updated as the log grows, with what runs now.'
     show:'An object and its events.'
+    sql:'A query in SQLite'"'"'s dialect on tables of the log.'
     stats:'Number and size of events.'
     verify:'Check the log'"'"'s hashes.'
     why:'The cause of a container'"'"'s end or state; also for images, networks, volumes and a swarm.'
@@ -115,6 +116,7 @@ _shtab_replay_export_options=(
   "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   {-o,--output}"[the file to write\; - is standard output]:FILE:"
+  "--sqlite[write the tables of \`replay sql\` to a new file]:FILE:"
   "--since[only events from then on]:MOMENT:"
   "--until[only events until then]:MOMENT:"
 )
@@ -203,6 +205,16 @@ _shtab_replay_show_options=(
 # guard to ensure default positional specs are added only once per session
 _shtab_replay_show_defaults_added=0
 
+_shtab_replay_sql_options=(
+  "(- : *)"{-h,--help}"[show this help message and exit]"
+  "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
+  "--json[answer in JSON]"
+  ":QUERY:"
+)
+
+# guard to ensure default positional specs are added only once per session
+_shtab_replay_sql_defaults_added=0
+
 _shtab_replay_stats_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
   "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
@@ -280,6 +292,7 @@ _shtab_replay() {
         report) _arguments -C -s $_shtab_replay_report_options ;;
         serve) _arguments -C -s $_shtab_replay_serve_options ;;
         show) _arguments -C -s $_shtab_replay_show_options ;;
+        sql) _arguments -C -s $_shtab_replay_sql_options ;;
         stats) _arguments -C -s $_shtab_replay_stats_options ;;
         verify) _arguments -C -s $_shtab_replay_verify_options ;;
         why) _arguments -C -s $_shtab_replay_why_options ;;

@@ -48,6 +48,7 @@ QUESTIONS: list[tuple[str, ...]] = [
     ("why", "web"),
     ("blame", "web", "status"),
     ("bisect", "web", "status=exited"),
+    ("sql", "select * from runs"),
 ]
 
 

@@ -122,3 +122,13 @@ def test_the_page_has_each_task_under_its_node(replay: Replay) -> None:
 def test_the_saved_views_of_services_are_those_that_the_log_yields(replay: Replay) -> None:
     assert "note" not in replay("verify")
     assert replay.code == 0
+
+
+def test_sql_has_the_tasks_of_the_swarm_beside_a_manager(replay: Replay) -> None:
+    """WIN-43."""
+    tasks = replay.json("sql", "select * from tasks")
+    assert sum(task["service"] == "web" and task["state"] == "running" for task in tasks) == 6
+    assert {task["exit_code"] for task in tasks if task["state"] == "failed"} == {3}
+    on_this_host = replay.json("sql", "select distinct node from tasks join containers c on c.id = container_id")
+    assert on_this_host == [{"node": "host1"}]
+    assert replay.json("sql", "pragma foreign_key_check") == []

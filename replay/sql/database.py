@@ -1,0 +1,130 @@
+"""Writes the tables with sqlite-utils: to a file, or to a temporary database for one query."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import os
+import sqlite3
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from engine.aggregates.decider import Recorded
+from replay.log.reader import LogReader
+from replay.sql.rows import RowCollector
+from replay.sql.schema import ROW_TYPES, SEARCHABLE_COLUMNS, referenced_table
+
+
+class SqlError(Exception):
+    """A query is invalid, or the tables cannot be written."""
+
+
+class LogRange(NamedTuple):
+    """The events of a log up to and including a position."""
+
+    reader: LogReader
+    last_position: int
+
+
+class QueryResult(NamedTuple):
+    """The names of a query's columns, and its rows."""
+
+    columns: tuple[str, ...]
+    rows: list[tuple[Any, ...]]
+
+
+def export(logs: Sequence[LogRange], path: Path) -> None:
+    """Write the tables to a new file with mode 0600. After an error there is no file.
+
+    Raises:
+        SqlError: The file exists, or SQLite cannot write it.
+        LogError: A log cannot be read.
+        OSError: The file cannot be created.
+    """
+    try:
+        os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
+    except FileExistsError as error:
+        raise SqlError(f"{path} exists: remove it, or name another file") from error
+    try:
+        # SQLite gives a meaning to relative names such as `:memory:`.
+        with contextlib.closing(sqlite3.connect(path.absolute())) as connection:
+            _write_tables(connection, logs)
+    except BaseException:
+        path.unlink(missing_ok=True)
+        raise
+
+
+def query(logs: Sequence[LogRange], statement: str) -> QueryResult:
+    """Run one statement on the tables. It can change nothing, and open no other file.
+
+    Raises:
+        SqlError: The statement is invalid, or is not a query.
+        LogError: A log cannot be read.
+    """
+    # The empty name is a private database that SQLite keeps in an unlinked file once it outgrows its cache.
+    with contextlib.closing(sqlite3.connect("")) as connection:
+        _write_tables(connection, logs)
+        connection.execute("PRAGMA query_only=ON")
+        connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)  # forbids ATTACH and VACUUM INTO
+        # Python code must run now and then, or Ctrl-C could not end a long query.
+        connection.set_progress_handler(lambda: 0, 100_000)
+        try:
+            cursor = connection.execute(statement)
+            rows = cursor.fetchall()
+        except (sqlite3.Error, UnicodeError) as error:
+            raise SqlError(_query_error_message(error)) from error
+        if cursor.description is None:
+            raise SqlError("the statement is not a query")
+        return QueryResult(tuple(column[0] for column in cursor.description), rows)
+
+
+def _query_error_message(error: Exception) -> str:
+    match getattr(error, "sqlite_errorcode", None):
+        case sqlite3.SQLITE_READONLY:
+            return "the tables can only be read"
+        case sqlite3.SQLITE_ERROR:
+            return f"{error} (`replay sql --help` lists the tables and their columns)"
+        case _:
+            return str(error)
+
+
+def _write_tables(connection: sqlite3.Connection, logs: Sequence[LogRange]) -> None:
+    import sqlite_utils
+
+    database = sqlite_utils.Database(connection)
+    collector = RowCollector()
+    try:
+        # A file that is not finished is deleted, so it need not survive a crash.
+        database.execute("PRAGMA journal_mode=MEMORY")
+        database.execute("PRAGMA synchronous=OFF")
+        for name, row_type in ROW_TYPES.items():
+            columns = {field.name: _column_type(field.type) for field in msgspec.structs.fields(row_type)}
+            foreign_keys = [(column, table, "id") for column in columns if (table := referenced_table(column))]
+            database.table(name).create(columns, pk="id", foreign_keys=foreign_keys)
+        events = (collector.add(log_name, recorded) for log_name, recorded in _merged_events(logs))
+        database.table("events").insert_all(map(msgspec.structs.asdict, events))
+        for name, rows in collector.tables().items():
+            database.table(name).insert_all(map(msgspec.structs.asdict, rows))
+        database.index_foreign_keys()
+        for name, searchable in SEARCHABLE_COLUMNS.items():
+            database.table(name).enable_fts(searchable)
+        connection.commit()
+    except sqlite3.Error as error:
+        raise SqlError(f"the tables can not be written: {error}") from error
+
+
+def _column_type(field_type: Any) -> type:
+    return int if field_type in (int, int | None, bool) else str
+
+
+def _merged_events(logs: Sequence[LogRange]) -> Iterator[tuple[str, Recorded]]:
+    """Yield the events of all logs in the order of time, each with its value for the column `log`."""
+
+    def events_of(log: LogRange) -> Iterator[tuple[str, Recorded]]:
+        log_name = "swarm" if log.reader.is_of_cluster else "host"
+        return ((log_name, recorded) for recorded in log.reader.events(upto=log.last_position))
+
+    return heapq.merge(*map(events_of, logs), key=lambda pair: pair[1].time_ns)
