@@ -16,7 +16,7 @@ class Clock(Protocol):
     """Wall time."""
 
     def now_ns(self) -> int:
-        """UTC nanoseconds since the epoch. Can go back when the host's clock is set."""
+        """Return UTC nanoseconds since the epoch. The value can go back when the host's clock is set."""
         ...
 
 

@@ -15,16 +15,18 @@ class Entropy(Protocol):
     """A source of randomness. Suitable for keys, unless the implementation says otherwise."""
 
     def hex_id(self) -> str:
-        """64 lower-case hexadecimal digits. The short id is never all decimal digits, because Docker would read it as a
-        number (moby pkg/stringid GenerateRandomID)."""
+        """Return an id of 64 lower-case hexadecimal digits.
+
+        Its short form is never all decimal digits, because Docker would read it as a number (moby pkg/stringid).
+        """
         ...
 
     def token(self, size: int) -> bytes:
-        """`size` random bytes."""
+        """Return `size` random bytes."""
         ...
 
     def below(self, bound: int) -> int:
-        """A uniformly distributed number from 0 to bound - 1."""
+        """Return a uniformly distributed number from 0 to `bound - 1`."""
         ...
 
 

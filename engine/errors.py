@@ -61,8 +61,15 @@ class ErrorKind(enum.Enum):
 
 
 class DriverError(Exception):
-    """The system or a remote host refused. `operation`: what was attempted. `errno`: the kernel's number, or 0.
-    `retriable`: whether the same call may succeed later without a change."""
+    """The kernel, the disk or a remote host refused an operation.
+
+    Attributes:
+        operation: What was attempted.
+        message: For the client, in Docker's words where Docker has them.
+        kind: Determines the HTTP status.
+        errno: The kernel's error number, or 0.
+        retriable: Whether the same call may succeed later without a change.
+    """
 
     def __init__(
         self,
@@ -84,8 +91,7 @@ class DriverError(Exception):
         """For a failed start: 126 (not executable), 127 (not found), 128 (anything else); otherwise 0."""
 
     def again(self) -> DriverError:
-        """Return a copy to raise in another task, because an exception collects the traceback of each task that raises
-        it."""
+        """Return a copy to raise in another task. An exception collects the traceback of every task that raises it."""
         return type(self)(
             self.operation,
             self.message,
@@ -101,20 +107,23 @@ class MissingCredentialsError(DriverError):
 
 
 class LogDamaged(DriverError):  # noqa: N818 - it says what the log is
-    """The log can not be opened because what it holds is not what was written: nothing may be appended to it."""
+    """The log does not hold what was written to it, so nothing may be appended."""
 
 
 @contextlib.contextmanager
 def ungrouped() -> Iterator[None]:
-    """Raise the first DriverError of a group alone: nurseries wrap what their tasks raise. A group with anything else
-    in it is raised as it is. If the block was cancelled at the same moment, only the cancellation goes on."""
+    """Unwrap the first DriverError from the exception group that a nursery raises.
+
+    A group with any other error is raised unchanged. If the block was cancelled at the same moment, only the
+    cancellation is raised.
+    """
     try:
         yield
     except BaseExceptionGroup as group:
-        refused, rest = group.split(DriverError)
-        if rest is not None and rest.subgroup(Exception) is None:
-            raise rest from None
-        error: BaseException | None = refused if rest is None else None
+        driver_errors, others = group.split(DriverError)
+        if others is not None and others.subgroup(Exception) is None:
+            raise others from None
+        error: BaseException | None = driver_errors if others is None else None
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         if error is None:

@@ -24,13 +24,15 @@ def printable(text: str) -> str:
     r"""Replace each character that is not printable by `\n`, `\x1b` or `\u202e`."""
     if text.isprintable():
         return text
-    return "".join(each if each.isprintable() else _number(each) for each in text)
+    return "".join(character if character.isprintable() else _escaped(character) for character in text)
 
 
 def printable_json(document: str) -> str:
     """Escape the control characters in a JSON document, except its own line breaks. Its meaning is unchanged."""
     return "\n".join(
-        line if line.isprintable() else "".join(each if each.isprintable() else _json_number(each) for each in line)
+        line
+        if line.isprintable()
+        else "".join(character if character.isprintable() else _json_escaped(character) for character in line)
         for line in document.split("\n")
     )
 
@@ -39,7 +41,7 @@ def shown_in_json(document: str) -> str:
     """Escape control characters so that the texts in the decoded JSON document display them as numbers."""
     if document.isprintable():
         return document
-    return "".join(each if each.isprintable() else f"\\{_number(each)}" for each in document)
+    return "".join(character if character.isprintable() else f"\\{_escaped(character)}" for character in document)
 
 
 def without_password(url: str) -> str:
@@ -79,20 +81,20 @@ class JsonFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         message = without_url_secrets(record.getMessage())
-        said = {"level": record.levelname.lower(), "logger": record.name, "msg": message}
+        entry = {"level": record.levelname.lower(), "logger": record.name, "msg": message}
         if record.exc_info:
-            said["error"] = without_url_secrets(self.formatException(record.exc_info))
-        return json.dumps({**said, "time": _time(record)})
+            entry["error"] = without_url_secrets(self.formatException(record.exc_info))
+        return json.dumps({**entry, "time": _time(record)})
 
 
 def _time(record: logging.LogRecord) -> str:
     return datetime.datetime.fromtimestamp(record.created, datetime.UTC).isoformat(timespec="microseconds")
 
 
-def _number(character: str) -> str:
+def _escaped(character: str) -> str:
     return character.encode("unicode_escape", "surrogatepass").decode("ascii")
 
 
-def _json_number(character: str) -> str:
+def _json_escaped(character: str) -> str:
     units = character.encode("utf-16-be", "surrogatepass")
-    return "".join(f"\\u{units[at : at + 2].hex()}" for at in range(0, len(units), 2))
+    return "".join(f"\\u{units[start : start + 2].hex()}" for start in range(0, len(units), 2))

@@ -1,2 +1,4 @@
-"""The pure core of the engine: one module or package per aggregate, each in the order commands, events, state,
-lifecycle, decide."""
+"""The pure core of the engine: the rules of each aggregate.
+
+An aggregate's module or package has, in this order: commands, events, state, lifecycle table, `decide`.
+"""

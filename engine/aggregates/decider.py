@@ -1,7 +1,4 @@
-"""The common structure of all aggregates: pure functions, listed in a `Decider`.
-
-Owns: the `Decider` record, the base classes of commands and events, and the error that a rule raises.
-Does not know: storage, clocks, drivers, HTTP, or how ids are generated.
+"""The common structure of all aggregates: commands, events, and the pure functions of a `Decider`.
 
 A decider is `decide(state, command) -> events` and `evolve(state, event) -> state`. Both are plain functions without
 I/O; time, ids and randomness come in as fields of the command. The application (engine/eventlog/write/application.py)
@@ -20,16 +17,19 @@ S = TypeVar("S")
 
 
 class Retention(enum.Enum):
-    """How long the archive keeps an event: `PERMANENT` always; `LOW` events, such as probes and execs, are
-    removed."""
+    """How long the archive keeps an event: `PERMANENT` ones always, `LOW` ones (probes, execs) for a limited time."""
 
     PERMANENT = "permanent"
     LOW = "low"
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A fact that happened, in the past tense. `NAME` is the stored name and never changes. `SCHEMA` is the version of
-    its fields; engine/eventlog/upcasters.py has an upcaster for each older version."""
+    """A fact that has happened, named in the past tense.
+
+    Attributes:
+        NAME: The stored name, which never changes.
+        SCHEMA: The version of the fields. engine/eventlog/upcasters.py has an upcaster for each older one.
+    """
 
     NAME: ClassVar[str]
     SCHEMA: ClassVar[int] = 1
@@ -37,10 +37,10 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to change one aggregate (`StartContainer`), or an outcome that a reactor observed (`ReportStarted`).
-    Handled by exactly one stream.
+    """A request to change one stream (`StartContainer`), or an outcome that a reactor observed (`ReportStarted`).
 
-    BEGINS: the stream's key was generated for this command, so the stream has no earlier events to load.
+    Attributes:
+        BEGINS: The stream's key was generated for this command, so there are no earlier events to load.
     """
 
     BEGINS: ClassVar[bool] = False
@@ -52,10 +52,15 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Decider(msgspec.Struct, Generic[S], frozen=True, kw_only=True):
-    """One aggregate: its name (the prefix of its streams), its functions, and the commands and events that they accept.
+    """The rules of one aggregate.
 
-    terminal: whether the stream has ended, so that caches may drop its state. endings: events that always make the
-    state terminal, so that the events before them need not be folded.
+    Attributes:
+        name: The prefix of its streams.
+        initial: Returns the state of a stream without events, from its key.
+        decide: Returns the events of a command, or raises Rejected.
+        evolve: Returns the state after an event.
+        terminal: Returns whether a stream has ended, so that caches may drop its state.
+        endings: Events that always make the state terminal, so that the events before them need not be folded.
     """
 
     name: str
@@ -72,12 +77,13 @@ class Decider(msgspec.Struct, Generic[S], frozen=True, kw_only=True):
 
 
 class Cause(msgspec.Struct, frozen=True, kw_only=True):
-    """Who caused an event and why; recorded with every event of a transaction.
+    """Who caused an event, and why. It is recorded with every event of a transaction.
 
-    actor: `uid=0 gid=0 pid=412 user=root exe=/usr/bin/docker` of a socket peer, `tls:<CN>`, `reactor:<name>`, or
-    `signal:<name>`.
-    correlation: the API request, or the start of the engine, that led to the event, directly or not.
-    causation: the position (`@412`) of the event, or the command, that led to it directly.
+    Attributes:
+        actor: `uid=0 gid=0 pid=412 user=root exe=/usr/bin/docker` for a socket's peer, or `tls:<CN>`, `reactor:<name>`,
+            `signal:<name>`.
+        correlation: The API request, or the start of the engine, that led to the event, directly or not.
+        causation: The position of the event (`@412`), or the command, that led to it directly.
     """
 
     actor: str
@@ -86,8 +92,14 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Recorded(msgspec.Struct, frozen=True, kw_only=True):
-    """An event with its envelope, as read from the log. `position`: in the log, from 1, without gaps. `version`: in the
-    stream, from 1. `time_ns`: UTC nanoseconds when it was appended."""
+    """An event with its envelope, as read from the log.
+
+    Attributes:
+        position: In the log, from 1, without gaps.
+        stream: `<aggregate>:<key>`.
+        version: In the stream, from 1.
+        time_ns: When it was appended, in UTC nanoseconds.
+    """
 
     position: int
     stream: str

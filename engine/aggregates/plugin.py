@@ -1,4 +1,4 @@
-"""Managed plugins: installed, set, enabled, upgraded, removed (PLG-04). Small aggregate in one module.
+"""Managed plugins: installed, set, enabled, upgraded, removed (PLG-04).
 
 Files are complete before an event names them, and a plugin listens before it is recorded as enabled. So every event is
 an outcome, and a crash leaves only files or a process without an owner, which the next start removes.
@@ -20,8 +20,14 @@ from engine.errors import Reason, Rejected
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
-    """One version of a plugin. tree: the id of its files. reference: where it was pulled from, "" if it was created.
-    service_id, task_id: of the swarm, if a task has installed it."""
+    """One version of a plugin.
+
+    Attributes:
+        tree: The id of its files.
+        reference: Where it was pulled from; "" if it was created here.
+        service_id: The swarm's service, if one of its tasks has installed the plugin.
+        task_id: That task.
+    """
 
     tree: str = ""
     reference: str = ""
@@ -40,14 +46,14 @@ class PluginCommand(Command, frozen=True, kw_only=True):
 
 
 class InstallPlugin(PluginCommand, frozen=True, kw_only=True):
-    """Of a plugin that exists, this is an upgrade."""
+    """Install a plugin, or upgrade an existing one."""
 
     name: str
     release: Release
 
 
 class SetPlugin(PluginCommand, frozen=True, kw_only=True):
-    """settings: all values by name, as JSON. They are often credentials."""
+    """Replace a plugin's settings. They are encrypted JSON, because they are often credentials."""
 
     settings: EncryptedValue
 
@@ -108,7 +114,7 @@ TRANSITIONS: dict[tuple[PluginStatus, type[Event]], tuple[PluginStatus, str]] = 
 
 
 class PluginState(msgspec.Struct, frozen=True, kw_only=True):
-    """name: familiar, with its tag."""
+    """One managed plugin. `name` is in its familiar form, with the tag."""
 
     plugin_id: str
     status: PluginStatus = PluginStatus.ABSENT
@@ -125,7 +131,7 @@ AnyCommand = InstallPlugin | SetPlugin | EnablePlugin | DisablePlugin | RemovePl
 
 
 def decide(state: PluginState, command: AnyCommand) -> tuple[Event, ...]:
-    event, refusal = _wanted(state.name, command)
+    event, refusal = _event_and_refusal(state.name, command)
     if (state.status, type(event)) in TRANSITIONS:
         return (event,)
     if state.status in (PluginStatus.ABSENT, PluginStatus.REMOVED):
@@ -133,7 +139,7 @@ def decide(state: PluginState, command: AnyCommand) -> tuple[Event, ...]:
     raise Rejected(Reason.CONFLICT, refusal)
 
 
-def _wanted(name: str, command: AnyCommand) -> tuple[Event, str]:
+def _event_and_refusal(name: str, command: AnyCommand) -> tuple[Event, str]:
     """Return a command's event, and moby's message if the plugin's status does not allow it."""
     match command:
         case InstallPlugin():

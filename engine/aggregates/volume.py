@@ -1,7 +1,4 @@
-"""A volume: created, referenced by containers, removed. A container's removal releases its volumes with an event here.
-
-Small aggregate in one module: commands, events, state, lifecycle, decide.
-"""
+"""A volume: created, referenced by containers, and removed. A container's removal releases its volumes."""
 
 from __future__ import annotations
 
@@ -63,8 +60,7 @@ class ReportVolumeRemoveFailed(VolumeCommand, frozen=True, kw_only=True):
 
 
 class VolumeCreated(Event, frozen=True, kw_only=True):
-    """Intent and outcome in one event: the directory's path follows from the name, and each use creates it if it is
-    missing."""
+    """A volume exists. No outcome follows, because each use creates its directory if that is missing."""
 
     NAME: ClassVar[str] = "volume.created"
     at: int
@@ -122,9 +118,13 @@ TRANSITIONS: dict[tuple[VolumeStatus, type[Event]], tuple[VolumeStatus, str]] = 
 
 
 class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a removed volume is ABSENT again, so the name can be reused. options: as the user gave them.
-    mount_options: what they are to the driver local, of a volume of another driver. secrets: both of them in full, if
-    they have placeholders (volume/secrets.py)."""
+    """One volume. After its removal the state is ABSENT again, so that the name can be reused.
+
+    Attributes:
+        options: As the user gave them.
+        mount_options: Their translation for the driver `local`, if the volume has another driver.
+        secrets: Both in full, if they have placeholders (values/volume/secrets.py).
+    """
 
     name: VolumeName
     status: VolumeStatus = VolumeStatus.ABSENT
@@ -140,14 +140,14 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def local_options(self) -> Mapping[str, str]:
-        """What the port Volumes is to do about it."""
+        """The options by which the volume driver mounts it."""
         return self.options if self.mount_options is None else self.mount_options
 
     def opened(self, decrypt: Decrypt) -> VolumeState:
         """Return the state with its secret options. It must not enter the log."""
-        if self.secrets is None or (plain := decrypt(self.secrets)) is None:
+        if self.secrets is None or (plaintext := decrypt(self.secrets)) is None:
             return self
-        secrets = msgspec.json.decode(plain, type=VolumeSecrets)
+        secrets = msgspec.json.decode(plaintext, type=VolumeSecrets)
         return replace(self, options=secrets.options, mount_options=secrets.mount_options)
 
 
@@ -198,11 +198,11 @@ def decide(state: VolumeState, command: VolumeCommands) -> tuple[Event, ...]:
         case ReferenceVolume():
             if state.status is not VolumeStatus.READY:
                 raise _missing(state)
-            known = command.container_id in state.references
-            return () if known else (VolumeReferenced(container_id=command.container_id),)
+            is_referenced = command.container_id in state.references
+            return () if is_referenced else (VolumeReferenced(container_id=command.container_id),)
         case ReleaseVolume():
-            held = command.container_id in state.references
-            return (VolumeReleased(container_id=command.container_id),) if held else ()
+            was_referenced = command.container_id in state.references
+            return (VolumeReleased(container_id=command.container_id),) if was_referenced else ()
         case RemoveVolume():
             if state.status is not VolumeStatus.READY:
                 raise _missing(state)

@@ -29,7 +29,11 @@ def run_forever(nursery: trio.Nursery, part: str, work: Callable[[], Awaitable[N
 
 
 class Bulkhead:
-    """Contains the failures of one part of the engine. part: its name in the log."""
+    """Contains the failures of one component of the engine.
+
+    Args:
+        part: The component's name in log messages.
+    """
 
     def __init__(self, part: str) -> None:
         self._part = part
@@ -40,20 +44,19 @@ class Bulkhead:
         """End only this block on an unexpected error."""
         try:
             yield
-        except* Exception as failures:  # Cancelled is not an Exception and passes, also from a group with other errors.
-            self.report(failures)
+        except* Exception as errors:  # Cancelled is not an Exception and passes, also from a group with other errors.
+            self.report(errors)
 
     async def keep_up(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run work that lasts as long as the engine. After a failure it is restarted after 0.1 s, then with growing
-        delays up to 30 s. After a run of more than 30 s the delay starts at 0.1 s again. Returns when the work
-        returns."""
+        """Run `work` until it returns, and restart it after each unexpected error.
+
+        The delay before a restart grows from 0.1 s to 30 s. It starts at 0.1 s again after a run of more than 30 s.
+        """
         delay_s = RETRY_S_MIN
         while True:
-            began, done = trio.current_time(), False
+            began = trio.current_time()
             with self.contain():
                 await work()
-                done = True
-            if done:
                 return
             if trio.current_time() - began > RETRY_S_MAX:
                 delay_s = RETRY_S_MIN
@@ -61,11 +64,14 @@ class Bulkhead:
             delay_s = min(2 * delay_s, RETRY_S_MAX)
 
     def report(self, failure: Exception) -> None:
-        """Log an unexpected error, also one that the caller has caught: the traceback of a cause once, and later only
-        its count, so that a client cannot fill the disk with errors."""
+        """Log an unexpected error, which the caller may have caught itself.
+
+        The traceback of each cause is logged once. After that only its count is, so that a client cannot fill the disk
+        with errors.
+        """
         if isinstance(failure, ExceptionGroup):
-            for each in _leaves(failure):
-                self.report(each)
+            for leaf in _leaves(failure):
+                self.report(leaf)
             return
         cause = _cause(failure)
         self._seen[cause] += 1
@@ -79,17 +85,17 @@ class Bulkhead:
 
 
 def _leaves(group: BaseExceptionGroup[Exception]) -> Iterator[Exception]:
-    for each in group.exceptions:
-        if isinstance(each, BaseExceptionGroup):
-            yield from _leaves(each)
+    for error in group.exceptions:
+        if isinstance(error, BaseExceptionGroup):
+            yield from _leaves(error)
         else:
-            yield each
+            yield error
 
 
-def _cause(failure: Exception) -> str:
+def _cause(error: Exception) -> str:
     """Return the exception's type and line: equal for the same cause, whatever its message contains."""
-    at = failure.__traceback__
-    while at is not None and at.tb_next is not None:
-        at = at.tb_next
-    place = f" in {at.tb_frame.f_code.co_name}, line {at.tb_lineno}" if at is not None else ""
-    return f"{type(failure).__name__}{place}"
+    traceback = error.__traceback__
+    while traceback is not None and traceback.tb_next is not None:
+        traceback = traceback.tb_next
+    location = f" in {traceback.tb_frame.f_code.co_name}, line {traceback.tb_lineno}" if traceback is not None else ""
+    return f"{type(error).__name__}{location}"

@@ -1,6 +1,6 @@
 """The tasks of reactors: at most one per key at a time, repeated as long as the log requires it.
 
-Unexpected errors are logged; they end neither the reactor nor the engine. Does not know: the effects.
+Unexpected errors are logged. They end neither the reactor nor the engine.
 """
 
 from __future__ import annotations
@@ -20,23 +20,27 @@ RETRY_S_MIN, RETRY_S_MAX = 0.1, 30.0
 
 
 class KeyedTasks:
-    """Tasks by key in one nursery.
-
-    wanted: whether the log still requires the task. As long as it does, a failed task is repeated after 0.1 s, and then
-    with increasing delays of up to 30 s. A task that was requested again while it ran is repeated once, because it may
-    have used an older state. Without `wanted` it runs once.
-    """
+    """Runs tasks in a nursery, at most one for each key at a time."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
         self._running: dict[Hashable, trio.Event] = {}
-        self._asked_again: set[Hashable] = set()
+        self._requested_again: set[Hashable] = set()
 
     def begin(
         self, key: Hashable, work: Callable[[], Awaitable[None]], wanted: Callable[[], bool] | None = None
     ) -> None:
+        """Start a task, unless one with this key is running.
+
+        Args:
+            key: Identifies the task.
+            work: What the task does.
+            wanted: Returns whether the task is still required. As long as it is, a failed task is repeated with delays
+                from 0.1 s to 30 s, and a task that was requested again while it ran is repeated once, because it may
+                have used an older state. Without it, the task runs once.
+        """
         if key in self._running:
-            self._asked_again.add(key)
+            self._requested_again.add(key)
             return
         self._running[key] = trio.Event()
         self._nursery.start_soon(self._run, key, work, wanted, name=f"work {key!r}")
@@ -55,9 +59,9 @@ class KeyedTasks:
         delay_s = RETRY_S_MIN
         try:
             while wanted is None or wanted():
-                self._asked_again.discard(key)
+                self._requested_again.discard(key)
                 done = await self._try(key, work)
-                if wanted is None or (done and key not in self._asked_again):
+                if wanted is None or (done and key not in self._requested_again):
                     return
                 if not done:
                     await trio.sleep(delay_s)
@@ -67,7 +71,7 @@ class KeyedTasks:
             # again.
             logger.exception("task %r was abandoned", key)
         finally:
-            self._asked_again.discard(key)
+            self._requested_again.discard(key)
             self._running.pop(key).set()
 
     @staticmethod
@@ -87,26 +91,24 @@ class KeyedTasks:
         return True
 
 
-async def retry_until_done(attempt: Callable[[], Awaitable[T]], trouble: str) -> T:
-    """Repeat until there is no DriverError, after 0.1 s and then with increasing delays of up to 30 s. Only for
-    operations that may be repeated."""
+async def retry_until_done(attempt: Callable[[], Awaitable[T]], log_prefix: str) -> T:
+    """Repeat an idempotent operation until it raises no DriverError, with delays from 0.1 s to 30 s."""
     delay_s = RETRY_S_MIN
     while True:
         try:
             return await attempt()
         except DriverError as error:
-            logger.warning("%s: %s; again in %.1f s", trouble, error.message, delay_s)
+            logger.warning("%s: %s; again in %.1f s", log_prefix, error.message, delay_s)
         await trio.sleep(delay_s)
         delay_s = min(2 * delay_s, RETRY_S_MAX)
 
 
-async def log_failure(work: Callable[[], Awaitable[object]], trouble: str) -> bool:
-    """Return whether the operation succeeded; a DriverError is logged. For operations that are repeated later
-    anyway."""
+async def log_failure(work: Callable[[], Awaitable[object]], log_prefix: str) -> bool:
+    """Run an operation that is repeated later anyway. Log its DriverError, and return whether it succeeded."""
     try:
         await work()
     except DriverError as error:
-        logger.warning("%s: %s", trouble, error.message)
+        logger.warning("%s: %s", log_prefix, error.message)
         return False
     return True
 
@@ -122,8 +124,10 @@ class Turns:
 
     @asynccontextmanager
     async def turn(self, name: Hashable) -> AsyncIterator[None]:
-        """Wait for the lock in the order of arrival, without a deadline: its holder has one, and the wait can be
-        cancelled."""
+        """Hold the lock with this name. Waiters get it in the order of their arrival.
+
+        The wait has no deadline, because the holder has one. It can be cancelled.
+        """
         lock = self._locks.setdefault(name, trio.Lock())
         try:
             async with lock:

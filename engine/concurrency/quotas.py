@@ -108,18 +108,21 @@ class Quotas:
 
     def admit(self, client: Hashable) -> Slot | None:
         """Return a slot for a new connection, which counts as idle; None if it is refused. `release` must follow."""
-        own = self._usage.get(client) or _Usage()
+        client_usage = self._usage.get(client) or _Usage()
         victim = None
-        if own.connections >= self.limits.client_connections or len(own.idle) >= self.limits.client_idle_connections:
-            victim = own
+        if (
+            client_usage.connections >= self.limits.client_connections
+            or len(client_usage.idle) >= self.limits.client_idle_connections
+        ):
+            victim = client_usage
         elif self._connections >= self.limits.connections:
-            victim = max((own, *self._usage.values()), key=lambda usage: usage.connections)
-        if victim is own and not own.idle:
+            victim = max((client_usage, *self._usage.values()), key=lambda usage: usage.connections)
+        if victim is client_usage and not client_usage.idle:
             return None
         if victim is not None:
             self._evict(victim)
         slot = Slot(self, client)
-        self._usage.setdefault(client, own).idle[slot] = None
+        self._usage.setdefault(client, client_usage).idle[slot] = None
         self._connections += 1
         return slot
 

@@ -10,7 +10,10 @@ from engine.errors import DriverError, ungrouped
 
 
 class Notifier:
-    """Take `next` before reading the state and wait for it afterwards, so that no change is missed."""
+    """Wakes tasks that wait for a change.
+
+    Take `next` before reading the state and wait for it afterwards, so that no change is missed.
+    """
 
     def __init__(self) -> None:
         self.next = trio.Event()
@@ -20,20 +23,20 @@ class Notifier:
         self.next = trio.Event()
 
 
-async def until_first(*works: Callable[[], Awaitable[object]]) -> None:
-    """Run all until one of them returns, or raises DriverError."""
+async def until_first(*functions: Callable[[], Awaitable[object]]) -> None:
+    """Run the functions concurrently, and cancel the others when one returns or raises DriverError."""
     errors: list[ExceptionGroup[DriverError]] = []
 
-    async def run(work: Callable[[], Awaitable[object]]) -> None:
+    async def run(function: Callable[[], Awaitable[object]]) -> None:
         try:
-            await work()
+            await function()
         except* DriverError as group:  # Also from a group with Cancelled, which passes.
             errors.append(group)
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        for work in works:
-            nursery.start_soon(run, work)
+        for function in functions:
+            nursery.start_soon(run, function)
     if errors:
         with ungrouped():
             raise errors[0]

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 ANY_NUMBER = None
 Token = tuple[bool, tuple[tuple[str, str], ...]] | None
 """(whether it is negated, ranges of characters), or ANY_NUMBER of characters"""
-_EVERY: Token = (True, ())
+_ANY_CHARACTER: Token = (True, ())
 
 
 class PatternError(ValueError):
@@ -24,22 +24,22 @@ class PatternError(ValueError):
 def name_matches(pattern: str, name: str) -> bool:
     """Whether the pattern matches a whole name without slashes. Raises PatternError."""
     tokens = tuple(_tokens(pattern))
-    at, position, star, tried = 0, 0, -1, 0
+    token_index, position, last_star, star_position = 0, 0, -1, 0
     while position < len(name):
-        if at < len(tokens) and tokens[at] is ANY_NUMBER:
-            star, tried = at, position
-            at += 1
-        elif at < len(tokens) and _is_one(tokens[at], name[position]):
-            at, position = at + 1, position + 1
-        elif star >= 0:
-            tried += 1
-            at, position = star + 1, tried
+        if token_index < len(tokens) and tokens[token_index] is ANY_NUMBER:
+            last_star, star_position = token_index, position
+            token_index += 1
+        elif token_index < len(tokens) and _matches_character(tokens[token_index], name[position]):
+            token_index, position = token_index + 1, position + 1
+        elif last_star >= 0:
+            star_position += 1
+            token_index, position = last_star + 1, star_position
         else:
             return False
-    return all(token is ANY_NUMBER for token in tokens[at:])
+    return all(token is ANY_NUMBER for token in tokens[token_index:])
 
 
-def _is_one(token: Token, character: str) -> bool:
+def _matches_character(token: Token, character: str) -> bool:
     assert token is not None, "the caller has looked"
     negated, ranges = token
     return any(low <= character <= high for low, high in ranges) is not negated
@@ -51,7 +51,7 @@ def _tokens(pattern: str) -> Iterator[Token]:
         if character == "*":
             yield ANY_NUMBER
         elif character == "?":
-            yield _EVERY
+            yield _ANY_CHARACTER
         elif character == "[":
             yield _class(characters)
         else:
@@ -82,7 +82,7 @@ def _member(character: str, characters: Iterator[str]) -> str:
 
 
 def _next(characters: Iterator[str]) -> str:
-    found = next(characters, "")
-    if not found:
+    character = next(characters, "")
+    if not character:
         raise PatternError
-    return found
+    return character

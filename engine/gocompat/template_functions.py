@@ -34,22 +34,22 @@ def printed(value: object) -> str:
             return str(value() if callable(value) else value)
 
 
-def joined(parts: Iterable[str], between: str = "") -> str:
+def joined(parts: Iterable[str], separator: str = "") -> str:
     """Like `str.join`, but stops before the result fills the memory."""
-    found, room = [], TEXT_LENGTH_MAX
+    pieces, length_left = [], TEXT_LENGTH_MAX
     for part in parts:
-        found.append(part)
-        if (room := room - len(part) - len(between)) < 0:
+        pieces.append(part)
+        if (length_left := length_left - len(part) - len(separator)) < 0:
             raise ValueError("the result is too long")
-    return between.join(found)
+    return separator.join(pieces)
 
 
-def _compare(holds: Callable[[Any, Any], bool], first: object, *others: object) -> bool:
+def _compare(predicate: Callable[[Any, Any], bool], first: object, *others: object) -> bool:
     if not others:
         raise ValueError("missing argument for comparison")
     if any(type(first) is not type(other) and None not in (first, other) for other in others):
         raise ValueError("incompatible types for comparison")
-    return any(holds(first, other) for other in others)
+    return any(predicate(first, other) for other in others)
 
 
 def _print(*values: object) -> str:
@@ -58,17 +58,17 @@ def _print(*values: object) -> str:
     return joined(" " * (str not in (type(before), type(value))) + printed(value) for before, value in pairs)
 
 
-def _formatted(form: str, values: list[object]) -> Iterator[str]:
-    for index, piece in enumerate(form.split("%%")):
+def _formatted(template: str, values: list[object]) -> Iterator[str]:
+    for index, piece in enumerate(template.split("%%")):
         yield "%" if index else ""
         yield from _formatted_piece(piece, values) if "%" in piece else (piece,)
 
 
-def _formatted_piece(form: str, values: list[object]) -> Iterator[str]:
+def _formatted_piece(template: str, values: list[object]) -> Iterator[str]:
     position = 0
-    for match in _VERB.finditer(form):
+    for match in _VERB.finditer(template):
         flag, width, verb = match.groups()
-        yield form[position : match.start()]
+        yield template[position : match.start()]
         position = match.end()
         if not values or type(values[0]) is not {"s": str, "q": str, "d": int, "t": bool, "v": type(values[0])}.get(
             verb
@@ -78,21 +78,21 @@ def _formatted_piece(form: str, values: list[object]) -> Iterator[str]:
         yield {"-": text.ljust, "0": text.zfill, "": text.rjust}[flag](int(width or 0))
     if values:
         raise ValueError("more values than verbs")
-    yield form[position:]
+    yield template[position:]
 
 
 def _slice(value: str | list[object], start: int = 0, end: int | None = None) -> object:
     """The indexes of a string count bytes."""
-    whole = value.encode(errors="surrogateescape") if isinstance(value, str) else value
-    end = len(whole) if end is None else end
-    if not 0 <= start <= end <= len(whole):
-        raise ValueError(f"index out of range: {end if end > len(whole) else start}")
-    return whole[start:end].decode(errors="replace") if isinstance(whole, bytes) else whole[start:end]
+    sequence = value.encode(errors="surrogateescape") if isinstance(value, str) else value
+    end = len(sequence) if end is None else end
+    if not 0 <= start <= end <= len(sequence):
+        raise ValueError(f"index out of range: {end if end > len(sequence) else start}")
+    return sequence[start:end].decode(errors="replace") if isinstance(sequence, bytes) else sequence[start:end]
 
 
 BUILTINS: Mapping[str, Callable[..., object]] = {
     **{name: partial(_compare, getattr(operator, name)) for name in ("eq", "ne", "lt", "le", "gt", "ge")},
-    "and": lambda *values: next((each for each in values if not each), values[-1]),
+    "and": lambda *values: next((value for value in values if not value), values[-1]),
     "or": lambda *values: next(filter(None, values), values[-1]),
     "not": operator.not_,
     "len": len,

@@ -48,7 +48,12 @@ class TemplateError(ValueError):
 
 
 class Allowance:
-    """What templates may still do. length: characters of their output, and of what functions get and return."""
+    """What templates may still spend.
+
+    Attributes:
+        length: Characters of output, and of the arguments and results of functions.
+        steps: Tokens that are evaluated, and iterations of loops.
+    """
 
     def __init__(self, length: int = 1 << 20, steps: int = STEPS_MAX) -> None:
         self.length = length
@@ -56,7 +61,7 @@ class Allowance:
 
 
 class _Scope(NamedTuple):
-    """root: the fields that the whole template has got."""
+    """The values that an action sees. `root` has the fields that the whole template was given."""
 
     root: object
     dot: object
@@ -69,8 +74,12 @@ class _Scope(NamedTuple):
 
 
 class _Block(NamedTuple):
-    """From `if`, `with` or `range` to `end`. branches: each with its condition; None for `else`. defines: the
-    name after `define` or `block`, whose only branch has no condition."""
+    """The text from `if`, `with`, `range`, `define` or `block` to `end`.
+
+    Attributes:
+        branches: Each with its condition, which is None for `else` and for the body of a definition.
+        defines: The name after `define` or `block`.
+    """
 
     branches: list[tuple[_Action | None, list[_Part]]]
     defines: str | None = None
@@ -95,7 +104,17 @@ _Output = Generator[str, None, _Jump | None]
 
 
 class Template:
-    """name: the template's name in error messages. fields: values of `.Field`; a callable is a method."""
+    """A parsed template.
+
+    Args:
+        name: The template's name in error messages.
+        text: Its source.
+        functions: The functions that it may call, besides Go's own.
+        type_name: The Go type of its fields, for error messages.
+
+    Raises:
+        TemplateError: The text is invalid or exceeds a limit.
+    """
 
     def __init__(self, name: str, text: str, functions: Mapping[str, Call], *, type_name: str) -> None:
         self._name = name
@@ -117,7 +136,7 @@ class Template:
             if match is None or _is_open_comment(match["body"]):
                 break
             if next(actions) > ACTIONS_MAX:
-                raise self.complain(line, f"more than {ACTIONS_MAX} actions")
+                raise self.error_at(line, f"more than {ACTIONS_MAX} actions")
             line += text.count("\n", position, start)
             line_start = text.rfind("\n", position, start) + 1 or line_start
             before = text[position:start]
@@ -131,7 +150,7 @@ class Template:
         if "{{" in rest:
             raise TemplateError(f"template: {self._name}:{text.count(chr(10)) + 1}: unclosed action")
         if self._open:
-            raise self.complain(line, "unexpected EOF")
+            raise self.error_at(line, "unexpected EOF")
         self._add(rest.lstrip() if trim else rest)
 
     def _add(self, part: _Part) -> None:
@@ -143,7 +162,7 @@ class Template:
         word = body.strip()
         is_open = bool(self._open) and (word == "end" or self._open[-1].branches[-1][0] is not None)
         if (head["otherwise"] or word == "end") and not is_open:
-            raise self.complain(line, "unexpected {{end}}" if word == "end" else "unexpected {{else}}")
+            raise self.error_at(line, "unexpected {{end}}" if word == "end" else "unexpected {{else}}")
         if naming := _NAMING.match(body):
             self._parse_naming(naming, line, column)
         elif word in ("break", "continue"):
@@ -154,7 +173,7 @@ class Template:
         elif word == "else":
             self._open[-1].branches.append((None, []))
         elif head["keyword"] == "end" or (head["otherwise"] and not head["keyword"]):
-            raise self.complain(line, f"unexpected {body[head.end() :].strip()!r} in {word.split()[0]}")
+            raise self.error_at(line, f"unexpected {body[head.end() :].strip()!r} in {word.split()[0]}")
         elif head["otherwise"]:
             self._open[-1].branches.append((_Action(self, head, line, column), []))
         elif not head["keyword"]:
@@ -163,27 +182,27 @@ class Template:
             self._add(block := _Block([(_Action(self, head, line, column), [])]))
             self._open.append(block)
         if len(self._open) > DEPTH_MAX:
-            raise self.complain(line, f"more than {DEPTH_MAX} nested blocks")
+            raise self.error_at(line, f"more than {DEPTH_MAX} nested blocks")
 
     def _parse_naming(self, naming: regexp.Match, line: int, column: int) -> None:
         keyword, rest = naming["keyword"], naming.string[naming.end() :].strip()
         head = _HEAD.match(naming.string, naming.end())
         assert head is not None, "all its parts are optional"
         if not naming["name"] or head[0].strip() or (rest and keyword == "define"):
-            raise self.complain(line, f"unexpected {rest or '}}'!r} in {keyword} clause")
+            raise self.error_at(line, f"unexpected {rest or '}}'!r} in {keyword} clause")
         name = _unquoted(naming["name"])
         if keyword != "define":
             argument = _Action(self, head, line, column) if rest or keyword == "block" else None
             self._add(_Inclusion(name, argument, line, column + naming.start("name")))
         elif self._open:
-            raise self.complain(line, "unexpected <define> in command")
+            raise self.error_at(line, "unexpected <define> in command")
         if keyword != "template":
             self._open.append(_Block([(None, [])], name))
 
     def _parse_jump(self, word: str, line: int) -> None:
         around = itertools.takewhile(lambda block: block.defines is None, reversed(self._open))
         if not any((action := block.branches[-1][0]) and action.keyword == "range" for block in around):
-            raise self.complain(line, f"{{{{{word}}}}} outside {{{{range}}}}")
+            raise self.error_at(line, f"{{{{{word}}}}} outside {{{{range}}}}")
         self._add(_Jump(word))
 
     def _define(self, name: str, parts: list[_Part], line: int) -> None:
@@ -194,16 +213,24 @@ class Template:
             self._defined.add(name)
             self._named[name] = parts
         else:
-            raise self.complain(line, f'template: multiple definition of template "{name}"')
+            raise self.error_at(line, f'template: multiple definition of template "{name}"')
 
     def execute(self, fields: Mapping[str, object], allowance: Allowance | None = None) -> str:
-        """Raises TemplateError for missing fields, failed calls, and when the allowance is used up."""
+        """Return the template's output.
+
+        Args:
+            fields: The values of `.Field`. A callable is a method.
+            allowance: A limit that several templates share.
+
+        Raises:
+            TemplateError: A field is missing, a call failed, or the allowance is used up.
+        """
         scope = _Scope(fields, fields, ChainMap({"$": fields}), allowance or Allowance())
         return "".join(self._run(self._named[self._name], scope))
 
     def _run(self, parts: Sequence[_Part], scope: _Scope) -> _Output:
         if scope.depth > RUN_DEPTH_MAX:
-            raise self.complain(1, f"exceeded maximum template depth ({RUN_DEPTH_MAX})")
+            raise self.error_at(1, f"exceeded maximum template depth ({RUN_DEPTH_MAX})")
         for part in parts:
             if isinstance(part, _Jump):
                 return part
@@ -224,7 +251,7 @@ class Template:
         """A named template sees none of its caller's variables."""
         name, argument, line, column = inclusion
         if name not in self._named:
-            raise self.failed(line, column, f'{{{{template "{name}"}}}}', f'template "{name}" not defined')
+            raise self.execution_error(line, column, f'{{{{template "{name}"}}}}', f'template "{name}" not defined')
         dot = argument.value(scope) if argument else None
         return self._run(self._named[name], scope.inner(dot)._replace(variables=ChainMap({"$": dot})))
 
@@ -248,24 +275,24 @@ class Template:
         return None
 
     def spend(self, scope: _Scope, steps: int, length: int = 0) -> None:
-        left = scope.allowance
-        left.steps, left.length = left.steps - steps, left.length - length
-        if left.length < 0 or left.steps < 0:
-            raise self.complain(1, "the result is too long" if left.length < 0 else "too many steps")
+        allowance = scope.allowance
+        allowance.steps, allowance.length = allowance.steps - steps, allowance.length - length
+        if allowance.length < 0 or allowance.steps < 0:
+            raise self.error_at(1, "the result is too long" if allowance.length < 0 else "too many steps")
 
-    def complain(self, line: int, what: str) -> TemplateError:
-        return TemplateError(f"template: {self._name}:{line}: {what}")
+    def error_at(self, line: int, message: str) -> TemplateError:
+        return TemplateError(f"template: {self._name}:{line}: {message}")
 
-    def failed(self, line: int, column: int, at: str, what: str) -> TemplateError:
-        return TemplateError(f'template: {self._name}:{line}:{column}: executing "{self._name}" at <{at}>: {what}')
+    def execution_error(self, line: int, column: int, at: str, message: str) -> TemplateError:
+        return TemplateError(f'template: {self._name}:{line}:{column}: executing "{self._name}" at <{at}>: {message}')
 
     def function(self, name: str, line: int) -> Call:
         if name not in self._functions:
-            raise self.complain(line, f'function "{name}" not defined')
+            raise self.error_at(line, f'function "{name}" not defined')
         return self._functions[name]
 
     def field(self, owner: object, name: str, *, top: bool) -> object:
-        """Raises KeyError with Go's message."""
+        """Return a field of a value, or raise KeyError with Go's message."""
         if owner is None:
             return None
         if isinstance(owner, Mapping):
@@ -286,38 +313,38 @@ class _Action:
         self.keyword, self.names = head["keyword"], regexp.findall(r"\$\w*", head["names"])
         self._declares = head["sign"] == ":="
         if len(self.names) > 1 and self.keyword != "range":
-            raise template.complain(line, "too many declarations in command")
+            raise template.error_at(line, "too many declarations in command")
         body, position = head.string, head.end()
         while body[position:].strip():
             match = _TOKEN.match(body, position)
             if match is None:
-                raise template.complain(line, f"unexpected {body[position:].strip()[0]!r} in command")
+                raise template.error_at(line, f"unexpected {body[position:].strip()[0]!r} in command")
             kind = next(filter(match.has, _TOKEN_KINDS))
             if kind == "number" and len(match[kind].lstrip("+-").partition(".")[0]) > _DIGITS_MAX:
-                raise template.complain(line, f"unexpected {match[kind][0]!r} in command")
+                raise template.error_at(line, f"unexpected {match[kind][0]!r} in command")
             self._tokens.append((kind, match[kind], match.start(kind)))
             position = match.end()
         if not self._tokens:
-            raise template.complain(line, "missing value for command")
+            raise template.error_at(line, "missing value for command")
         template.tokens_left -= len(self._tokens)
         if template.tokens_left < 0 or sum(word == "(" for _, word, _ in self._tokens) > DEPTH_MAX:
-            raise template.complain(line, "too many words or parentheses")
+            raise template.error_at(line, "too many words or parentheses")
         self._strings = {word: _unquoted(word) for kind, word, _ in self._tokens if kind == "string"}
         for kind, word, _ in self._tokens:
             if kind == "name" and word not in ("true", "false", "nil"):
                 template.function(word, line)
-        self._at = 0
+        self._position = 0
 
     def bind(self, scope: _Scope, *values: object) -> None:
         """Give the last of the values to the action's variables."""
         for name, value in zip(reversed(self.names), reversed(values), strict=False):
-            (scope.variables if self._declares else self._home(scope, name))[name] = value
+            (scope.variables if self._declares else self._variables_with(scope, name))[name] = value
 
-    def _home(self, scope: _Scope, name: str) -> MutableMapping[str, object]:
+    def _variables_with(self, scope: _Scope, name: str) -> MutableMapping[str, object]:
         for variables in scope.variables.maps:
             if name in variables:
                 return variables
-        raise self._template.complain(self._line, f'undefined variable "{name}"')
+        raise self._template.error_at(self._line, f'undefined variable "{name}"')
 
     def elements(self, value: object) -> Iterable[tuple[object, object]]:
         if isinstance(value, Mapping):
@@ -326,28 +353,28 @@ class _Action:
             return enumerate(value or ())
         if type(value) is int:
             return enumerate(range(value))
-        raise self._failed(*self._tokens[0][1:], f"range can't iterate over a {type(value).__name__}")
+        raise self._execution_error(*self._tokens[0][1:], f"range can't iterate over a {type(value).__name__}")
 
     def value(self, scope: _Scope) -> object:
         self._template.spend(scope, len(self._tokens))
-        self._at = 0
-        found = self._pipeline(scope)
-        if self._at < len(self._tokens):
-            raise self._template.complain(self._line, f"unexpected {self._tokens[self._at][1]!r} in command")
-        return found
+        self._position = 0
+        result = self._pipeline(scope)
+        if self._position < len(self._tokens):
+            raise self._template.error_at(self._line, f"unexpected {self._tokens[self._position][1]!r} in command")
+        return result
 
     def _pipeline(self, scope: _Scope) -> object:
         value = self._command(scope, ())
         while self._peek() == "|":
-            self._at += 1
+            self._position += 1
             value = self._command(scope, (value,))
         return value
 
     def _peek(self) -> str:
-        return self._tokens[self._at][1] if self._at < len(self._tokens) else ""
+        return self._tokens[self._position][1] if self._position < len(self._tokens) else ""
 
     def _command(self, scope: _Scope, piped: tuple[object, ...]) -> object:
-        _, word, offset = self._tokens[self._at] if self._at < len(self._tokens) else ("", "", 0)
+        _, word, offset = self._tokens[self._position] if self._position < len(self._tokens) else ("", "", 0)
         callee = self._operand(scope)
         arguments: list[object] = []
         while self._peek() not in ("", "|", ")"):
@@ -355,24 +382,24 @@ class _Action:
             arguments.append(self._call(scope, operand, (), word, offset) if callable(operand) else operand)
         if not callable(callee):
             if arguments or piped:
-                raise self._failed(word, offset, f"can't give argument to non-function {word}")
+                raise self._execution_error(word, offset, f"can't give argument to non-function {word}")
             return callee
         return self._call(scope, callee, (*arguments, *piped), word, offset)
 
     def _call(self, scope: _Scope, callee: Call, arguments: Sequence[object], word: str, offset: int) -> object:
-        self._template.spend(scope, 0, sum(len(each) for each in arguments if isinstance(each, Sized)))
+        self._template.spend(scope, 0, sum(len(argument) for argument in arguments if isinstance(argument, Sized)))
         try:
             result = callee(*arguments)
         except (TypeError, ValueError, LookupError, OverflowError, AttributeError) as error:
-            raise self._failed(word, offset, f"error calling {word.lstrip('.')}: {error}") from error
+            raise self._execution_error(word, offset, f"error calling {word.lstrip('.')}: {error}") from error
         self._template.spend(scope, 0, len(result) if isinstance(result, Sized) else 0)
         return result
 
     def _operand(self, scope: _Scope) -> object:
-        if self._at >= len(self._tokens):
-            raise self._template.complain(self._line, "missing value for command")
-        kind, word, offset = self._tokens[self._at]
-        self._at += 1
+        if self._position >= len(self._tokens):
+            raise self._template.error_at(self._line, "missing value for command")
+        kind, word, offset = self._tokens[self._position]
+        self._position += 1
         match kind:
             case "string":
                 value: object = self._strings[word]
@@ -384,23 +411,23 @@ class _Action:
                 return self._template.function(word, self._line)
             case "variable":
                 name, dot, chain = word.partition(".")
-                held = self._home(scope, name)[name]
-                return self._chain(held, dot + chain, offset, top=held is scope.root) if dot else held
+                variable = self._variables_with(scope, name)[name]
+                return self._chain(variable, dot + chain, offset, top=variable is scope.root) if dot else variable
             case "fields":
                 return self._chain(scope.dot, word, offset, top=scope.dot is scope.root)
             case _:
                 if word == ".":
                     return scope.dot
                 if word != "(":
-                    raise self._template.complain(self._line, f"unexpected {word!r} in operand")
+                    raise self._template.error_at(self._line, f"unexpected {word!r} in operand")
                 value = self._pipeline(scope)
                 if self._peek() != ")":
-                    raise self._template.complain(self._line, "unclosed left paren")
-                self._at += 1
-        if self._at < len(self._tokens) and self._tokens[self._at][0] == "fields" and word == "(":
-            _, chain, at = self._tokens[self._at]
-            self._at += 1
-            return self._chain(value, chain, at, top=False)
+                    raise self._template.error_at(self._line, "unclosed left paren")
+                self._position += 1
+        if self._position < len(self._tokens) and self._tokens[self._position][0] == "fields" and word == "(":
+            _, chain, chain_offset = self._tokens[self._position]
+            self._position += 1
+            return self._chain(value, chain, chain_offset, top=False)
         return value
 
     def _chain(self, owner: object, chain: str, offset: int, *, top: bool) -> object:
@@ -409,11 +436,11 @@ class _Action:
             try:
                 owner = self._template.field(owner, name, top=top and not number)
             except KeyError as error:
-                raise self._failed(chain, offset, str(error.args[0])) from error
+                raise self._execution_error(chain, offset, str(error.args[0])) from error
         return owner
 
-    def _failed(self, at: str, offset: int, what: str) -> TemplateError:
-        return self._template.failed(self._line, self._column + offset, at, what)
+    def _execution_error(self, at: str, offset: int, message: str) -> TemplateError:
+        return self._template.execution_error(self._line, self._column + offset, at, message)
 
 
 _Part = str | _Action | _Block | _Inclusion | _Jump

@@ -1,4 +1,4 @@
-"""Texts as Go parses and prints them, where the contents of a Dockerfile or of an error message depend on it."""
+"""Text as Go parses and prints it, where a Dockerfile or an error message depends on the details."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ _WORD_LENGTH_MAX = 100
 
 
 def quoted(text: str) -> str:
-    """%q."""
-    return '"' + "".join(_ESCAPES.get(one) or _printable(one) for one in text) + '"'
+    """Format a string as Go's `%q` does."""
+    return '"' + "".join(_ESCAPES.get(character) or _printable(character) for character in text) + '"'
 
 
-def _printable(one: str) -> str:
-    if one.isascii() and one.isprintable():
-        return one
-    number = ord(one)
+def _printable(character: str) -> str:
+    if character.isascii() and character.isprintable():
+        return character
+    number = ord(character)
     if 0xDC80 <= number <= 0xDCFF:  # invalid UTF-8
         return f"\\x{number - 0xDC00:02x}"
-    if unicodedata.category(one)[0] in "LMNPS":
-        return one
+    if unicodedata.category(character)[0] in "LMNPS":
+        return character
     return f"\\x{number:02x}" if number < 0x80 else f"\\u{number:04x}" if number < 0x10000 else f"\\U{number:08x}"
 
 
 def quoted_all(texts: Iterable[str]) -> str:
-    """%q of a list."""
+    """Format a list of strings as Go's `%q` does."""
     return "[" + " ".join(quoted(text) for text in texts) + "]"
 
 
@@ -53,34 +53,34 @@ def suggestion(word: str, options: Iterable[str], case_sensitive: bool = True) -
 
 def nearest(word: str, options: Iterable[str], case_sensitive: bool = True) -> str:
     """Return the nearest option; "" if none is similar, or if the word is an option itself."""
-    wanted = word if case_sensitive else word.lower()
-    found, best = "", _SUGGESTION_DISTANCE
-    listed = tuple(options)
-    if len(listed) > _OPTIONS_MAX or len(word) > _WORD_LENGTH_MAX:
+    target = word if case_sensitive else word.lower()
+    best_option, best_distance = "", _SUGGESTION_DISTANCE
+    candidates = tuple(options)
+    if len(candidates) > _OPTIONS_MAX or len(word) > _WORD_LENGTH_MAX:
         return ""
-    for given in listed:
-        option = given if case_sensitive else given.lower()
-        if option == wanted:
+    for candidate in candidates:
+        option = candidate if case_sensitive else candidate.lower()
+        if option == target:
             return ""
-        if abs(len(option) - len(wanted)) < best and (distance := _distance(wanted, option)) < best:
-            found, best = option, distance
+        if abs(len(option) - len(target)) < best_distance and (distance := _distance(target, option)) < best_distance:
+            best_option, best_distance = option, distance
     if case_sensitive or word == word.lower():
-        return found
-    return found.upper() if word == word.upper() else found
+        return best_option
+    return best_option.upper() if word == word.upper() else best_option
 
 
-def _distance(one: str, other: str) -> int:
+def _distance(first: str, second: str) -> int:
     """Return Levenshtein's distance, up to the limit for suggestions."""
-    while one and other and one[0] == other[0]:
-        one, other = one[1:], other[1:]
-    while one and other and one[-1] == other[-1]:
-        one, other = one[:-1], other[:-1]
-    row: Sequence[int] = range(len(other) + 1)
-    for i, letter in enumerate(one, start=1):
-        line = [i]
-        for j, another in enumerate(other, start=1):
-            line.append(min(row[j] + 1, line[j - 1] + 1, row[j - 1] + (letter != another)))
-        row = line
+    while first and second and first[0] == second[0]:
+        first, second = first[1:], second[1:]
+    while first and second and first[-1] == second[-1]:
+        first, second = first[:-1], second[:-1]
+    row: Sequence[int] = range(len(second) + 1)
+    for i, letter in enumerate(first, start=1):
+        next_row = [i]
+        for j, other_letter in enumerate(second, start=1):
+            next_row.append(min(row[j] + 1, next_row[j - 1] + 1, row[j - 1] + (letter != other_letter)))
+        row = next_row
         if min(row) >= _SUGGESTION_DISTANCE:
             return _SUGGESTION_DISTANCE
     return row[-1]

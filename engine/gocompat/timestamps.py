@@ -23,8 +23,11 @@ _CALENDAR = regexp.compile(
 
 
 def timestamp_ns(text: str, *, now_ns: int) -> int:
-    """Convert a Unix time, a calendar time or a duration before now to UTC nanoseconds, between the years 1678 and
-    2262. Raises Rejected(INVALID)."""
+    """Convert a Unix time, a calendar time or a duration before now to UTC nanoseconds.
+
+    Raises:
+        Rejected: INVALID if the text is none of these, or outside the years 1678 to 2262.
+    """
     moment = _moment_ns(text, now_ns)
     if not -(2**63) <= moment < 2**63:
         raise Rejected(Reason.INVALID, f'failed to parse value as time or duration: "{text}": value out of range')
@@ -51,5 +54,5 @@ def _calendar_ns(text: str, match: regexp.Match) -> int:
         moment = datetime.fromisoformat(f"{match['date']}T{clock}{'+00:00' if zone in 'zZ' else zone}")
     except ValueError as error:
         raise Rejected(Reason.INVALID, f'failed to parse value as time or duration: "{text}"') from error
-    whole = int((moment - datetime(1970, 1, 1, tzinfo=UTC)).total_seconds())
-    return whole * SECOND_NS + int((match["fraction"] or "0").ljust(9, "0"))
+    seconds = int((moment - datetime(1970, 1, 1, tzinfo=UTC)).total_seconds())
+    return seconds * SECOND_NS + int((match["fraction"] or "0").ljust(9, "0"))

@@ -1,2 +1,1 @@
-"""Turns a request and the current projections into the commands of one transaction. Pure: knows no HTTP and no
-driver."""
+"""Turns a request and the current projections into the commands of one transaction. Pure: no HTTP, no driver."""

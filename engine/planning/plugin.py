@@ -11,7 +11,7 @@ from engine.errors import Reason, Rejected
 
 
 class PluginPull(msgspec.Struct, frozen=True, kw_only=True):
-    """name: on this engine. upgrade: the plugin with that name is replaced."""
+    """A request to install a plugin under a local `name`, or with `upgrade` to replace the plugin of that name."""
 
     remote: Reference
     credentials: Credentials | None

@@ -54,11 +54,10 @@ def start(
     seed: Callable[[int], bytes],
     ephemeral: EphemeralRange,
 ) -> tuple[Command, ...]:
-    """Return a start or restart with everything that it allocates. Raises Rejected(NOT_FOUND) if a network is
-    missing."""
+    """Return a start or restart with everything that it allocates. Raises Rejected(NOT_FOUND) for a missing network."""
     commands: list[Command] = []
     attachments: list[NetworkAttachment] = []
-    found: list[tuple[NetworkAttachment, NetworkState]] = []
+    networks: list[tuple[NetworkAttachment, NetworkState]] = []
     for attachment in state.networks:
         network = find_network(attachment.network_id or attachment.name)
         if network is None and attachment.name == DEFAULT_NETWORK:
@@ -70,10 +69,10 @@ def start(
             raise Rejected(Reason.NOT_FOUND, f"network {attachment.network_id or attachment.name} not found")
         attachment = replace(attachment, network_id=network.network_id)
         attachments.append(attachment)
-        found.append((attachment, network))
+        networks.append((attachment, network))
         commands.append(allocate(state, attachment, network.network_id, EndpointID(endpoint_ids()), seed(6)))
-    if any(network.settings.driver_record.publishes_ports and not network.settings.internal for _, network in found):
-        commands.append(_reserve_ports(state, found, ephemeral))
+    if any(network.settings.driver_record.publishes_ports and not network.settings.internal for _, network in networks):
+        commands.append(_reserve_ports(state, networks, ephemeral))
     if tuple(attachments) != state.networks:
         intent = replace(intent, networks=tuple(attachments))
     return (intent, *commands)
@@ -87,8 +86,7 @@ def connect(
     endpoint_ids: Callable[[], str],
     seed: Callable[[int], bytes],
 ) -> tuple[Command, ...]:
-    """Connect a container to another network. If it runs, also allocate its endpoint there; otherwise the next start
-    does."""
+    """Connect a container to another network. If it runs, also allocate its endpoint; otherwise its next start does."""
     if not state.alive:
         return (intent,)
     return (intent, allocate(state, intent.attachment, network_id, EndpointID(endpoint_ids()), seed(6)))
@@ -107,18 +105,23 @@ def add_gateway(
     )
 
 
-def carrier(found: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:
-    """Return the network that carries a container's default route and published ports: by priority, then by name
-    (NET-22). An internal or overlay network is never chosen."""
-    outward = [each for each in found if not each[1].settings.internal and each[1].settings.driver != OVERLAY.name]
-    ranked = sorted(outward, key=lambda each: (-each[0].config.gw_priority, each[1].settings.name))
-    return ranked[0][1] if ranked else None
+def carrier(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:
+    """Return the network that has a container's default route and published ports: by priority, then by name.
+
+    An internal or overlay network is never chosen.
+    """
+    candidates = {
+        (-attachment.config.gw_priority, network.settings.name): network
+        for attachment, network in networks
+        if not network.settings.internal and network.settings.driver != OVERLAY.name
+    }
+    return candidates[min(candidates)] if candidates else None
 
 
 def _reserve_ports(
-    state: ContainerState, found: Iterable[tuple[NetworkAttachment, NetworkState]], ephemeral: EphemeralRange
+    state: ContainerState, networks: Iterable[tuple[NetworkAttachment, NetworkState]], ephemeral: EphemeralRange
 ) -> ReservePorts:
-    network = carrier(found)
+    network = carrier(networks)
     settings = network.settings if network is not None else NetworkSettings(name="", driver="")
     requests = port_requests(
         state.config.exposed_ports or {},
@@ -136,34 +139,39 @@ def _reserve_ports(
 
 
 def _is_routed(settings: NetworkSettings, request: PortRequest) -> bool:
-    """Whether this port needs no host port. If only one address family is enabled, it decides for host addresses of
-    both families, because both lead to the container's only address."""
-    six = (
+    """Return whether this port needs no host port.
+
+    If only one address family is enabled, it decides for the host addresses of both, because both lead to the
+    container's only address.
+    """
+    is_ipv6 = (
         ip_address(request.host_ip).version == 6
         if settings.enable_ipv4 and settings.enable_ipv6
         else settings.enable_ipv6
     )
-    return is_routed(settings.options, 6 if six else 4)
+    return is_routed(settings.options, 6 if is_ipv6 else 4)
 
 
 def other_ports(state: ContainerState, ephemeral: EphemeralRange, find_network: FindNetwork) -> tuple[Command, ...]:
-    """Replace the ports of a container after another process was found to use them. Returns nothing if the container
-    requested only specific ports."""
-    networks = [(request, find_network(request.network_id)) for request in state.networks]
-    found = [(request, network) for request, network in networks if network is not None]
-    reserve = _reserve_ports(state, found, ephemeral)
+    """Replace a container's automatic ports after another process was found to use them; nothing if all are fixed."""
+    lookups = [(request, find_network(request.network_id)) for request in state.networks]
+    networks = [(request, network) for request, network in lookups if network is not None]
+    reserve = _reserve_ports(state, networks, ephemeral)
     if all(0 < request.first_port == request.last_port or request.routed for request in reserve.requests):
         return ()
     return (ReleasePorts(container_id=state.container_id), reserve)
 
 
 def ports_on(
-    state: ContainerState, network: NetworkState, held: Sequence[PublishedPort], ephemeral: EphemeralRange
+    state: ContainerState, network: NetworkState, current: Sequence[PublishedPort], ephemeral: EphemeralRange
 ) -> tuple[Command, ...]:
-    """Reserve the ports of a running container for another network. Returns nothing if the held ones suit it, so that
-    they keep their numbers. A network's options may ask for other host addresses, or for none."""
+    """Reserve the ports of a running container for another network, whose options may ask for other host addresses.
+
+    Returns nothing if the current ports suit that network, so that they keep their numbers.
+    """
     reserve = _reserve_ports(state, [(NetworkAttachment(name=""), network)], ephemeral)
-    if [(it.host_ip, it.routed) for it in reserve.requests] == [(it.host_ip, not it.host_port) for it in held]:
+    required = [(request.host_ip, request.routed) for request in reserve.requests]
+    if required == [(port.host_ip, not port.host_port) for port in current]:
         return ()
     return (ReleasePorts(container_id=state.container_id), reserve)
 
@@ -173,13 +181,13 @@ def allocate(
 ) -> AllocateEndpoint:
     """Return the command that allocates a container's endpoint on a network, with its DNS names."""
     config = attachment.config
-    wanted = config.ipam_config
+    ipam = config.ipam_config
     return AllocateEndpoint(
         network_id=network_id,
         endpoint_id=endpoint_id,
         container_id=state.container_id,
-        address=wanted.ipv4_address if wanted is not None else "",
-        ipv6_address=wanted.ipv6_address if wanted is not None else "",
+        address=ipam.ipv4_address if ipam is not None else "",
+        ipv6_address=ipam.ipv6_address if ipam is not None else "",
         mac_address=config.mac_address or state.config.mac_address,
         dns_names=state.dns_names(config.aliases or ()),
         seed=seed,
@@ -190,14 +198,13 @@ def allocate(
 
 def release(state: ContainerState, find_network: FindNetwork) -> tuple[Command, ...]:
     """Release all addresses and ports of a container that does not run."""
-    found = held(state, find_network)
-    networks = [ReleaseEndpoint(network_id=network_id, container_id=state.container_id) for network_id in found]
+    network_ids = held(state, find_network)
+    networks = [ReleaseEndpoint(network_id=network_id, container_id=state.container_id) for network_id in network_ids]
     return (*networks, ReleasePorts(container_id=state.container_id))
 
 
 def held(state: ContainerState, find_network: FindNetwork) -> tuple[NetworkID, ...]:
-    """Return the networks on which a container may have an endpoint: joined, requested, or being connected. An
-    attachment has only the network's name if the network was created later."""
+    """Return the networks on which a container may have an endpoint: joined, requested, or being connected."""
     ids = [endpoint.network_id for endpoint in state.endpoints]
     for attachment in (*state.networks, *state.connecting):
         network = find_network(attachment.network_id or attachment.name)
@@ -206,8 +213,7 @@ def held(state: ContainerState, find_network: FindNetwork) -> tuple[NetworkID, .
 
 
 def create(command: c.CreateContainer) -> tuple[Command, ...]:
-    """Create a container with its name and its references to volumes, which exist already. Fails if one of its images
-    is being removed."""
+    """Create a container with its name and its references to existing volumes. Fails if an image is being removed."""
     volumes = [ReferenceVolume(name=name, container_id=command.container_id) for name in volume_names(command.mounts)]
     reserve = ReserveName(kind=NameKind.CONTAINER, name=command.name, owner=command.container_id)
     images = dict.fromkeys((command.image_id, *(point.image_id for point in command.mounts if point.image_id)))
@@ -235,11 +241,18 @@ def rename(state: ContainerState, name: str) -> tuple[Command, ...]:
 
 
 def tag(image_id: ImageID, reference: str, owner: str, at: int, index: Digest = NO_DIGEST) -> tuple[Command, ...]:
-    """Give an image a canonical reference, taking it from `owner` (an image id, or ""). index: the index that the
-    reference stands for, if it is one of the image's."""
-    taken = (UntagImage(image_id=ImageID(owner), reference=reference),) if owner and owner != image_id else ()
+    """Give an image a tag.
+
+    Args:
+        image_id: The image.
+        reference: In its canonical form.
+        owner: The id of the image that has the tag now, or "".
+        at: The time, in ns.
+        index: The index that the tag stands for, if it is one of the image's.
+    """
+    untag_previous = (UntagImage(image_id=ImageID(owner), reference=reference),) if owner and owner != image_id else ()
     return (
-        *taken,
+        *untag_previous,
         TagImage(image_id=image_id, at=at, reference=reference, index=index),
         MoveName(kind=NameKind.IMAGE, name=reference, owner=image_id),
     )

@@ -14,10 +14,10 @@ from engine.errors import Reason, Rejected
 
 
 def check_name(name: str) -> None:
-    """Raises Rejected(INVALID) in the words of moby's volume service."""
+    """Raise Rejected(INVALID) for an invalid name, with the message of moby's volume service."""
     if len(name) == 1:
-        words = "volume name is too short, names should be at least two alphanumeric characters"
-        raise Rejected(Reason.INVALID, f"create {name}: {words}")
+        message = "volume name is too short, names should be at least two alphanumeric characters"
+        raise Rejected(Reason.INVALID, f"create {name}: {message}")
     if not RESTRICTED_NAME.fullmatch(name):
         raise Rejected(
             Reason.INVALID,
@@ -29,16 +29,19 @@ def check_name(name: str) -> None:
 def check_driver(
     name: str, driver: str, options: Mapping[str, str], drivers: Mapping[str, VolumeDriver], *, quotas: bool
 ) -> None:
-    """Check a driver's options before anything is recorded (VOL-07). quotas: whether volumes can be limited. Raises
-    Rejected."""
-    found = drivers.get(driver)
-    if found is None:
+    """Check a driver and its options before anything is recorded. `quotas` says whether volumes can be limited.
+
+    Raises:
+        Rejected: NOT_FOUND for an unknown driver, INVALID for its options.
+    """
+    record = drivers.get(driver)
+    if record is None:
         raise Rejected(
             Reason.NOT_FOUND,
             f'create {name}: error looking up volume plugin {driver}: plugin "{driver}" not found',
         )
     try:
-        found.check(options, quotas)
+        record.check(options, quotas)
     except ValueError as error:
         raise Rejected(Reason.INVALID, f"create {name}: {error}") from error
 
@@ -47,10 +50,10 @@ def mount_options(
     driver: str, options: Mapping[str, str], drivers: Mapping[str, VolumeDriver]
 ) -> Mapping[str, str] | None:
     """What a volume's options are to the driver local; None where they are its own."""
-    found = drivers.get(driver)
-    return found.local_options(options) if found is not None and found.local_options is not None else None
+    record = drivers.get(driver)
+    return record.local_options(options) if record is not None and record.local_options is not None else None
 
 
 def host_paths(host: HostConfig) -> tuple[str, ...]:
     """Return the sources of a container's `--mount` and `--device`, among which are its cluster volumes."""
-    return (*(each.source for each in host.mounts or ()), *(each.path_on_host for each in host.devices or ()))
+    return (*(mount.source for mount in host.mounts or ()), *(device.path_on_host for device in host.devices or ()))

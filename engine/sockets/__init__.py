@@ -1,1 +1,1 @@
-"""What all listeners and all TLS connections of the engine share."""
+"""Accepting connections, and the transport of the engine's HTTP clients."""

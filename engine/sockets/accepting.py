@@ -16,11 +16,17 @@ _AGAIN_S = 0.1
 async def accept_forever(
     listener: trio.SocketListener,
     bulkhead: Bulkhead,
-    begin: Callable[[trio.SocketStream], object],
+    on_connection: Callable[[trio.SocketStream], object],
     make_room: Callable[[], object] = lambda: None,
 ) -> None:
-    """Call `begin` with each connection, until cancelled. make_room: called when the process has no free file
-    descriptor."""
+    """Accept connections until cancelled.
+
+    Args:
+        listener: The listening socket.
+        bulkhead: Contains unexpected errors.
+        on_connection: Called with each new connection.
+        make_room: Called when the process has no free file descriptor.
+    """
 
     async def accept() -> None:
         while True:
@@ -34,6 +40,6 @@ async def accept_forever(
                 make_room()
                 await trio.sleep(_AGAIN_S)
             else:
-                begin(stream)
+                on_connection(stream)
 
     await bulkhead.keep_up(accept)

@@ -98,7 +98,7 @@ class _Body(httpx.AsyncByteStream):
 
 
 def _proxy(url: str) -> httpcore.Proxy:
-    """Raises httpx.ProxyError, which does not quote the URL: it may contain a password."""
+    """Parse a proxy's URL. The error does not quote it, because it may contain a password."""
     try:
         proxy = httpx.Proxy(url)
     except (ValueError, httpx.InvalidURL):

@@ -30,26 +30,41 @@ class _Threads:
 
     def __init__(self) -> None:
         self.all = trio.CapacityLimiter(THREADS_MAX)
-        self.of_host = WeakValueDictionary[bytes, trio.CapacityLimiter]()
+        self.by_host = WeakValueDictionary[bytes, trio.CapacityLimiter]()
 
 
 _KINDS = trio.lowlevel.RunVar[dict[tuple[bool, bool], _Threads]]("threads of handshakes")
 
 
 class Handshake:
-    """One handshake. tls: reads from `incoming`, and must not be used after a cancelled `step`, whose thread goes on.
-    host: the address of the other side."""
+    """One TLS handshake.
 
-    def __init__(self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, host: str, *, of_nodes: bool = False) -> None:
-        self._tls, self._incoming = tls, incoming
+    Args:
+        tls: Must not be used after a cancelled `step`, whose thread goes on.
+        incoming: The buffer from which `tls` reads.
+        host: The address of the other side.
+        between_nodes: Whether this is a connection between the nodes of a swarm.
+    """
+
+    def __init__(self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, host: str, *, between_nodes: bool = False) -> None:
+        self._tls = tls
+        self._incoming = incoming
         self._received = 0
-        _KINDS.set(kinds := _KINDS.get({}))
-        threads = kinds.setdefault((of_nodes, tls.server_side), _Threads())
-        self._all, self._own = threads.all, threads.of_host.setdefault(host_of(host), trio.CapacityLimiter(1))
+        kinds = _KINDS.get({})
+        _KINDS.set(kinds)
+        threads = kinds.setdefault((between_nodes, tls.server_side), _Threads())
+        self._kind_limiter = threads.all
+        self._host_limiter = threads.by_host.setdefault(host_of(host), trio.CapacityLimiter(1))
 
     async def step(self) -> bool:
-        """Process what has arrived, at most a record's length. Return whether the handshake is complete. Raises
-        ssl.SSLError."""
+        """Process what has arrived, at most the length of a record.
+
+        Returns:
+            Whether the handshake is complete.
+
+        Raises:
+            ssl.SSLError: The handshake has failed or is too long.
+        """
         self._received += self._incoming.pending
         limiter: Any = self
         with suppress(ssl.SSLWantReadError):
@@ -61,13 +76,13 @@ class Handshake:
 
     async def acquire_on_behalf_of(self, borrower: object) -> None:
         """With the next method, this is a limiter for trio, which holds it until the thread has ended."""
-        await self._own.acquire_on_behalf_of(borrower)
+        await self._host_limiter.acquire_on_behalf_of(borrower)
         try:
-            await self._all.acquire_on_behalf_of(borrower)
+            await self._kind_limiter.acquire_on_behalf_of(borrower)
         except BaseException:
-            self._own.release_on_behalf_of(borrower)
+            self._host_limiter.release_on_behalf_of(borrower)
             raise
 
     def release_on_behalf_of(self, borrower: object) -> None:
-        self._all.release_on_behalf_of(borrower)
-        self._own.release_on_behalf_of(borrower)
+        self._kind_limiter.release_on_behalf_of(borrower)
+        self._host_limiter.release_on_behalf_of(borrower)

@@ -27,13 +27,16 @@ TURN_BYTES = 64 << 10
 
 
 class TlsSocket(trio.abc.Stream):
-    """One task may send while another receives. Errors are those of trio's streams. A missing close_notify is an
-    ordinary end, because frames carry their length. plain: the socket, which this stream takes over."""
+    """An encrypted stream that takes over a connected socket.
 
-    def __init__(self, plain: trio.socket.SocketType, context: ssl.SSLContext, *, server: bool) -> None:
+    One task may send while another receives. Errors are those of trio's streams. A missing close_notify is an ordinary
+    end, because frames carry their length.
+    """
+
+    def __init__(self, tcp_socket: trio.socket.SocketType, context: ssl.SSLContext, *, server: bool) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
-        self._socket = socket.socket(fileno=plain.detach())
+        self._socket = socket.socket(fileno=tcp_socket.detach())
         self._socket.setblocking(False)
         self._head, self._missing = b"", 0
         """Of the record that is arriving."""
@@ -42,9 +45,12 @@ class TlsSocket(trio.abc.Stream):
         self._unbroken_bytes = 0
 
     async def do_handshake(self, host: str) -> bytes:
-        """Return the certificate (DER) of the other side, which is `host`; b"" if it has shown none. After an error or
-        a cancellation the stream can only be closed."""
-        handshake = Handshake(self._tls, self._incoming, host, of_nodes=True)
+        """Run the handshake with `host`. After an error or a cancellation, the stream can only be closed.
+
+        Returns:
+            The other side's certificate in DER, or b"" if it has shown none.
+        """
+        handshake = Handshake(self._tls, self._incoming, host, between_nodes=True)
         with self._translated():
             while not await handshake.step():
                 await self._flush()
@@ -56,12 +62,14 @@ class TlsSocket(trio.abc.Stream):
         await trio.lowlevel.checkpoint_if_cancelled()
         if self._sending:
             raise trio.BrokenResourceError("an earlier message was not sent to its end")
-        self._sending, rest = True, memoryview(data)
+        self._sending = True
+        rest = memoryview(data)
         with self._translated():
             while rest:
                 sent = self._tls.write(rest[:RECORD_BYTES])
                 await self._flush()
-                rest, self._unbroken_bytes = rest[sent:], self._unbroken_bytes + sent
+                rest = rest[sent:]
+                self._unbroken_bytes += sent
                 if self._unbroken_bytes >= TURN_BYTES:
                     self._unbroken_bytes = 0
                     await trio.lowlevel.cancel_shielded_checkpoint()

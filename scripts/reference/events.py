@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import inspect
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
@@ -27,7 +28,7 @@ Generated from the code by `python -m scripts.reference.events`; do not edit. Wh
 in [the log](../design/log.md); fields that have their default are left out of the stored payload.
 """
 
-_TABLE = "| field | type | default |\n|---|---|---|\n"
+_TABLE = "| field | type | default | meaning |\n|---|---|---|---|\n"
 
 
 def events_page(deciders: Iterable[Decider[Any]] = EVERY_DECIDER) -> str:
@@ -63,16 +64,15 @@ def _value_section(value: type) -> str:
     text = f"\n### {value.__name__}\n"
     if issubclass(value, enum.Enum):
         return text + "\nOne of " + ", ".join(f"`{member.value}`" for member in value) + ".\n"
-    own_doc = value.__dict__.get("__doc__")
-    said = " ".join(inspect.cleandoc(own_doc).split()) if own_doc else ""
-    return text + (f"\n{said}\n" if said else "") + "\n" + _TABLE + "".join(_rows(value))
+    description = _description(value)
+    return text + (f"\n{description}\n" if description else "") + "\n" + _TABLE + "".join(_rows(value))
 
 
 def _section(event: type[Event]) -> str:
     low = " Low retention." if event.RETENTION.value == "low" else ""
     text = f"\n### `{event.NAME}` (version {event.SCHEMA})\n\n"
-    said = _doc(event)
-    text += f"{said}{low}\n" if said or low else f"`{event.__name__}`.\n"
+    description = _description(event)
+    text += f"{description}{low}\n" if description or low else f"`{event.__name__}`.\n"
     rows = list(_rows(event))
     if rows:
         text += "\n" + _TABLE + "".join(rows)
@@ -80,6 +80,7 @@ def _section(event: type[Event]) -> str:
 
 
 def _rows(event: Any) -> Iterator[str]:
+    meanings = _attribute_descriptions(event)
     for field in msgspec.structs.fields(event):
         if field.required:
             default = "required"
@@ -87,7 +88,7 @@ def _rows(event: Any) -> Iterator[str]:
             default = f"`{_default(field.default)}`"
         else:
             default = "empty"
-        yield f"| `{field.encode_name}` | `{_type_name(field.type)}` | {default} |\n"
+        yield f"| `{field.encode_name}` | `{_type_name(field.type)}` | {default} | {meanings.get(field.name, '')} |\n"
 
 
 def _default(value: Any) -> str:
@@ -116,9 +117,21 @@ def _title_of(decider: Decider[Any]) -> str:
     return (module.__doc__ or "").strip().partition("\n")[0]
 
 
-def _doc(event: type[Event]) -> str:
+def _docstring(struct: type) -> str:
     # A class without a docstring would inherit that of its base, which does not describe it.
-    return " ".join(inspect.cleandoc(event.__dict__.get("__doc__") or "").split())
+    return inspect.cleandoc(struct.__dict__.get("__doc__") or "")
+
+
+def _description(struct: type) -> str:
+    """Return a class's docstring without its `Attributes:` section, in one line."""
+    return " ".join(_docstring(struct).partition("\nAttributes:")[0].split())
+
+
+def _attribute_descriptions(struct: type) -> dict[str, str]:
+    """Return the entries of a docstring's `Attributes:` section by name, each as the cell of a table."""
+    section = _docstring(struct).partition("\nAttributes:")[2]
+    entries = re.findall(r"(?m)^    (\w+): (.*(?:\n        .*)*)", section)
+    return {name: " ".join(text.split()).replace("|", r"\|") for name, text in entries}
 
 
 def main(arguments: list[str]) -> int:

@@ -15,7 +15,7 @@ CheckpointCommand = c.CheckpointContainer | c.ReportCheckpointed | c.ReportCheck
 
 
 def decide_checkpoint(state: ContainerState, command: CheckpointCommand) -> tuple[Event, ...]:
-    """Raises Rejected(CONFLICT). Outdated reports return no events."""
+    """Return the events of a checkpoint command; none for an outdated report. Raises Rejected(CONFLICT)."""
     checkpoint, pending = command.checkpoint, state.checkpointing
     match command:
         case c.CheckpointContainer():

@@ -22,6 +22,8 @@ from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachme
 
 
 class ContainerCommand(Command, frozen=True, kw_only=True):
+    """The base of all commands of a container."""
+
     container_id: ContainerID
 
     @property
@@ -30,7 +32,12 @@ class ContainerCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
-    """`config` is merged with the image's and has no environment; `layers` are the image's, lowest first."""
+    """Create a container.
+
+    Attributes:
+        config: Merged with the image's configuration, and without the environment.
+        layers: The image's layers, lowest first.
+    """
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -53,14 +60,18 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportVolumesFilled(ContainerCommand, frozen=True, kw_only=True):
-    """error: why the volumes could not be filled, or ""."""
+    """The image's files were copied into the container's new volumes, unless there is an `error`."""
 
     at: int
     error: str = ""
 
 
 class StartContainer(ContainerCommand, frozen=True, kw_only=True):
-    """networks: the container's networks, if some of them were known only by name until now."""
+    """Start a container.
+
+    Attributes:
+        networks: All its networks, if some of them were known only by name until now.
+    """
 
     at: int
     networks: tuple[NetworkAttachment, ...] | None = None
@@ -78,8 +89,11 @@ class ReportStarted(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):
-    """exit_code: 126, 127 or 128 (Docker's codes for a command that could not be executed), or 0 if the start failed
-    earlier."""
+    """A start has failed.
+
+    Attributes:
+        exit_code: Docker's 126, 127 or 128 if the command could not be executed; 0 if the start failed earlier.
+    """
 
     run: int
     at: int
@@ -89,8 +103,12 @@ class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):
 
 
 class StopContainer(ContainerCommand, frozen=True, kw_only=True):
-    """signal: a number. deadline: when SIGKILL follows, 0 for never. shutdown: the stop happens because the engine
-    ends, so that the next engine starts the container again under the policy `unless-stopped`."""
+    """Send the stop signal, and SIGKILL after a deadline.
+
+    Attributes:
+        deadline: When SIGKILL follows, in ns; 0 for never.
+        shutdown: The engine is shutting down, so the next one starts the container again under `unless-stopped`.
+    """
 
     at: int
     signal: int
@@ -106,7 +124,7 @@ class ReportStopOverdue(ContainerCommand, frozen=True, kw_only=True):
 
 
 class RestartContainer(ContainerCommand, frozen=True, kw_only=True):
-    """networks: see StartContainer."""
+    """Stop a container if it runs, and start it. The fields are those of `StopContainer` and `StartContainer`."""
 
     at: int
     signal: int
@@ -142,7 +160,7 @@ class ReportFreezeFailed(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportOutOfMemory(ContainerCommand, frozen=True, kw_only=True):
-    """count: the number of OOM kills in this run so far."""
+    """The kernel has killed `count` processes in this run so far."""
 
     run: int
     at: int
@@ -158,9 +176,13 @@ class ReportKillOverdue(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportExited(ContainerCommand, frozen=True, kw_only=True):
-    """lost: the exit was not observed because the supervisor died too; the code is 255 then. ran_for_ns: measured with
-    a monotonic clock; None if it was not measured, and the times of start and exit are used instead. signal: as in
-    the event."""
+    """The container's process has ended.
+
+    Attributes:
+        lost: Nobody saw the exit, because the supervisor died too. The exit code is then 255.
+        ran_for_ns: Measured with a monotonic clock. If None, the times of start and exit are used.
+        signal: See `ContainerExited`.
+    """
 
     run: int
     at: int
@@ -182,8 +204,12 @@ class ReportHealth(ContainerCommand, frozen=True, kw_only=True):
 
 
 class CommitContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Make an image of the read-write layer. reference: the name of the new image, or "". pause: pause the container
-    during the commit."""
+    """Make an image of the read-write layer.
+
+    Attributes:
+        reference: The name of the new image, or "".
+        pause: Pause the container during the commit.
+    """
 
     at: int
     commit_id: str
@@ -206,14 +232,14 @@ class ReportCommitFailed(ContainerCommand, frozen=True, kw_only=True):
 
 
 class CheckpointContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Save the processes. exits: they end when they are saved."""
+    """Save the container's processes. With `exits`, they end when they are saved."""
 
     checkpoint: Checkpoint
     exits: bool
 
 
 class ReportCheckpointed(ContainerCommand, frozen=True, kw_only=True):
-    """error: why the processes were not saved, or ""."""
+    """The processes were saved, unless there is an `error`."""
 
     checkpoint: Checkpoint
     error: str = ""
@@ -231,8 +257,13 @@ class NoteContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class RequireRunning(ContainerCommand, frozen=True, kw_only=True):
-    """Refuse the transaction unless the container runs; appends no event. It protects changes of objects that belong to
-    a running container. called: the name that the client used, for the error message."""
+    """Refuse the transaction unless the container runs. Appends no event.
+
+    It protects changes of objects that belong to a running container.
+
+    Attributes:
+        called: The name that the client used, for the error message.
+    """
 
     called: str
 
@@ -248,7 +279,11 @@ class UnlinkContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class UpdateContainer(ContainerCommand, frozen=True, kw_only=True):
-    """resources: the limits to change (resource_rules.UPDATABLE), already checked."""
+    """Change limits or the restart policy.
+
+    Attributes:
+        resources: The limits to change (`resource_rules.UPDATABLE`), already checked.
+    """
 
     at: int = 0
     resources: Resources | None
@@ -256,7 +291,7 @@ class UpdateContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportUpdated(ContainerCommand, frozen=True, kw_only=True):
-    """update: the number of the update (ContainerState.updates)."""
+    """The kernel has applied the update with this number (`ContainerState.updates`)."""
 
     update: int
 
@@ -288,8 +323,12 @@ class ReportConnectFailed(ContainerCommand, frozen=True, kw_only=True):
 
 
 class DisconnectContainer(ContainerCommand, frozen=True, kw_only=True):
-    """name: the network's, for an attachment that is known only by name. network_id: "" if the network no longer
-    exists."""
+    """Disconnect a container from a network.
+
+    Attributes:
+        network_id: "" if the network no longer exists.
+        name: The network's name, for an attachment that is known only by name.
+    """
 
     at: int
     network_id: str

@@ -160,8 +160,8 @@ def _stop(state: ContainerState, command: c.StopContainer) -> Events:
 
 def _restart(state: ContainerState, command: c.RestartContainer) -> Events:
     if state.status in STARTABLE:
-        again = e.ContainerStartRequested(run=state.run + 1, at=command.at, restart=True, networks=command.networks)
-        return (again,)
+        start = e.ContainerStartRequested(run=state.run + 1, at=command.at, restart=True, networks=command.networks)
+        return (start,)
     if state.status not in ALIVE:
         _conflict(f"container {state.container_id} cannot be restarted while it is {state.status.value}")
     request = e.ContainerStopRequested(at=command.at, signal=command.signal, deadline=command.deadline, restart=True)
@@ -183,7 +183,7 @@ def _kill(state: ContainerState, command: c.KillContainer) -> Events:
 
 
 def _stop_signal(state: ContainerState) -> int:
-    """The signal that ends this container: of the pending stop, else the container's own (CTR-11)."""
+    """Return the signal that ends this container: that of a pending stop, or else its configured one."""
     if state.stop is not None:
         return state.stop.signal
     return parse_signal(state.config.stop_signal) if state.config.stop_signal else SIGTERM
@@ -265,19 +265,19 @@ def _update(state: ContainerState, command: c.UpdateContainer) -> Events:
 
 def _connect(state: ContainerState, command: c.ConnectContainer) -> Events:
     attachment = command.attachment
-    _check_links_may_change(state)
+    _check_networks_may_change(state)
     if state.host.network_mode == "host" or state.host.network_mode.startswith("container:"):
         raise Rejected(Reason.INVALID, SHARED_NETWORK_IS_FIXED)
-    requests = (*state.networks, *state.connecting)
-    known = any(_is_of(a, attachment.network_id, attachment.name) for a in requests)
-    if known and state.status not in ALIVE:
+    attachments = (*state.networks, *state.connecting)
+    is_attached = any(_is_attachment_to(attached, attachment.network_id, attachment.name) for attached in attachments)
+    if is_attached and state.status not in ALIVE:
         return ()  # The attachment exists already: moby leaves it unchanged (updateNetworkSettings).
-    if known:
+    if is_attached:
         raise Rejected(
             Reason.FORBIDDEN,
             f"endpoint with name {state.name} already exists in network {attachment.name}",
         )
-    names = {a.name for a in state.networks}
+    names = {attached.name for attached in state.networks}
     if names and "none" in {*names, attachment.name}:
         raise Rejected(Reason.INVALID, NONE_IS_ALONE)
     if state.status in ALIVE:
@@ -285,9 +285,8 @@ def _connect(state: ContainerState, command: c.ConnectContainer) -> Events:
     return (e.ContainerConnected(attachment=replace(attachment, network_id="")),)
 
 
-def _check_links_may_change(state: ContainerState) -> None:
-    """Refuse a change of links during a start: the start has allocated its addresses and joins the networks that were
-    requested before."""
+def _check_networks_may_change(state: ContainerState) -> None:
+    """Refuse to connect or disconnect during a start, which has allocated its addresses already, or a removal."""
     if state.starting:
         _conflict(f"container {state.container_id} is starting: try again")
     if state.status is Status.REMOVING:
@@ -295,29 +294,32 @@ def _check_links_may_change(state: ContainerState) -> None:
 
 
 def _disconnect(state: ContainerState, command: c.DisconnectContainer) -> Events:
-    _check_links_may_change(state)
-    requests = state.networks
+    _check_networks_may_change(state)
+    attachments = state.networks
     request = next(
-        (a for a in requests if _is_of(a, command.network_id, command.name)),
+        (attachment for attachment in attachments if _is_attachment_to(attachment, command.network_id, command.name)),
         # An attachment whose network was removed can still be removed by the network's name.
-        next((a for a in requests if a.name == command.name and state.status not in ALIVE), None),
+        next(
+            (attachment for attachment in attachments if attachment.name == command.name and state.status not in ALIVE),
+            None,
+        ),
     )
     if request is None:
         # moby answers 500 without a more specific error (daemon/container_operations.go).
-        known_as = command.name or command.network_id
-        raise Rejected(Reason.SYSTEM, f"container {state.container_id} is not connected to the network {known_as}")
+        network = command.name or command.network_id
+        raise Rejected(Reason.SYSTEM, f"container {state.container_id} is not connected to the network {network}")
     if state.host.network_mode == "host":
         raise Rejected(Reason.INVALID, HOST_NETWORK_IS_FIXED)
-    joined = any(endpoint.network_id == command.network_id for endpoint in state.endpoints)
+    is_joined = any(endpoint.network_id == command.network_id for endpoint in state.endpoints)
     if command.network_id in state.disconnecting:
         return ()  # a removal is in progress: both clients wait for it
-    if state.status in ALIVE and joined:
+    if state.status in ALIVE and is_joined:
         return (e.ContainerDisconnectRequested(at=command.at, network_id=command.network_id),)
-    left = request.network_id or command.network_id
-    return (e.ContainerDisconnected(network_id=left, name="" if request.network_id else request.name),)
+    network_id = request.network_id or command.network_id
+    return (e.ContainerDisconnected(network_id=network_id, name="" if request.network_id else request.name),)
 
 
-def _is_of(attachment: NetworkAttachment, network_id: str, name: str) -> bool:
+def _is_attachment_to(attachment: NetworkAttachment, network_id: str, name: str) -> bool:
     """An attachment that was never joined has only the network's name."""
     return attachment.network_id == network_id if attachment.network_id else attachment.name == name
 
@@ -332,9 +334,9 @@ def _remove(state: ContainerState, command: c.RemoveContainer) -> Events:
                 f'cannot remove container "{state.name}": container is {state.status.value}: try again',
             )
         case Status.RUNNING | Status.RESTARTING if not command.force:
-            word = state.status.value
+            status = state.status.value
             _conflict(
-                f'cannot remove container "{state.name}": container is {word}: '
+                f'cannot remove container "{state.name}": container is {status}: '
                 "stop the container before removing or force remove"
             )
         case Status.PAUSED if not command.force:
@@ -346,15 +348,15 @@ def _remove(state: ContainerState, command: c.RemoveContainer) -> Events:
 
 
 def restarts_at_boot(state: ContainerState) -> bool:
-    """SYS-10: whether the engine starts the container again when it finds it stopped after a boot."""
+    """Return whether the engine starts the container again when it finds it stopped after a boot."""
     policy: RestartPolicy = state.host.restart_policy
     if policy.name == "always":
         return state.has_been_started
     if policy.name == "unless-stopped":
         return state.has_been_started and not state.stays_stopped
     if policy.name == "on-failure":
-        left = policy.maximum_retry_count == 0 or state.restart_count < policy.maximum_retry_count
-        return state.has_been_started and state.exit_code != 0 and left
+        has_retries_left = policy.maximum_retry_count == 0 or state.restart_count < policy.maximum_retry_count
+        return state.has_been_started and state.exit_code != 0 and has_retries_left
     return False
 
 

@@ -56,7 +56,7 @@ class ContainerFillFailed(Event, frozen=True, kw_only=True):
 
 
 class ContainerStartRequested(Event, frozen=True, kw_only=True):
-    """`run` counts the starts from 1; it is the key of every effect of this start."""
+    """A start was requested. `run` counts the starts from 1, and identifies every effect of this one."""
 
     NAME: ClassVar[str] = "container.start_requested"
     run: int
@@ -70,8 +70,12 @@ class ContainerStartRequested(Event, frozen=True, kw_only=True):
 
 
 class ContainerStarted(Event, frozen=True, kw_only=True):
-    """carrier: the endpoint that published ports lead to; "" in older logs, where it is the endpoint with the default
-    route."""
+    """The process runs.
+
+    Attributes:
+        carrier: The endpoint that published ports lead to. In older logs it is "", which means the endpoint with the
+            default route.
+    """
 
     NAME: ClassVar[str] = "container.started"
     run: int
@@ -83,7 +87,11 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
 
 
 class ContainerStartFailed(Event, frozen=True, kw_only=True):
-    """port_program: the program of the host that had a port which the container publishes, as `nginx (pid 412)`."""
+    """The start has failed.
+
+    Attributes:
+        port_program: The host's program that had a port which the container publishes, as `nginx (pid 412)`.
+    """
 
     NAME: ClassVar[str] = "container.start_failed"
     run: int
@@ -94,8 +102,13 @@ class ContainerStartFailed(Event, frozen=True, kw_only=True):
 
 
 class ContainerStopRequested(Event, frozen=True, kw_only=True):
-    """restart: start the container again after the exit. deadline: when SIGKILL follows (ns), 0 for never. shutdown:
-    requested by the engine's shutdown, not by a user."""
+    """A stop was requested.
+
+    Attributes:
+        deadline: When SIGKILL follows, in ns; 0 for never.
+        restart: Start the container again after the exit.
+        shutdown: Requested by the engine's shutdown, not by a user.
+    """
 
     NAME: ClassVar[str] = "container.stop_requested"
     at: int
@@ -106,8 +119,12 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
 
 
 class ContainerKillRequested(Event, frozen=True, kw_only=True):
-    """ends: repeat the signal until the process has ended (SIGKILL). by_user: a stop by the user, so the restart policy
-    does not apply."""
+    """A signal is to be sent.
+
+    Attributes:
+        ends: Repeat the signal until the process has ended (SIGKILL).
+        by_user: The user stops the container, so the restart policy does not apply.
+    """
 
     NAME: ClassVar[str] = "container.kill_requested"
     at: int
@@ -144,8 +161,7 @@ class ContainerFreezeFailed(Event, frozen=True, kw_only=True):
 
 
 class ContainerOutOfMemory(Event, frozen=True, kw_only=True):
-    """The kernel killed a process of the container because of its memory limit. count: the number of OOM kills in this
-    run so far."""
+    """The kernel has killed a process because of the memory limit; `count` in this run so far."""
 
     NAME: ClassVar[str] = "container.out_of_memory"
     run: int
@@ -154,7 +170,7 @@ class ContainerOutOfMemory(Event, frozen=True, kw_only=True):
 
 
 class ContainerKillOverdue(Event, frozen=True, kw_only=True):
-    """Processes have outlived SIGKILL for ten seconds. blocked: which ones, and where they wait in the kernel."""
+    """Processes have outlived SIGKILL for ten seconds. `blocked` says which ones, and where they wait in the kernel."""
 
     NAME: ClassVar[str] = "container.kill_overdue"
     run: int
@@ -163,8 +179,11 @@ class ContainerKillOverdue(Event, frozen=True, kw_only=True):
 
 
 class ContainerExited(Event, frozen=True, kw_only=True):
-    """signal: the one that ended the process, 0 when it exited by itself; None in older logs, and where only the code
-    is known."""
+    """The process has ended.
+
+    Attributes:
+        signal: The signal that ended it; 0 if it exited by itself; None if only the exit code is known.
+    """
 
     NAME: ClassVar[str] = "container.exited"
     run: int
@@ -186,8 +205,12 @@ class ContainerStopped(Event, frozen=True, kw_only=True):
 
 
 class ContainerRestartScheduled(Event, frozen=True, kw_only=True):
-    """Deadline (ns) of the restart policy's next start. `restart_count`: starts by the policy so far, including this
-    one."""
+    """The restart policy will start the container again.
+
+    Attributes:
+        due_at: The time of that start, in ns.
+        restart_count: The starts by the policy so far, including this one.
+    """
 
     NAME: ClassVar[str] = "container.restart_scheduled"
     due_at: int
@@ -204,7 +227,7 @@ class ContainerHealthReported(Event, frozen=True, kw_only=True):
 
 
 class ContainerCommitRequested(Event, frozen=True, kw_only=True):
-    """pauses: the container is paused for the commit, and unpaused when the last commit has its outcome."""
+    """A commit was requested. With `pauses`, the container is paused until the last commit has ended."""
 
     NAME: ClassVar[str] = "container.commit_requested"
     at: int
@@ -230,7 +253,7 @@ class ContainerCommitFailed(Event, frozen=True, kw_only=True):
 
 
 class ContainerCheckpointRequested(Event, frozen=True, kw_only=True):
-    """exits: the processes end when they are saved, and the restart policy does not apply."""
+    """A checkpoint was requested. With `exits`, the processes end, and the restart policy does not apply."""
 
     NAME: ClassVar[str] = "container.checkpoint_requested"
     run: int
@@ -276,8 +299,7 @@ class ContainerUnlinked(Event, frozen=True, kw_only=True):
 
 
 class ContainerUpdated(Event, frozen=True, kw_only=True):
-    """New limits. If the container runs, the kernel has applied them. `previous`: the limits to return to if the change
-    must be undone."""
+    """The limits or the restart policy have changed. If the container runs, the kernel has applied the limits."""
 
     NAME: ClassVar[str] = "container.updated"
     resources: Resources | None = None
@@ -285,8 +307,12 @@ class ContainerUpdated(Event, frozen=True, kw_only=True):
 
 
 class ContainerUpdateRequested(Event, frozen=True, kw_only=True):
-    """The limits of a running container are to change; the kernel may still refuse. number: counts these requests.
-    resources: the limits to change."""
+    """The limits of a running container are to change, which the kernel may still refuse.
+
+    Attributes:
+        number: Counts these requests.
+        resources: Only the limits to change.
+    """
 
     NAME: ClassVar[str] = "container.update_requested"
     number: int
@@ -309,7 +335,7 @@ class ContainerConnectRequested(Event, frozen=True, kw_only=True):
 
 
 class ContainerConnected(Event, frozen=True, kw_only=True):
-    """endpoint is None if the container does not run: the next start joins the network."""
+    """A network was added. `endpoint` is None if the container does not run; its next start joins the network."""
 
     NAME: ClassVar[str] = "container.connected"
     attachment: NetworkAttachment
@@ -336,8 +362,11 @@ class ContainerDisconnected(Event, frozen=True, kw_only=True):
 
 
 class ContainerPortsMoved(Event, frozen=True, kw_only=True):
-    """The published ports have followed the default route. carrier: the endpoint that they lead to now; "" if none is
-    published."""
+    """The published ports have followed the default route.
+
+    Attributes:
+        carrier: The endpoint that they lead to now; "" if none is published.
+    """
 
     NAME: ClassVar[str] = "container.ports_moved"
     carrier: str

@@ -1,7 +1,7 @@
-"""An exec: an additional process in a running container. Its events have low retention, because health probes are execs
-and produce many.
+"""An exec: an additional process in a running container.
 
-The command line is encrypted, because exec arguments often contain passwords. Small aggregate in one module.
+Its events have low retention, because health probes are execs and produce many. The command line is encrypted, because
+arguments often contain passwords.
 """
 
 from __future__ import annotations
@@ -50,7 +50,12 @@ class ExecSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CreateExec(ExecCommand, frozen=True, kw_only=True):
-    """secret: the encrypted JSON object {"Cmd": [...], "Env": [...]}. entrypoint: the program's name, for display."""
+    """Create an exec.
+
+    Attributes:
+        secret: The encrypted JSON object `{"Cmd": [...], "Env": [...]}`.
+        entrypoint: The program's name, for display.
+    """
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -74,7 +79,7 @@ class ReportExecStarted(ExecCommand, frozen=True, kw_only=True):
 
 
 class ReportExecExited(ExecCommand, frozen=True, kw_only=True):
-    """Also reports a failed start (126, 127), and an exec whose container ended unobserved (137)."""
+    """The process has ended, could not be started (126, 127), or its container ended unobserved (137)."""
 
     at: int
     exit_code: int
@@ -170,7 +175,7 @@ class ExecState(msgspec.Struct, frozen=True, kw_only=True):
         return self.status in (ExecStatus.RUNNING, ExecStatus.EXITED, ExecStatus.REMOVED)
 
     def attached(self, height: int = 0, width: int = 0) -> ExecState:
-        """The state after a client has started the exec attached. height, width: the client's terminal."""
+        """Return the state after a client with a terminal of this size has started the exec attached."""
         return replace(self, status=ExecStatus.STARTING, detach=False, height=height, width=width)
 
 

@@ -1,5 +1,4 @@
-"""The lifecycle of a container as a table: which event leads from which status to which, and which part of the engine
-may cause it.
+"""The lifecycle of a container as a table: which event leads from which status to which, and who may cause it.
 
 `evolve` follows the table, and `decide` never returns an event without a row. The diagram in docs/design/container.md
 is generated from it.
@@ -14,9 +13,15 @@ from engine.aggregates.decider import Event
 
 
 class Status(enum.Enum):
-    """ABSENT before the first event, REMOVED after the last. STARTING: the first start is in progress; if it fails, the
-    container returns to CREATED, as in Docker. STARTING_AGAIN: a later start. RESTARTING: waiting for the restart
-    policy's deadline."""
+    """The status of a container.
+
+    Attributes:
+        ABSENT: Before the first event.
+        STARTING: The first start is in progress. If it fails, the container returns to CREATED, as in Docker.
+        STARTING_AGAIN: A later start is in progress.
+        RESTARTING: Waiting for the restart policy's deadline.
+        REMOVED: After the last event.
+    """
 
     ABSENT = "absent"
     CREATED = "created"
@@ -112,8 +117,11 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
 
 
 def next_status(status: Status, event: Event) -> Status:
-    """The status after the event. Raises AssertionError for an event without a row: either `decide` has a bug or the
-    log is damaged."""
+    """Return the status after an event.
+
+    Raises:
+        AssertionError: The table has no such row, so either `decide` has a bug or the log is damaged.
+    """
     row = TRANSITIONS.get((status, type(event)))
     if row is not None:
         return row[0]

@@ -40,9 +40,13 @@ def _accept(options: Options) -> None:
 
 
 class LogDriver(msgspec.Struct, frozen=True, kw_only=True):
-    """A log driver as all parts of the engine know it. options: the names of its options, in addition to COMMON and
-    BUILT_IN. check: raises ValueError for invalid values. unknown: the error message for unknown options, with {name}
-    in it."""
+    """A log driver, as all parts of the engine know it.
+
+    Attributes:
+        options: The names of its options, in addition to COMMON and BUILT_IN.
+        check: Raises ValueError for invalid values.
+        unknown: The error message for an unknown option, with `{name}` in it.
+    """
 
     name: str
     options: frozenset[str] = frozenset()
@@ -51,7 +55,15 @@ class LogDriver(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_log_options(log: LogConfig, drivers: Mapping[str, LogDriver] | None = None) -> None:
-    """Raises Rejected(INVALID) for unknown drivers, options and values. drivers: by name; by default Docker's own."""
+    """Check a container's log configuration.
+
+    Args:
+        log: The driver and its options.
+        drivers: The available drivers by name. By default, Docker's own.
+
+    Raises:
+        Rejected: INVALID for an unknown driver, option or value.
+    """
     if log.type == "none":
         return  # moby does not check the options of `none`
     options = log.config or {}
@@ -79,13 +91,15 @@ def reads_from_cache(log: LogConfig) -> bool:
 
 
 def with_daemon_defaults(log: LogConfig, default: LogConfig) -> LogConfig:
-    """Apply the daemon's defaults: its driver if the container names none, its options if the driver is the same, and
-    its cache options always."""
-    kind = log.type or default.type
-    own, inherited = log.config or {}, default.config or {}
-    if kind != default.type:
+    """Apply the daemon's driver if the container names none, and its options if the driver is the same.
+
+    The daemon's cache options always apply.
+    """
+    driver = log.type or default.type
+    options, inherited = log.config or {}, default.config or {}
+    if driver != default.type:
         inherited = {name: value for name, value in inherited.items() if name.startswith("cache-")}
-    return LogConfig(type=kind, config={**inherited, **own})
+    return LogConfig(type=driver, config={**inherited, **options})
 
 
 def _check_built_in(options: Options) -> None:
@@ -94,7 +108,7 @@ def _check_built_in(options: Options) -> None:
     if "max-buffer-size" in options:
         if options.get("mode") != "non-blocking":
             raise ValueError("logger: max-buffer-size option is only supported with 'mode=non-blocking'")
-        _named("error parsing option max-buffer-size", binary_bytes, options["max-buffer-size"])
+        _parse_option("error parsing option max-buffer-size", binary_bytes, options["max-buffer-size"])
     if options.get("cache-disabled"):
         try:
             strconv.boolean(options["cache-disabled"])
@@ -116,13 +130,15 @@ def _check_json_file(options: Options) -> None:
 
 def _check_local(options: Options) -> None:
     if "max-size" in options:
-        _named(f"invalid value for max-size: {options['max-size']}", decimal_bytes, options["max-size"])
+        _parse_option(f"invalid value for max-size: {options['max-size']}", decimal_bytes, options["max-size"])
     files = 5
     if "max-file" in options:
-        files = _named(f"invalid value for max-file: {options['max-file']}", strconv.integer, options["max-file"])
+        files = _parse_option(
+            f"invalid value for max-file: {options['max-file']}", strconv.integer, options["max-file"]
+        )
     if files < 0:
         raise ValueError("max-file must not be negative")
-    compress = _named("invalid boolean value for compress", strconv.boolean, options.get("compress", "true"))
+    compress = _parse_option("invalid boolean value for compress", strconv.boolean, options.get("compress", "true"))
     if compress and files <= 1:
         raise ValueError("compression cannot be enabled when max file count is 1")
 
@@ -167,22 +183,22 @@ def _check_fluentd(options: Options) -> None:
             strconv.boolean(options[name])
     for name in ("fluentd-write-timeout", "fluentd-read-timeout"):
         if options.get(name):
-            words = f"invalid value for {name}: value must be a duration"
-            if _named(words, parse_duration, options[name]) < 0:
-                raise ValueError(f"{words} that is non-negative")
+            message = f"invalid value for {name}: value must be a duration"
+            if _parse_option(message, parse_duration, options[name]) < 0:
+                raise ValueError(f"{message} that is non-negative")
     name = "fluentd-async-reconnect-interval"
     if options.get(name):
-        interval = _named(f"invalid value for {name}", parse_duration, options[name])
+        interval = _parse_option(f"invalid value for {name}", parse_duration, options[name])
         if interval and not 100_000_000 <= interval <= 10_000_000_000:
             raise ValueError(f"invalid value for {name}: value ({quoted(options[name])}) must be between 100ms and 10s")
 
 
-def _named(words: str, read: Callable[[str], int], text: str) -> int:
-    """Return the value; its ValueError gets a prefix that names the option."""
+def _parse_option(prefix: str, parse: Callable[[str], int], text: str) -> int:
+    """Parse a value, and add a prefix to the message of its ValueError."""
     try:
-        return read(text)
+        return parse(text)
     except ValueError as error:
-        raise ValueError(f"{words}: {error}") from error
+        raise ValueError(f"{prefix}: {error}") from error
 
 
 _ROTATION = frozenset({"max-file", "max-size", "compress"})
@@ -256,7 +272,7 @@ SPLUNK = LogDriver(
 )
 
 DRIVERS: Mapping[str, LogDriver] = {
-    each.name: each for each in (AWSLOGS, FLUENTD, GCPLOGS, GELF, JOURNALD, JSON_FILE, LOCAL, SPLUNK, SYSLOG)
+    driver.name: driver for driver in (AWSLOGS, FLUENTD, GCPLOGS, GELF, JOURNALD, JSON_FILE, LOCAL, SPLUNK, SYSLOG)
 }
 """Docker's own drivers except `none`. Rules and `replay` use this table when no logs are written."""
 _SECRET_OPTIONS = {"splunk-token", "awslogs-credentials-endpoint"}

@@ -12,8 +12,7 @@ from engine.errors import Reason, Rejected
 
 
 def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
-    """Return the effective configuration; `env` must be set in both. Raises Rejected(INVALID) if there is no
-    command."""
+    """Return the effective configuration. Both must have `env` set. Raises Rejected(INVALID) if there is no command."""
     check_image_ranges(image.exposed_ports or ())
     merged = inherit(user, image)
     if not merged.entrypoint and not merged.cmd:
@@ -48,8 +47,8 @@ def inherit(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
 
 def merge_env(user: tuple[str, ...], image: tuple[str, ...]) -> tuple[str, ...]:
     """The user's variables, followed by those of the image that the user does not set."""
-    given = {variable.partition("=")[0] for variable in user}
-    return (*user, *(variable for variable in image if variable.partition("=")[0] not in given))
+    user_names = {variable.partition("=")[0] for variable in user}
+    return (*user, *(variable for variable in image if variable.partition("=")[0] not in user_names))
 
 
 def merge_health(user: HealthConfig | None, image: HealthConfig | None) -> HealthConfig | None:

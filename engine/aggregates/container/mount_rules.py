@@ -31,25 +31,30 @@ FindMounts = Callable[[str], tuple[MountPoint, ...]]
 def mount_points(
     config: ContainerConfig, host: HostConfig, *, new_name: NewName, mounts_of: FindMounts
 ) -> tuple[MountPoint, ...]:
-    """All mounts of a container, each destination once. Explicit mounts override those of --volumes-from, and both
-    override the image's VOLUME. Raises Rejected(INVALID)."""
+    """Return all mounts of a container, with each destination once.
+
+    Explicit mounts override those of `--volumes-from`, and both override the image's VOLUME.
+
+    Raises:
+        Rejected: INVALID for an invalid or duplicate mount.
+    """
     points: dict[str, MountPoint] = {}
     for spec in host.volumes_from or ():
         points |= {point.destination: point for point in _volumes_from(spec, mounts_of)}
-    given: set[str] = set()
+    explicit_destinations: set[str] = set()
     for point in (
         *(parse_bind(bind, host.volume_driver, new_name) for bind in host.binds or ()),
         *(from_mount(mount, new_name) for mount in host.mounts or ()),
     ):
-        if point.destination in given:
+        if point.destination in explicit_destinations:
             raise Rejected(Reason.INVALID, f"Duplicate mount point: {point.destination}")
-        given.add(point.destination)
+        explicit_destinations.add(point.destination)
         points[point.destination] = point
     for destination, options in (host.tmpfs or {}).items():
         path = _destination(destination)
-        if path in given:
+        if path in explicit_destinations:
             raise Rejected(Reason.INVALID, f"Duplicate mount point: {path}")
-        given.add(path)
+        explicit_destinations.add(path)
         points[path] = MountPoint(type="tmpfs", destination=path, options=_tmpfs_options(options), mode=options)
     for destination in config.volumes or {}:
         path = _destination(destination)
@@ -60,15 +65,19 @@ def mount_points(
 
 def is_propagation_requested(point: MountPoint, host: HostConfig) -> bool:
     """Whether the user has chosen the propagation of a bind, and not the engine."""
-    own = (mount for mount in host.mounts or () if _destination(mount.target) == point.destination)
-    requested = (*_split(point.mode), *(mount.bind_options.propagation for mount in own if mount.bind_options))
+    mounts = (mount for mount in host.mounts or () if _destination(mount.target) == point.destination)
+    requested = (*_split(point.mode), *(mount.bind_options.propagation for mount in mounts if mount.bind_options))
     return point.propagation in requested
 
 
 def following_data_root(point: MountPoint, host: HostConfig, data_root: str) -> MountPoint:
-    """Make a bind that contains the data root, or lies in it, follow the host's mounts (`-v /:/host`). A private copy
-    would keep volumes mounted after their removal. Raises Rejected(INVALID) if the user asked for one. Source: moby
-    daemon/volumes_linux.go."""
+    """Make a bind that contains the data root, or lies in it, follow the host's mounts (`-v /:/host`).
+
+    A private copy would keep volumes mounted after their removal. Source: moby daemon/volumes_linux.go.
+
+    Raises:
+        Rejected: INVALID if the user has asked for a private bind.
+    """
     shorter, longer = sorted(path.rstrip("/") + "/" for path in (point.source, data_root))
     if point.type != "bind" or point.propagation in ("rslave", "rshared") or not longer.startswith(shorter):
         return point
@@ -94,8 +103,10 @@ def _anonymous(destination: str, name: str, driver: str) -> MountPoint:
 
 
 def parse_bind(spec: str, volume_driver: str, new_name: NewName) -> MountPoint:
-    """Parse `[src:]dst[:options]`. src is a path (bind) or a name (volume); without src the result is an anonymous
-    volume, which docker-py requests this way."""
+    """Parse `[src:]dst[:options]`, where `src` is a path for a bind or the name of a volume.
+
+    Without `src` the result is an anonymous volume, which is how docker-py requests one.
+    """
     parts = spec.split(":")
     if len(parts) == 1 and spec:
         return replace(_anonymous(_destination(spec, spec, "volume"), new_name(), volume_driver), mode="z")
@@ -109,10 +120,10 @@ def parse_bind(spec: str, volume_driver: str, new_name: NewName) -> MountPoint:
     propagation = next((option for option in options if option in PROPAGATIONS), "")
     point = MountPoint(type="bind", destination=destination, mode=mode, rw="ro" not in options)
     if kind == "bind":
-        _refuse_field(spec, "bind", "VolumeOptions", given="nocopy" in options)
+        _refuse_field(spec, "bind", "VolumeOptions", is_set="nocopy" in options)
         clean = posixpath.normpath(source)
         return replace(point, source=clean, create_source=True, propagation=propagation or "rprivate")
-    _refuse_field(spec, "volume", "BindOptions", given=bool(propagation))
+    _refuse_field(spec, "volume", "BindOptions", is_set=bool(propagation))
     if not RESTRICTED_NAME.fullmatch(source):
         raise Rejected(
             Reason.INVALID,
@@ -144,8 +155,8 @@ def _valid_mode(mode: str) -> bool:
     return all(kinds) and len(set(kinds)) == len(kinds)
 
 
-def _refuse_field(spec: str, kind: str, field: str, *, given: bool) -> None:
-    if given:
+def _refuse_field(spec: str, kind: str, field: str, *, is_set: bool) -> None:
+    if is_set:
         raise Rejected(
             Reason.INVALID,
             f"invalid volume specification: '{spec}': invalid mount config for type \"{kind}\": "
@@ -154,13 +165,13 @@ def _refuse_field(spec: str, kind: str, field: str, *, given: bool) -> None:
 
 
 def _destination(path: str, spec: str = "", kind: str = "") -> str:
-    """Check the destination. spec: the `-v` argument, which the error message quotes with the kind of mount."""
-    words = f"invalid volume specification: '{spec}': invalid mount config for type \"{kind}\": " if spec else ""
+    """Check and clean a destination. The error message quotes `spec`, the `-v` argument, if there is one."""
+    prefix = f"invalid volume specification: '{spec}': invalid mount config for type \"{kind}\": " if spec else ""
     if not path.startswith("/"):
-        raise Rejected(Reason.INVALID, f"{words}invalid mount path: '{path}' mount path must be absolute")
+        raise Rejected(Reason.INVALID, f"{prefix}invalid mount path: '{path}' mount path must be absolute")
     clean = posixpath.normpath(path).replace("//", "/")
     if clean == "/":
-        raise Rejected(Reason.INVALID, f"{words}invalid specification: destination can't be '/'")
+        raise Rejected(Reason.INVALID, f"{prefix}invalid specification: destination can't be '/'")
     return clean
 
 
@@ -216,11 +227,11 @@ def _bind(mount: Mount, destination: str) -> MountPoint:
 
 def _check_read_only(mount: Mount, options: BindOptions) -> None:
     """Options about recursion are valid only for read-only binds. Source: moby volume/mounts/linux_parser.go."""
-    for name, wanted in (
+    for name, is_set in (
         ("ReadOnlyNonRecursive", options.read_only_non_recursive),
         ("ReadOnlyForceRecursive", options.read_only_force_recursive),
     ):
-        if wanted and not mount.read_only:
+        if is_set and not mount.read_only:
             raise _invalid_mount(mount, f"mount source is {name} but not ReadOnly")
     if options.read_only_non_recursive and options.read_only_force_recursive:
         raise _invalid_mount(mount, "ReadOnlyForceRecursive and ReadOnlyNonRecursive cannot both be set")
@@ -275,8 +286,7 @@ def _image(mount: Mount, destination: str) -> MountPoint:
 
 
 def _subpath(mount: Mount, subpath: str) -> str:
-    """Check that a path stays below its start, as Go's filepath.IsLocal does. The kernel checks links in it at the
-    mount."""
+    """Check that a path stays below its start, as Go's `filepath.IsLocal` does. The kernel checks links later."""
     depth = 0
     for part in subpath.split("/"):
         depth += {"": 0, ".": 0, "..": -1}.get(part, 1)
@@ -331,8 +341,8 @@ def _tmpfs_options(text: str) -> tuple[str, ...]:
     for option in options:
         name, equals, _ = option.partition("=")
         if option not in TMPFS_FLAGS and not (equals and name in TMPFS_DATA):
-            words = " ".join(f'"{part}"' for part in option.split("=", 1))
-            raise Rejected(Reason.INVALID, f"invalid tmpfs option [{words}]")
+            quoted_parts = " ".join(f'"{part}"' for part in option.split("=", 1))
+            raise Rejected(Reason.INVALID, f"invalid tmpfs option [{quoted_parts}]")
     return options
 
 

@@ -52,8 +52,8 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
                 return ()
             if not command.error:
                 return (e.ContainerVolumesFilled(),)
-            undone = e.ContainerRemoveRequested(at=command.at, force=False, volumes=True)
-            return (e.ContainerFillFailed(error=command.error), undone)
+            removal = e.ContainerRemoveRequested(at=command.at, force=False, volumes=True)
+            return (e.ContainerFillFailed(error=command.error), removal)
         case c.ReportStarted():
             if not state.starting or command.run != state.run:
                 return ()
@@ -74,16 +74,16 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
         case c.ReportUnpaused():
             return (e.ContainerUnpaused(at=command.at),) if state.status is Status.UNPAUSING else ()
         case c.ReportFreezeFailed():
-            waiting = state.status in (Status.PAUSING, Status.UNPAUSING)
-            return (e.ContainerFreezeFailed(error=command.error),) if waiting else ()
+            is_pending = state.status in (Status.PAUSING, Status.UNPAUSING)
+            return (e.ContainerFreezeFailed(error=command.error),) if is_pending else ()
         case c.ReportOutOfMemory():
-            news = state.alive and command.run == state.run and command.count > state.ooms
+            is_new = state.alive and command.run == state.run and command.count > state.ooms
             event = e.ContainerOutOfMemory(run=command.run, at=command.at, count=command.count)
-            return (event,) if news else ()
+            return (event,) if is_new else ()
         case c.ReportKillOverdue():
-            is_news = state.alive and command.run == state.run and not state.unkillable
+            is_first = state.alive and command.run == state.run and not state.unkillable
             overdue = e.ContainerKillOverdue(run=command.run, at=command.at, blocked=command.blocked)
-            return (overdue,) if is_news else ()
+            return (overdue,) if is_first else ()
         case c.ReportExited():
             return _with_update(state, _exited(state, command))
         case c.ReportHealth():
@@ -98,8 +98,8 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
                 ),
             )
         case c.ReportStopOverdue():
-            waiting = state.alive and command.run == state.run and state.stop is not None and not state.kill_signal
-            return (e.ContainerKillRequested(at=command.at, signal=SIGKILL, ends=True),) if waiting else ()
+            is_pending = state.alive and command.run == state.run and state.stop is not None and not state.kill_signal
+            return (e.ContainerKillRequested(at=command.at, signal=SIGKILL, ends=True),) if is_pending else ()
         case c.ReportCommitted() | c.ReportCommitFailed():
             return _commit_ended(state, command)
         case c.ReportUpdated() | c.ReportUpdateFailed():
@@ -107,18 +107,20 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
         case c.ReportRemoved():
             return (e.ContainerRemoved(at=command.at),) if state.status is Status.REMOVING else ()
         case _:
-            return _of_network(state, command)
+            return _network_report(state, command)
 
 
-def _of_network(state: ContainerState, command: NetworkReport) -> Events:
+def _network_report(state: ContainerState, command: NetworkReport) -> Events:
     match command:
         case c.ReportConnected():
-            request = next((a for a in state.connecting if a.network_id == command.network_id), None)
+            request = next(
+                (attachment for attachment in state.connecting if attachment.network_id == command.network_id), None
+            )
             return () if request is None else (e.ContainerConnected(attachment=request, endpoint=command.endpoint),)
         case c.ReportGatewayNeeded():
             return (e.ContainerConnected(attachment=command.attachment),) if state.starting else ()
         case c.ReportConnectFailed():
-            if all(a.network_id != command.network_id for a in state.connecting):
+            if all(attachment.network_id != command.network_id for attachment in state.connecting):
                 return ()
             return (e.ContainerConnectFailed(network_id=command.network_id, error=command.error),)
         case c.ReportDisconnected():
@@ -126,8 +128,8 @@ def _of_network(state: ContainerState, command: NetworkReport) -> Events:
                 return ()
             return (e.ContainerDisconnected(network_id=command.network_id),)
         case c.ReportPortsMoved():
-            same = (command.carrier, command.ports) == (state.carrier, state.ports)
-            if same or not state.alive or command.run != state.run:
+            is_unchanged = (command.carrier, command.ports) == (state.carrier, state.ports)
+            if is_unchanged or not state.alive or command.run != state.run:
                 return ()
             return (e.ContainerPortsMoved(carrier=command.carrier, ports=command.ports),)
         case _:
@@ -135,12 +137,12 @@ def _of_network(state: ContainerState, command: NetworkReport) -> Events:
 
 
 def _update_settled(state: ContainerState, command: c.ReportUpdated | c.ReportUpdateFailed) -> Events:
-    wanted = state.updating
-    if wanted is None or command.update != state.updates:
+    update = state.updating
+    if update is None or command.update != state.updates:
         return ()
     if isinstance(command, c.ReportUpdateFailed):
         return (e.ContainerUpdateFailed(error=command.error),)
-    return (e.ContainerUpdated(resources=wanted.resources, restart_policy=wanted.restart_policy),)
+    return (e.ContainerUpdated(resources=update.resources, restart_policy=update.restart_policy),)
 
 
 def _paused(state: ContainerState, command: c.ReportPaused) -> Events:
@@ -153,8 +155,10 @@ def _paused(state: ContainerState, command: c.ReportPaused) -> Events:
 
 
 def _commit_ended(state: ContainerState, command: c.ReportCommitted | c.ReportCommitFailed) -> Events:
-    """When the last commit ends, unpause a container that a commit paused. If the pause is still in progress, `_paused`
-    does it."""
+    """Record the outcome, and after the last commit unpause a container that a commit has paused.
+
+    If the pause is still in progress, `_paused` unpauses it.
+    """
     if command.commit_id not in state.commits:
         return ()
     outcome: Event
@@ -187,14 +191,13 @@ def _start_failed(state: ContainerState, command: c.ReportStartFailed) -> Events
     return (failed,)
 
 
-def _with_update(state: ContainerState, ended: Events) -> Events:
-    """If the process ended during an update of its limits, the new limits apply to the next run without the kernel's
-    answer."""
-    wanted = state.updating
-    if wanted is None or not ended:
-        return ended
-    updated = e.ContainerUpdated(resources=wanted.resources, restart_policy=wanted.restart_policy)
-    return (ended[0], updated, *ended[1:])
+def _with_update(state: ContainerState, exit_events: Events) -> Events:
+    """Add a pending update of the limits to the events of an exit. It applies to the next run."""
+    update = state.updating
+    if update is None or not exit_events:
+        return exit_events
+    updated = e.ContainerUpdated(resources=update.resources, restart_policy=update.restart_policy)
+    return (exit_events[0], updated, *exit_events[1:])
 
 
 def _exited(state: ContainerState, command: c.ReportExited) -> Events:
@@ -216,8 +219,8 @@ def _exited(state: ContainerState, command: c.ReportExited) -> Events:
     if state.stop is not None:
         stopped = e.ContainerStopped(at=at, restart=state.stop.restart)
         if state.stop.restart:
-            now = e.ContainerRestartScheduled(due_at=at, delay_ms=0, restart_count=0)
-            return (exited, stopped, now)
+            scheduled_now = e.ContainerRestartScheduled(due_at=at, delay_ms=0, restart_count=0)
+            return (exited, stopped, scheduled_now)
         return (exited, stopped, *_auto_remove(state, at))
     if not wants_restart(state.host.restart_policy, command.exit_code, state.restart_count, state.stays_stopped):
         return (exited, *_auto_remove(state, at))

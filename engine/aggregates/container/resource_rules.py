@@ -63,8 +63,13 @@ R = TypeVar("R", bound=Resources)
 
 
 class ResourceFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """cpus, mems: the CPUs and memory nodes that containers may use. limits: names of the limits that the host
-    supports."""
+    """What the host can give to containers.
+
+    Attributes:
+        cpus: The CPUs that containers may use.
+        mems: The memory nodes that they may use.
+        limits: The names of the limits that the host supports.
+    """
 
     cpus: frozenset[int]
     mems: frozenset[int] = frozenset({0})
@@ -72,10 +77,12 @@ class ResourceFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Admission(Generic[R]):
-    """The limits during the checks: unsupported ones move from `wanted` into `warnings`."""
+    """The limits while they are checked. Unsupported ones are removed from `resources`, with a warning."""
 
-    def __init__(self, wanted: R, facts: ResourceFacts, *, update: bool) -> None:
-        self.wanted, self.facts, self.update = wanted, facts, update
+    def __init__(self, resources: R, facts: ResourceFacts, *, update: bool) -> None:
+        self.resources = resources
+        self.facts = facts
+        self.update = update
         self.warnings: list[str] = []
 
     def lacks(self, limit: str) -> bool:
@@ -83,57 +90,84 @@ class Admission(Generic[R]):
 
     def drop(self, warning: str, **values: object) -> None:
         self.warnings.append(warning)
-        self.wanted = replace(self.wanted, **values)
+        self.resources = replace(self.resources, **values)
 
 
-def admitted(wanted: R, facts: ResourceFacts, *, update: bool = False) -> tuple[R, tuple[str, ...]]:
-    """Return (the supported limits, warnings about the others). update: `wanted` has only the limits to change. Raises
-    Rejected(INVALID) for limits that are invalid or contradict each other."""
-    admission = Admission(wanted, facts, update=update)
+def admitted(resources: R, facts: ResourceFacts, *, update: bool = False) -> tuple[R, tuple[str, ...]]:
+    """Check limits against each other and against the host.
+
+    Args:
+        resources: The requested limits.
+        facts: What the host supports.
+        update: Whether `resources` has only the limits that an update changes.
+
+    Returns:
+        The supported limits, and warnings about the others.
+
+    Raises:
+        Rejected: INVALID for limits that are invalid or contradict each other.
+    """
+    admission = Admission(resources, facts, update=update)
     _memory(admission)
     _oom_and_pids(admission)
     _cpu(admission)
     _cpusets(admission)
     _block_io(admission)
-    for limit in admission.wanted.ulimits or ():
+    for limit in admission.resources.ulimits or ():
         if limit.name.lower() not in ULIMITS:
             _invalid(f"invalid ulimit type: {limit.name}")
         if limit.soft > limit.hard >= 0:
             _invalid(f"ulimit soft limit must be less than or equal to hard limit: {limit.soft} > {limit.hard}")
-    return admission.wanted, tuple(admission.warnings)
+    return admission.resources, tuple(admission.warnings)
 
 
-def with_device_changes(merged: Resources, before: Resources, given: Resources) -> Resources:
-    """Return the limits to write, with only those lists of devices that an update has. The kernel keeps a device's
-    limit until it is overwritten, so a device that is no longer listed gets 0, which means none."""
+def with_device_changes(merged: Resources, before: Resources, update: Resources) -> Resources:
+    """Return the limits to write, with only those lists of devices that the update has.
+
+    The kernel keeps a device's limit until it is overwritten, so a device that is no longer listed gets 0, which means
+    no limit.
+    """
     lists: dict[str, object] = dict.fromkeys(PER_DEVICE)
     for name in PER_DEVICE:
-        if (wanted := getattr(given, name)) is not None:
-            kept = {entry.path for entry in wanted}
-            gone = [type(entry)(path=entry.path) for entry in getattr(before, name) or () if entry.path not in kept]
-            lists[name] = (*gone, *wanted)
+        if (devices := getattr(update, name)) is not None:
+            paths = {entry.path for entry in devices}
+            removed = [type(entry)(path=entry.path) for entry in getattr(before, name) or () if entry.path not in paths]
+            lists[name] = (*removed, *devices)
     return replace(merged, **lists)
 
 
-def not_updatable(wanted: Resources) -> tuple[str, ...]:
+def not_updatable(requested: Resources) -> tuple[str, ...]:
     """Docker's names of requested limits that an update cannot change."""
     blank = Resources()
-    given = [n for n in Resources.__struct_fields__ if n not in UPDATABLE and getattr(wanted, n) != getattr(blank, n)]
+    fixed = (name for name in Resources.__struct_fields__ if name not in UPDATABLE)
+    names = [name for name in fixed if getattr(requested, name) != getattr(blank, name)]
     encoded = dict(zip(Resources.__struct_fields__, Resources.__struct_encode_fields__, strict=True))
-    return tuple(encoded[name] for name in given)
+    return tuple(encoded[name] for name in names)
 
 
-def update_conflict(have: Resources, given: Resources) -> str:
+def update_conflict(current: Resources, update: Resources) -> str:
     """Why these limits cannot be applied to the container's existing ones, or "". Source: moby UpdateContainer."""
-    for contradicts, words in (
-        (given.nano_cpus > 0 and have.cpu_period > 0, "Nano CPUs cannot be updated as CPU Period has already been set"),
-        (given.nano_cpus > 0 and have.cpu_quota > 0, "Nano CPUs cannot be updated as CPU Quota has already been set"),
-        (given.cpu_period > 0 and have.nano_cpus > 0, "CPU Period cannot be updated as NanoCPUs has already been set"),
-        (given.cpu_quota > 0 and have.nano_cpus > 0, "CPU Quota cannot be updated as NanoCPUs has already been set"),
+    for contradicts, message in (
+        (
+            update.nano_cpus > 0 and current.cpu_period > 0,
+            "Nano CPUs cannot be updated as CPU Period has already been set",
+        ),
+        (
+            update.nano_cpus > 0 and current.cpu_quota > 0,
+            "Nano CPUs cannot be updated as CPU Quota has already been set",
+        ),
+        (
+            update.cpu_period > 0 and current.nano_cpus > 0,
+            "CPU Period cannot be updated as NanoCPUs has already been set",
+        ),
+        (
+            update.cpu_quota > 0 and current.nano_cpus > 0,
+            "CPU Quota cannot be updated as NanoCPUs has already been set",
+        ),
     ):
         if contradicts:
-            return f"Conflicting options: {words}"
-    if given.memory > have.memory_swap and given.memory and not given.memory_swap:
+            return f"Conflicting options: {message}"
+    if update.memory > current.memory_swap and update.memory and not update.memory_swap:
         return (
             "Memory limit should be smaller than already set memoryswap limit, update the memoryswap at the same time"
         )
@@ -145,9 +179,9 @@ def _invalid(message: str) -> NoReturn:
 
 
 def _memory(admission: Admission[Any]) -> None:
-    host = admission.wanted
+    host = admission.resources
     if host.memory_swappiness == -1:  # clients send -1 for "not set" (moby fixMemorySwappiness)
-        admission.wanted = replace(host, memory_swappiness=None)
+        admission.resources = replace(host, memory_swappiness=None)
     if host.memory and host.memory < MEMORY_MIN:
         _invalid("Minimum memory limit allowed is 6MB")
     if host.memory and admission.lacks("memory"):
@@ -157,13 +191,13 @@ def _memory(admission: Admission[Any]) -> None:
             memory=0,
             memory_swap=-1,
         )
-    if admission.wanted.memory and admission.wanted.memory_swap != -1 and admission.lacks("swap"):
+    if admission.resources.memory and admission.resources.memory_swap != -1 and admission.lacks("swap"):
         admission.drop(
             "Your kernel does not support swap limit capabilities or the cgroup is not mounted. "
             "Memory limited without swap.",
             memory_swap=-1,
         )
-    host = admission.wanted
+    host = admission.resources
     if host.memory > 0 and 0 < host.memory_swap < host.memory:
         _invalid("Minimum memoryswap limit should be larger than memory limit, see usage")
     if host.memory == 0 and host.memory_swap > 0 and not admission.update:
@@ -174,7 +208,7 @@ def _memory(admission: Admission[Any]) -> None:
             "Memory swappiness discarded.",
             memory_swappiness=None,
         )
-    swappiness = admission.wanted.memory_swappiness
+    swappiness = admission.resources.memory_swappiness
     if swappiness is not None and not 0 <= swappiness <= 100:
         _invalid(f"Invalid value: {swappiness}, valid memory swappiness range is 0-100")
     if host.memory_reservation > 0 and admission.lacks("reservation"):
@@ -183,7 +217,7 @@ def _memory(admission: Admission[Any]) -> None:
             "Limitation discarded.",
             memory_reservation=0,
         )
-    reservation = admission.wanted.memory_reservation
+    reservation = admission.resources.memory_reservation
     if 0 < reservation < MEMORY_MIN:
         _invalid("Minimum memory reservation allowed is 6MB")
     if 0 < host.memory < reservation:
@@ -191,12 +225,12 @@ def _memory(admission: Admission[Any]) -> None:
 
 
 def _oom_and_pids(admission: Admission[Any]) -> None:
-    host = admission.wanted
+    host = admission.resources
     if host.oom_kill_disable is not None and admission.lacks("oom-kill-disable"):
         if host.oom_kill_disable:
             admission.warnings.append("Your kernel does not support OomKillDisable. OomKillDisable discarded.")
-        admission.wanted = replace(host, oom_kill_disable=None)
-    if admission.wanted.oom_kill_disable and not host.memory:
+        admission.resources = replace(host, oom_kill_disable=None)
+    if admission.resources.oom_kill_disable and not host.memory:
         admission.warnings.append(
             "OOM killer is disabled for the container, but no memory limit is set, "
             "this can result in the system running out of resources."
@@ -207,11 +241,11 @@ def _oom_and_pids(admission: Admission[Any]) -> None:
                 "Your kernel does not support PIDs limit capabilities or the cgroup is not mounted. "
                 "PIDs limit discarded."
             )
-        admission.wanted = replace(admission.wanted, pids_limit=None)
+        admission.resources = replace(admission.resources, pids_limit=None)
 
 
 def _cpu(admission: Admission[Any]) -> None:
-    host = admission.wanted
+    host = admission.resources
     if host.nano_cpus > 0 and host.cpu_period > 0:
         _invalid("Conflicting options: Nano CPUs and CPU Period cannot both be set")
     if host.nano_cpus > 0 and host.cpu_quota > 0:
@@ -233,7 +267,7 @@ def _cpu(admission: Admission[Any]) -> None:
         admission.drop(
             "Your kernel does not support CPU CFS scheduler. CPU period/quota discarded.", cpu_period=0, cpu_quota=0
         )
-    host = admission.wanted
+    host = admission.resources
     if host.cpu_period and not 1000 <= host.cpu_period <= 1_000_000:
         _invalid("CPU cfs period can not be less than 1ms (i.e. 1000) or larger than 1s (i.e. 1000000)")
     if 0 < host.cpu_quota < 1000:
@@ -245,37 +279,37 @@ def _cpu(admission: Admission[Any]) -> None:
 
 
 def _cpusets(admission: Admission[Any]) -> None:
-    host, facts = admission.wanted, admission.facts
+    host, facts = admission.resources, admission.facts
     if (host.cpuset_cpus or host.cpuset_mems) and admission.lacks("cpuset"):
         admission.drop(
             "Your kernel does not support cpuset or the cgroup is not mounted. Cpuset discarded.",
             cpuset_cpus="",
             cpuset_mems="",
         )
-    host = admission.wanted
-    for wanted, have, name, short in (
+    host = admission.resources
+    for requested, available, name, option in (
         (host.cpuset_cpus, facts.cpus, "CPUs", "cpus"),
         (host.cpuset_mems, facts.mems, "memory nodes", "mems"),
     ):
         try:
-            missing = numbers(wanted) - have
+            missing = numbers(requested) - available
         except ValueError as error:
-            _invalid(f"Invalid value {wanted} for cpuset {short}: {error}")
+            _invalid(f"Invalid value {requested} for cpuset {option}: {error}")
         if missing:
-            _invalid(f"Requested {name} are not available - requested {wanted}, available: {ranges(have)}")
+            _invalid(f"Requested {name} are not available - requested {requested}, available: {ranges(available)}")
 
 
 def _block_io(admission: Admission[Any]) -> None:
-    host = admission.wanted
+    host = admission.resources
     if host.blkio_weight and admission.lacks("blkio-weight"):
         admission.drop(
             "Your kernel does not support Block I/O weight or the cgroup is not mounted. Weight discarded.",
             blkio_weight=0,
         )
-    weights = [admission.wanted.blkio_weight, *(device.weight for device in host.blkio_weight_device or ())]
+    weights = [admission.resources.blkio_weight, *(device.weight for device in host.blkio_weight_device or ())]
     if any(weight and not 10 <= weight <= 1000 for weight in weights):
         _invalid("Range of blkio weight is from 10 to 1000")
-    for limit, field, words, outcome in _PER_DEVICE:
+    for limit, field, feature, outcome in _PER_DEVICE:
         if getattr(host, field) and admission.lacks(limit):
-            warning = f"Your kernel does not support {words} or the cgroup is not mounted. {outcome}"
+            warning = f"Your kernel does not support {feature} or the cgroup is not mounted. {outcome}"
             admission.drop(warning, **{field: ()})

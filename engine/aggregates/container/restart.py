@@ -28,8 +28,7 @@ def wants_restart(policy: RestartPolicy, exit_code: int, restart_count: int, man
 
 
 def wait_ns(due_at: int, delay_ms: int, now_ns: int) -> int:
-    """The remaining wait before a scheduled start: at most its delay, even if the host's clock was set back since
-    then."""
+    """Return the time left before a scheduled start. It is at most the delay, even if the clock was set back."""
     return max(0, min(due_at - now_ns, delay_ms * 1_000_000))
 
 

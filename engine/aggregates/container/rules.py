@@ -63,8 +63,14 @@ class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
 
 
 def check(config: ContainerConfig, host: HostConfig, facts: RuleFacts) -> tuple[HostConfig, tuple[str, ...]]:
-    """Return (the configuration without what this host does not support, warnings about that). Raises Rejected for the
-    first broken rule."""
+    """Check a container's configuration.
+
+    Returns:
+        The host configuration without what this host does not support, and warnings about that.
+
+    Raises:
+        Rejected: For the first rule that is broken.
+    """
     _check_config(config)
     mounts = (config.volumes, host.binds, host.mounts, host.tmpfs, host.volumes_from)
     if sum(len(kind or ()) for kind in mounts) > MOUNTS_MAX:
@@ -87,7 +93,7 @@ def check(config: ContainerConfig, host: HostConfig, facts: RuleFacts) -> tuple[
     if facts.remapped and host.userns_mode != "host":
         _check_remapped(host)
     _check_sysctls(host)
-    _check_absent(host, facts)
+    _check_supported(host, facts)
     return host, (*warnings, *_network_warnings(host, facts))
 
 
@@ -110,7 +116,7 @@ def _invalid(message: str) -> None:
     raise Rejected(Reason.INVALID, message)
 
 
-def _absent(message: str) -> None:
+def _not_implemented(message: str) -> None:
     raise Rejected(Reason.NOT_IMPLEMENTED, message)
 
 
@@ -162,12 +168,12 @@ def _check_storage(host: HostConfig, facts: RuleFacts) -> None:
 
 
 def check_restart_policy(policy: RestartPolicy) -> None:
-    """Raises Rejected(INVALID) for an unknown policy, or a retry count with a policy that takes none."""
+    """Raise Rejected(INVALID) for an unknown policy, or for a retry count with a policy that takes none."""
     count = policy.maximum_retry_count
     match policy.name:
         case "always" | "no" | "unless-stopped" if count != 0:
-            words = "invalid restart policy: maximum retry count can only be used with 'on-failure'"
-            _invalid(words + (" and cannot be negative" if count < 0 else ""))
+            message = "invalid restart policy: maximum retry count can only be used with 'on-failure'"
+            _invalid(message + (" and cannot be negative" if count < 0 else ""))
         case "on-failure" if count < 0:
             _invalid("invalid restart policy: maximum retry count cannot be negative")
         case "" | "always" | "no" | "unless-stopped" | "on-failure":
@@ -195,9 +201,17 @@ def _check_modes(host: HostConfig) -> None:
 
 
 def check_namespaces(config: ContainerConfig, host: HostConfig) -> None:
-    """Refuse options that conflict with a namespace shared with another container or the host. config: as requested,
-    without the image's, since an image that exposes ports may share a network. Raises Rejected(INVALID). Source: moby
-    daemon/internal/runconfig validateNetMode."""
+    """Refuse options that conflict with a namespace that is shared with the host or another container.
+
+    Source: moby daemon/internal/runconfig, `validateNetMode`.
+
+    Args:
+        config: As requested, without the image's, because an image that exposes ports may share a network.
+        host: The host configuration.
+
+    Raises:
+        Rejected: INVALID for a conflict.
+    """
     if host.uts_mode == "host" and config.hostname:
         _invalid("conflicting options: hostname and the UTS mode")
     if host.network_mode == "host" and host.links:
@@ -218,7 +232,7 @@ def _one_of(value: str, allowed: set[str], name: str, *, container: bool) -> Non
 
 def _check_shared_network(config: ContainerConfig, host: HostConfig) -> None:
     kind = "the container type network mode"
-    for given, words in (
+    for conflicts, message in (
         (host.network_mode == "container:", "invalid container format container:<name|id>"),
         (bool(config.hostname), "conflicting options: hostname and the network mode"),
         (
@@ -231,8 +245,8 @@ def _check_shared_network(config: ContainerConfig, host: HostConfig) -> None:
         (bool(host.port_bindings) or host.publish_all_ports, f"conflicting options: port publishing and {kind}"),
         (bool(config.exposed_ports), f"conflicting options: port exposing and {kind}"),
     ):
-        if given:
-            _invalid(words)
+        if conflicts:
+            _invalid(message)
 
 
 def _check_security(host: HostConfig) -> None:
@@ -268,13 +282,13 @@ def _check_remapped(host: HostConfig) -> None:
     if any(option.startswith("writable-cgroups") for option in host.security_opt or ()):
         _invalid("option WritableCgroups conflicts with user namespaces and rootless mode")
     if any(mount.type == "image" for mount in host.mounts or ()):
-        _absent("mounts of type image are not implemented with user namespaces: use --userns=host")
+        _not_implemented("mounts of type image are not implemented with user namespaces: use --userns=host")
 
 
 def _check_sysctls(host: HostConfig) -> None:
     """RES-07: only sysctls of the container's namespaces are allowed. Source: runc libcontainer/configs/validate."""
-    for given in host.sysctls or {}:
-        name = dotted(given)
+    for key in host.sysctls or {}:
+        name = dotted(key)
         sysctl_path(name)
         if name.startswith(NETNS_SYSCTL):
             if host.network_mode == "host":
@@ -288,7 +302,7 @@ def _check_sysctls(host: HostConfig) -> None:
             _invalid(f'sysctl "{name}" is not in a separate kernel namespace')
 
 
-def _check_absent(host: HostConfig, facts: RuleFacts) -> None:
+def _check_supported(host: HostConfig, facts: RuleFacts) -> None:
     """Refuse options that this engine does not implement."""
     if host.runtime and host.runtime not in facts.runtimes:
         hint = SHIM_HINT if host.runtime.startswith("io.containerd.") else ""

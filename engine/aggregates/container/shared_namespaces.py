@@ -1,8 +1,7 @@
-"""The containers whose namespaces a container shares (`container:<id>`), whether they can be shared now (CTR-38), and
-the containers that must start first: these donors and the targets of links.
+"""The containers whose namespaces a container shares (`container:<id>`), and the order of starts that follows.
 
-Checked twice: by the API, which returns the error to the client, and again by the start. Messages: moby
-daemon/container_operations.go, container_operations_unix.go.
+Sharing is checked twice: by the API, which returns the error to the client, and again by the start. The messages are
+those of moby's daemon/container_operations.go.
 """
 
 from __future__ import annotations
@@ -33,8 +32,8 @@ def namespace_owners(host: HostConfig) -> dict[Kind, str]:
 def dependencies(state: ContainerState) -> tuple[ContainerID, ...]:
     """The other containers that must run before this one starts."""
     shared = (ContainerID(reference) for reference in namespace_owners(state.host).values())
-    found = dict.fromkeys((*shared, *(link.container_id for link in state.links)))
-    return tuple(other for other in found if other != state.container_id)
+    container_ids = dict.fromkeys((*shared, *(link.container_id for link in state.links)))
+    return tuple(other for other in container_ids if other != state.container_id)
 
 
 def by_dependency(states: Iterable[ContainerState]) -> tuple[ContainerState, ...]:
@@ -56,27 +55,32 @@ def by_dependency(states: Iterable[ContainerState]) -> tuple[ContainerState, ...
     return tuple(ordered.values())
 
 
-def check_namespace_owner(state: ContainerState, donor: ContainerState, kind: Kind) -> None:
-    """Raises Rejected: CONFLICT unless the donor runs (SYSTEM for pids), INVALID if its IPC namespace is private."""
-    if donor.container_id == state.container_id:
+def check_namespace_owner(state: ContainerState, owner: ContainerState, kind: Kind) -> None:
+    """Check that a container can join a namespace of `owner` now.
+
+    Raises:
+        Rejected: CONFLICT if the owner does not run (SYSTEM for PIDs, as in moby). INVALID if its IPC namespace is
+            private, or its user namespace is another.
+    """
+    if owner.container_id == state.container_id:
         raise Rejected(Reason.SYSTEM, f"cannot join own {kind.value} namespace")
-    if not donor.alive and kind is Kind.NETWORK:
-        status = "exited" if donor.has_been_started else "created"
+    if not owner.alive and kind is Kind.NETWORK:
+        status = "exited" if owner.has_been_started else "created"
         raise Rejected(
             Reason.CONFLICT,
-            f"cannot join network namespace of a non running container: container {donor.name} is {status}",
+            f"cannot join network namespace of a non running container: container {owner.name} is {status}",
         )
-    if not donor.alive:
+    if not owner.alive:
         reason = Reason.SYSTEM if kind is Kind.PID else Reason.CONFLICT
-        raise Rejected(reason, f"failed to join {kind.value} namespace: container {donor.container_id} is not running")
-    if (donor.host.userns_mode == "host") != (state.host.userns_mode == "host"):
+        raise Rejected(reason, f"failed to join {kind.value} namespace: container {owner.container_id} is not running")
+    if (owner.host.userns_mode == "host") != (state.host.userns_mode == "host"):
         raise Rejected(
             Reason.INVALID,
-            f"container {donor.container_id}: its {kind.value} namespace belongs to another user namespace "
+            f"container {owner.container_id}: its {kind.value} namespace belongs to another user namespace "
             "(hint: give both or neither --userns=host)",
         )
-    if kind is Kind.IPC and donor.host.ipc_mode not in ("shareable", "host"):
+    if kind is Kind.IPC and owner.host.ipc_mode not in ("shareable", "host"):
         raise Rejected(
             Reason.INVALID,
-            f"container {donor.container_id}: non-shareable IPC (hint: use IpcMode:shareable for the donor container)",
+            f"container {owner.container_id}: non-shareable IPC (hint: use IpcMode:shareable for the donor container)",
         )

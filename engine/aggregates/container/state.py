@@ -27,8 +27,7 @@ STOP_TIMEOUT_MAX_S = 1_000_000_000
 
 
 class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
-    """A requested stop. restart: start the container again afterwards. shutdown: requested because the engine ends. at:
-    time of the request (ns)."""
+    """A stop that was requested and has not ended. The fields are those of `ContainerStopRequested`."""
 
     signal: int
     deadline: int
@@ -43,17 +42,17 @@ class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
 
 def with_log_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
     """Return the state with all options of its log driver. It must not enter the log."""
-    if state.log_secrets is None or (plain := decrypt(state.log_secrets)) is None:
+    if state.log_secrets is None or (plaintext := decrypt(state.log_secrets)) is None:
         return state
-    log, secrets = state.host.log_config, msgspec.json.decode(plain, type=dict[str, str])
+    log, secrets = state.host.log_config, msgspec.json.decode(plaintext, type=dict[str, str])
     return replace(state, host=replace(state.host, log_config=replace(log, config={**(log.config or {}), **secrets})))
 
 
 def with_mount_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
     """Return the state with all options of the volumes in `host.mounts`. It must not enter the log."""
-    if state.mount_secrets is None or (plain := decrypt(state.mount_secrets)) is None:
+    if state.mount_secrets is None or (plaintext := decrypt(state.mount_secrets)) is None:
         return state
-    return replace(state, host=replace(state.host, mounts=joined_mounts(state.host.mounts or (), plain)))
+    return replace(state, host=replace(state.host, mounts=joined_mounts(state.host.mounts or (), plaintext)))
 
 
 def stop_deadline(now_ns: int, timeout_s: int) -> int:
@@ -69,10 +68,16 @@ class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Times in ns, 0 for never. `run` counts starts, including failed ones. `networks` are the requested attachments,
-    `endpoints` those that are joined now. `exits` counts ends of the process, so that a waiter can name the one it
-    waits for. `settled_runs` counts starts that have an outcome. `restart_count` counts starts by the policy since the
-    last start by a user."""
+    """Everything that is known about a container. Times are UTC nanoseconds, and 0 means never.
+
+    Attributes:
+        networks: The requested attachments.
+        endpoints: The networks that are joined now.
+        run: Counts the starts, including failed ones.
+        settled_runs: Counts the starts that have an outcome.
+        exits: Counts the ends of the process, so that a waiter can name the one that it waits for.
+        restart_count: Counts the starts by the restart policy since the last start by a user.
+    """
 
     container_id: ContainerID
     status: Status = Status.ABSENT
@@ -83,8 +88,9 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     config: ContainerConfig = ContainerConfig()
     env: EncryptedValue | None = None
     log_secrets: EncryptedValue | None = None
-    mount_secrets: EncryptedValue | None = None
     """The secret options of the log driver, a JSON object."""
+    mount_secrets: EncryptedValue | None = None
+    """The secret options of the volumes in `host.mounts`."""
     host: HostConfig = HostConfig()
     networks: tuple[NetworkAttachment, ...] = ()
     mounts: tuple[MountPoint, ...] = ()
@@ -176,8 +182,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def filling(self) -> bool:
-        """Whether the container's volumes are still being filled from its image. Requests that use the container wait
-        for that."""
+        """Whether the image's files are still being copied into the volumes, for which requests wait."""
         return self.fills and self.status is Status.CREATED and any(point.copy_up for point in self.mounts)
 
     @property
@@ -197,8 +202,12 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         """Return the names of one of its endpoints. The endpoint has those from before a rename."""
         if not self.name or endpoint.dns_names[:1] in ((), (self.name,)):
             return endpoint.dns_names
-        there = (each for each in (*self.networks, *self.connecting) if each.network_id == endpoint.network_id)
-        return self.dns_names(alias for each in there for alias in each.config.aliases or ())
+        attachments = (
+            attachment
+            for attachment in (*self.networks, *self.connecting)
+            if attachment.network_id == endpoint.network_id
+        )
+        return self.dns_names(alias for attachment in attachments for alias in attachment.config.aliases or ())
 
     @property
     def has_been_started(self) -> bool:
@@ -215,7 +224,8 @@ def terminal(state: ContainerState) -> bool:
 
 def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
     """Return the state after the event; the lifecycle table gives the status."""
-    before, state = state.status, replace(state, status=next_status(state.status, event))
+    before = state.status
+    state = replace(state, status=next_status(before, event))
     match event:
         case e.ContainerCreated():
             return _created(state, event)
@@ -279,7 +289,12 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
         case e.ContainerCheckpointFailed():
             return replace(state, checkpointing=None, checkpoint_error=event.error)
         case e.ContainerCheckpointRemoved():
-            return replace(state, checkpoints=tuple(each for each in state.checkpoints if each != event.checkpoint))
+            return replace(
+                state,
+                checkpoints=tuple(
+                    saved_checkpoint for saved_checkpoint in state.checkpoints if saved_checkpoint != event.checkpoint
+                ),
+            )
         case e.ContainerNoted():
             return replace(state, terminal=event.attributes) if event.action == "resize" else state
         case e.ContainerRenamed():
@@ -410,11 +425,13 @@ def _updated(state: ContainerState, event: e.ContainerUpdated) -> ContainerState
     return replace(state, host=host, updating=None)
 
 
-def with_resources(host: HostConfig, given: Resources) -> HostConfig:
-    """The configuration with the limits that `given` sets; the others are unchanged."""
+def with_resources(host: HostConfig, update: Resources) -> HostConfig:
+    """Return the configuration with the limits that `update` sets. The others are unchanged."""
     blank = Resources()
     names = Resources.__struct_fields__
-    return replace(host, **{n: getattr(given, n) for n in names if getattr(given, n) != getattr(blank, n)})
+    return replace(
+        host, **{name: getattr(update, name) for name in names if getattr(update, name) != getattr(blank, name)}
+    )
 
 
 def _connect_failed(state: ContainerState, event: e.ContainerConnectFailed) -> ContainerState:
@@ -427,18 +444,18 @@ def _connect_failed(state: ContainerState, event: e.ContainerConnectFailed) -> C
 
 
 def _disconnected(state: ContainerState, event: e.ContainerDisconnected) -> ContainerState:
-    left = {endpoint.endpoint_id for endpoint in state.endpoints if endpoint.network_id == event.network_id}
+    endpoint_ids = {endpoint.endpoint_id for endpoint in state.endpoints if endpoint.network_id == event.network_id}
     return replace(
         state,
-        networks=tuple(attachment for attachment in state.networks if not _is_left(attachment, event)),
-        endpoints=tuple(x for x in state.endpoints if x.network_id != event.network_id),
+        networks=tuple(attachment for attachment in state.networks if not _is_disconnected(attachment, event)),
+        endpoints=tuple(remaining for remaining in state.endpoints if remaining.network_id != event.network_id),
         last_addresses=tuple(pair for pair in state.last_addresses if pair[0] != event.network_id),
-        ports=() if state.carrier in left else state.ports,
-        disconnecting=tuple(n for n in state.disconnecting if n != event.network_id),
+        ports=() if state.carrier in endpoint_ids else state.ports,
+        disconnecting=tuple(network_id for network_id in state.disconnecting if network_id != event.network_id),
     )
 
 
-def _is_left(attachment: NetworkAttachment, event: e.ContainerDisconnected) -> bool:
+def _is_disconnected(attachment: NetworkAttachment, event: e.ContainerDisconnected) -> bool:
     if attachment.network_id:
         return attachment.network_id == event.network_id
     return attachment.name == event.name
@@ -448,14 +465,16 @@ def _connected(state: ContainerState, event: e.ContainerConnected) -> ContainerS
     network_id = event.attachment.network_id
     return replace(
         state,
-        networks=(*(a for a in state.networks if not _same_network(a, event.attachment)), event.attachment),
+        networks=(
+            *(attachment for attachment in state.networks if not _same_network(attachment, event.attachment)),
+            event.attachment,
+        ),
         endpoints=state.endpoints if event.endpoint is None else (*state.endpoints, event.endpoint),
-        connecting=tuple(a for a in state.connecting if a.network_id != network_id),
+        connecting=tuple(attachment for attachment in state.connecting if attachment.network_id != network_id),
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] != network_id),
     )
 
 
-def _same_network(one: NetworkAttachment, other: NetworkAttachment) -> bool:
-    """Whether two attachments mean the same network. At most one network has a name at a time, so the newer attachment
-    refers to the existing one."""
-    return one.name == other.name or (one.network_id != "" and one.network_id == other.network_id)
+def _same_network(first: NetworkAttachment, second: NetworkAttachment) -> bool:
+    """Return whether two attachments mean the same network. Only one network has a name at a time."""
+    return first.name == second.name or (first.network_id != "" and first.network_id == second.network_id)

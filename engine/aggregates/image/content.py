@@ -1,7 +1,7 @@
 """The content store: one stream that records which unused blobs and layers were discarded.
 
 This aggregate does not keep what is in use: `used` computes it from images, containers and leases. Content that is
-deleted together with an image is recorded by `image.removed`. Small aggregate in one module.
+deleted together with an image is recorded by `image.removed`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ STORE = "store"
 
 
 class DiscardContent(Command, frozen=True, kw_only=True):
-    """Discard the content that a garbage collection found unused. why: the reason, for users to read."""
+    """Discard the content that a garbage collection found unused. `why` is the reason, for users to read."""
 
     why: str
     blobs: tuple[Digest, ...] = ()
@@ -42,7 +42,7 @@ class ContentDiscarded(Event, frozen=True, kw_only=True):
 
 
 class ContentState(msgspec.Struct, frozen=True, kw_only=True):
-    """collections: how many discarded something. blobs, layers: how many they discarded in all."""
+    """How many collections have discarded something, and how many blobs and layers they have discarded in all."""
 
     key: str
     collections: int = 0

@@ -2,8 +2,6 @@
 
 The event holds what lists and decisions need. The configuration itself, with its environment, stays in its blob. Which
 layers and blobs may be deleted is computed from all images and containers, not counted.
-
-Small aggregate in one module: commands, events, state, lifecycle, decide.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ BUILDS_KEPT = 16
 
 
 class ImageLayer(msgspec.Struct, frozen=True, kw_only=True):
-    """One layer: the blob as received, and the tree unpacked from it. size: bytes unpacked."""
+    """One layer: the blob as received, and the tree unpacked from it. `size` is that of the tree, in bytes."""
 
     diff_id: DiffID
     chain_id: ChainID
@@ -36,9 +34,11 @@ class ImageLayer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BaseImage(msgspec.Struct, frozen=True, kw_only=True):
-    """What a build asked a registry for when it got an image.
+    """What a build asked a registry for when it fetched an image.
 
-    reference: canonical. digest: what the reference stood for, the digest of a manifest or an index.
+    Attributes:
+        reference: In its canonical form.
+        digest: What the reference stood for: the digest of a manifest or an index.
     """
 
     reference: str
@@ -60,8 +60,13 @@ class ImageCommand(Command, frozen=True, kw_only=True):
 
 
 class AddImage(ImageCommand, frozen=True, kw_only=True):
-    """All content is stored and verified. For an existing image, only `build` counts. created_at: from the image's
-    configuration (ns, 0 if unknown). at: when it was added here. manifest: None if the image never had one."""
+    """Add an image whose content is stored and verified. For an existing image, only `build` counts.
+
+    Attributes:
+        at: When it was added here, in ns.
+        created_at: From the image's configuration, in ns; 0 if unknown.
+        manifest: None if the image never had one.
+    """
 
     at: int
     platform: Platform
@@ -78,8 +83,12 @@ class AddImage(ImageCommand, frozen=True, kw_only=True):
 
 
 class TagImage(ImageCommand, frozen=True, kw_only=True):
-    """reference: canonical, with a tag; its name must be moved in the same transaction (names.py). index: the digest of
-    the index that the name refers to, if it refers to an index with this image."""
+    """Give an image a tag. The same transaction must move the name (system/names.py).
+
+    Attributes:
+        reference: Canonical, with a tag.
+        index: The digest of the index that the name refers to, if it refers to one.
+    """
 
     at: int
     reference: str
@@ -87,13 +96,13 @@ class TagImage(ImageCommand, frozen=True, kw_only=True):
 
 
 class UntagImage(ImageCommand, frozen=True, kw_only=True):
-    """reference: canonical, a tag or a repository digest."""
+    """Remove a tag or a repository digest, given in its canonical form."""
 
     reference: str
 
 
 class RecordRepositoryDigest(ImageCommand, frozen=True, kw_only=True):
-    """reference: `docker.io/library/alpine@sha256:...`, the digest that this repository has for the image."""
+    """Record the digest that a repository has for the image: `docker.io/library/alpine@sha256:...`."""
 
     reference: str
 
@@ -114,16 +123,17 @@ class RecordIndex(ImageCommand, frozen=True, kw_only=True):
 
 
 class RecordCompressedLayer(ImageCommand, frozen=True, kw_only=True):
-    """A layer that was made on this host has been compressed for a push. layer: the digest of its uncompressed blob.
-    blob: the compressed one, which is kept."""
+    """A layer that was made on this host has been compressed for a push. See `LayerCompressed`."""
 
     layer: Digest
     blob: Descriptor
 
 
 class RequireImage(ImageCommand, frozen=True, kw_only=True):
-    """Changes nothing; rejected if the image is missing or being removed. Executed in one transaction with the creation
-    of something from the image, so that a concurrent removal cannot delete its layers."""
+    """Refuse the transaction if the image is missing or being removed. Appends no event.
+
+    It accompanies the creation of anything from the image, so that a concurrent removal cannot delete its layers.
+    """
 
 
 class NoteImage(ImageCommand, frozen=True, kw_only=True):
@@ -137,7 +147,7 @@ class RemoveImage(ImageCommand, frozen=True, kw_only=True):
 
 
 class ReportImageRemoved(ImageCommand, frozen=True, kw_only=True):
-    """layers, blobs: deleted with the image, because nothing else used them."""
+    """The image is deleted, with these layers and blobs, which nothing else used."""
 
     layers: tuple[ChainID, ...]
     blobs: tuple[Digest, ...] = ()
@@ -157,7 +167,7 @@ class ImageAdded(Event, frozen=True, kw_only=True):
 
 
 class ImageBuilt(Event, frozen=True, kw_only=True):
-    """The image is the result of a build. build: its reference in `docker buildx history`."""
+    """The image is the result of a build, which has the reference `build` in `docker buildx history`."""
 
     NAME: ClassVar[str] = "image.built"
     at: int
@@ -165,7 +175,7 @@ class ImageBuilt(Event, frozen=True, kw_only=True):
 
 
 class ImageTagged(Event, frozen=True, kw_only=True):
-    """index: the digest of the index that the name refers to; "" if it refers to the image itself."""
+    """The image has got a tag. `index` is the digest of the index that the tag refers to, or ""."""
 
     NAME: ClassVar[str] = "image.tagged"
     at: int
@@ -201,7 +211,7 @@ class ImageIndexed(Event, frozen=True, kw_only=True):
 
 
 class LayerCompressed(Event, frozen=True, kw_only=True):
-    """layer: digest of the uncompressed blob. blob: the compressed one."""
+    """The uncompressed blob with the digest `layer` now also exists as the compressed `blob`."""
 
     NAME: ClassVar[str] = "image.layer_compressed"
     layer: Digest
@@ -264,9 +274,13 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
 
 
 class Membership(msgspec.Struct, frozen=True, kw_only=True):
-    """An index that contains the image, and the image's manifest in it. An index that was built or loaded here
-    also has layers: the blobs that this manifest names, lowest first; and attestations: their manifest, followed by the
-    blobs in it."""
+    """An index that contains the image.
+
+    Attributes:
+        manifest: The image's manifest in that index.
+        layers: The blobs that this manifest names, lowest first. Only for an index that was built or loaded here.
+        attestations: Their manifest, followed by the blobs in it. Also only for such an index.
+    """
 
     index: Descriptor
     manifest: Descriptor
@@ -275,11 +289,19 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageState(msgspec.Struct, frozen=True, kw_only=True):
-    """references: tags; repository_digests: `repo@digest`; both canonical. tagged_at: time of the newest tag.
-    compressed: for layers stored uncompressed, the compressed blob for registries, by the digest of the uncompressed
-    one. indexes: the indexes that contain the image, by digest. tagged_indexes: tags that refer to one of these
-    indexes. sources: all repository digests that it ever had. builds: references and times, oldest first. bases: the
-    latest fetch by a build for each reference and platform."""
+    """Everything that lists and decisions need to know about an image.
+
+    Attributes:
+        references: Its tags, in canonical form.
+        repository_digests: `repo@digest`, in canonical form.
+        tagged_at: The time of the newest tag, in ns.
+        compressed: The blobs for registries, by the digest of the uncompressed layer that is stored here.
+        indexes: The indexes that contain the image, by digest.
+        tagged_indexes: The tags that refer to one of these indexes.
+        sources: All repository digests that it ever had.
+        builds: The references and times of its builds, oldest first.
+        bases: The latest fetch by a build for each reference and platform.
+    """
 
     image_id: ImageID
     status: ImageStatus = ImageStatus.ABSENT
@@ -309,10 +331,10 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def blobs(self) -> frozenset[Digest]:
         """All blobs of the image in the blob store."""
-        parts = [self.config, self.manifest, *self.compressed.values(), *(layer.blob for layer in self.layers)]
+        descriptors = [self.config, self.manifest, *self.compressed.values(), *(layer.blob for layer in self.layers)]
         for member in self.indexes.values():
-            parts += [member.index, member.manifest, *member.layers, *member.attestations]
-        return frozenset(part.digest for part in parts if part is not None)
+            descriptors += [member.index, member.manifest, *member.layers, *member.attestations]
+        return frozenset(descriptor.digest for descriptor in descriptors if descriptor is not None)
 
     @property
     def chain(self) -> tuple[ChainID, ...]:
@@ -424,16 +446,18 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             index = state.tagged_indexes.get(command.reference, "")
-            known = command.reference in state.references and index == command.index
-            return () if known else (ImageTagged(at=command.at, reference=command.reference, index=command.index),)
+            is_recorded = command.reference in state.references and index == command.index
+            return (
+                () if is_recorded else (ImageTagged(at=command.at, reference=command.reference, index=command.index),)
+            )
         case UntagImage():
-            known = command.reference in state.references | state.repository_digests
-            return (ImageUntagged(reference=command.reference),) if known else ()
+            is_recorded = command.reference in state.references | state.repository_digests
+            return (ImageUntagged(reference=command.reference),) if is_recorded else ()
         case RecordRepositoryDigest():
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
-            known = command.reference in state.repository_digests
-            return () if known else (RepositoryDigestRecorded(reference=command.reference),)
+            is_recorded = command.reference in state.repository_digests
+            return () if is_recorded else (RepositoryDigestRecorded(reference=command.reference),)
         case RecordBaseImage():
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
@@ -442,16 +466,16 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             member = state.indexes.get(command.index.digest)
-            known = member is not None and bool(member.attestations or not command.attestations)
+            is_recorded = member is not None and bool(member.attestations or not command.attestations)
             indexed = ImageIndexed(
                 index=command.index, manifest=command.manifest, layers=command.layers, attestations=command.attestations
             )
-            return () if known else (indexed,)
+            return () if is_recorded else (indexed,)
         case RecordCompressedLayer():
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
-            known = command.layer in state.compressed
-            return () if known else (LayerCompressed(layer=command.layer, blob=command.blob),)
+            is_recorded = command.layer in state.compressed
+            return () if is_recorded else (LayerCompressed(layer=command.layer, blob=command.blob),)
         case RequireImage():
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.NOT_FOUND, f"No such image: {state.image_id}")
@@ -464,8 +488,8 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
             names = sorted(state.references | state.repository_digests)
             return (*(ImageUntagged(reference=name) for name in names), ImageRemoveRequested(at=command.at))
         case ReportImageRemoved():
-            removing = state.status is ImageStatus.REMOVING
-            return (ImageRemoved(layers=command.layers, blobs=command.blobs),) if removing else ()
+            is_removing = state.status is ImageStatus.REMOVING
+            return (ImageRemoved(layers=command.layers, blobs=command.blobs),) if is_removing else ()
         case _:
             assert_never(command)
 

@@ -2,8 +2,7 @@
 
 A pull leases its content: blobs and layers are named in the log before they are fetched, and kept while the transfer is
 open. A pull that failed or was interrupted by a crash keeps its lease for a while, so that the next attempt can
-continue with that content. Then the lease is released, and content that nothing else uses is discarded. Small aggregate
-in one module.
+continue with that content. Then the lease is released, and content that nothing else uses is discarded.
 """
 
 from __future__ import annotations
@@ -30,7 +29,12 @@ class TransferCommand(Command, frozen=True, kw_only=True):
 
 
 class BeginTransfer(TransferCommand, frozen=True, kw_only=True):
-    """kind: `pull`, `load`, `import`, `push`. reference: as requested, "" for a load."""
+    """Begin a transfer.
+
+    Attributes:
+        kind: `pull`, `load`, `import` or `push`.
+        reference: As requested; "" for a load.
+    """
 
     at: int
     kind: str
@@ -38,8 +42,7 @@ class BeginTransfer(TransferCommand, frozen=True, kw_only=True):
 
 
 class LeaseContent(TransferCommand, frozen=True, kw_only=True):
-    """Content that the transfer will fetch, or that it found here and uses. Content that is leased already changes
-    nothing."""
+    """Protect content that the transfer will fetch, or that it uses from the store. Idempotent."""
 
     blobs: tuple[Digest, ...] = ()
     layers: tuple[ChainID, ...] = ()
@@ -50,14 +53,14 @@ class ReportTransferDone(TransferCommand, frozen=True, kw_only=True):
 
 
 class ReportTransferFailed(TransferCommand, frozen=True, kw_only=True):
-    """kept_until (ns): how long the leased content is kept for another attempt; 0 releases it at once."""
+    """The transfer has failed. Its content is kept for another attempt until `kept_until` (ns), or not at all for 0."""
 
     error: str
     kept_until: int = 0
 
 
 class ReleaseLease(TransferCommand, frozen=True, kw_only=True):
-    """reason: for users to read."""
+    """Give up the content of an interrupted transfer. `reason` is for users to read."""
 
     reason: str
 
@@ -86,7 +89,7 @@ class TransferFailed(Event, frozen=True, kw_only=True):
 
 
 class TransferInterrupted(Event, frozen=True, kw_only=True):
-    """Failed; the leased content is kept for another attempt. kept_until: ns."""
+    """The transfer has failed, and its content is kept for another attempt until `kept_until` (ns)."""
 
     NAME: ClassVar[str] = "transfer.interrupted"
     error: str
@@ -107,7 +110,7 @@ class TransferStatus(enum.Enum):
 
 
 class TransferState(msgspec.Struct, frozen=True, kw_only=True):
-    """blobs, layers: the leased content, which must not be discarded. kept_until: ns, for an interrupted transfer."""
+    """One transfer. `blobs` and `layers` are its leased content, which must not be discarded."""
 
     transfer_id: str
     status: TransferStatus = TransferStatus.ABSENT

@@ -1,4 +1,4 @@
-"""The ledger of what plugins keep for one network and its endpoints (NET-39). Small aggregate in one module.
+"""The ledger of what plugins keep for one network and its endpoints (NET-39).
 
 A plugin cannot be asked what it keeps, so the log remembers it. The ledger is not part of the network's stream: it
 outlives a network that is removed while its plugin is down. For a network that spans nodes, the pools and addresses are
@@ -27,13 +27,13 @@ class GrantCommand(Command, frozen=True, kw_only=True):
 
 
 class RecordGrant(GrantCommand, frozen=True, kw_only=True):
-    """pool_id: the plugin's name for a pool. It may change when the pool is requested again."""
+    """The plugin has granted something. `pool_id` is its name for a pool, which may change with a new request."""
 
     pool_id: str = ""
 
 
 class ReportGrantReleased(GrantCommand, frozen=True, kw_only=True):
-    """error: why the plugin has not confirmed it."""
+    """A grant was given back. `error` says why the plugin has not confirmed that."""
 
     error: str = ""
 
@@ -93,8 +93,15 @@ GrantEvent = GrantRequested | RequestEnded | AnswerLost | GrantRecorded | GrantW
 
 
 class GrantsState(msgspec.Struct, frozen=True, kw_only=True):
-    """held: oldest first; a grant may depend on earlier ones. withdrawn: some of those. pool_ids: by subnet. asked: the
-    request without an outcome; there is one at a time. error: of the last request."""
+    """What plugins hold for one network.
+
+    Attributes:
+        held: Oldest first. A grant may depend on earlier ones.
+        withdrawn: Those of `held` that will not be used any more.
+        pool_ids: The plugin's names for pools, by subnet.
+        asked: The request without an outcome. There is at most one.
+        error: Of the last request.
+    """
 
     network_id: str
     held: tuple[Grant, ...] = ()
@@ -114,8 +121,8 @@ def decide(state: GrantsState, command: GrantCommands) -> tuple[Event, ...]:
         case ReportAnswerLost():
             return (AnswerLost(grant=grant),) if state.asked == grant else ()
         case RecordGrant():
-            known = grant in state.held and command.pool_id in ("", state.pool_ids.get(grant.subnet))
-            return () if known else (GrantRecorded(grant=grant, pool_id=command.pool_id),)
+            is_recorded = grant in state.held and command.pool_id in ("", state.pool_ids.get(grant.subnet))
+            return () if is_recorded else (GrantRecorded(grant=grant, pool_id=command.pool_id),)
         case WithdrawGrant():
             return (GrantWithdrawn(grant=grant),) if grant in state.held and grant not in state.withdrawn else ()
         case ReportGrantReleased():
@@ -146,7 +153,7 @@ def evolve(state: GrantsState, event: GrantEvent) -> GrantsState:
 
 
 def _without(grants: tuple[Grant, ...], grant: Grant) -> tuple[Grant, ...]:
-    return tuple(each for each in grants if each != grant)
+    return tuple(other for other in grants if other != grant)
 
 
 def _is_empty(state: GrantsState) -> bool:

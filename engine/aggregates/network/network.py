@@ -1,7 +1,6 @@
 """A network: its subnets, its endpoints and their addresses. An address is free again when its endpoint is released.
 
-Addresses are chosen by pure functions (network/subnet.py). Small aggregate in one module: commands, events, state,
-lifecycle, decide.
+Addresses are chosen by pure functions (network/subnet.py).
 """
 
 from __future__ import annotations
@@ -41,11 +40,17 @@ class NetworkCommand(Command, frozen=True, kw_only=True):
 
 
 class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The settings of a network. driver: bridge, macvlan, ipvlan, host, null or another. driver_facts: the record of
-    another one. ipam_driver, options: Docker's names. config_only: the network only holds settings for other networks;
-    its pools stay as requested, and no subnet is chosen. config_from: the name of the network that these settings were
-    copied from, or "". of_swarm: this node's copy of a network of its cluster. ingress: that of the routing mesh.
-    secrets: the complete `ipam_options` and `options`, if these have placeholders (network_secrets.py)."""
+    """The settings of a network.
+
+    Attributes:
+        driver: `bridge`, `macvlan`, `ipvlan`, `host`, `null`, `overlay`, or a plugin's name.
+        config_only: The network only holds settings for others. Its pools stay as requested.
+        config_from: The name of the network that these settings were copied from, or "".
+        driver_facts: The properties of a driver that is not built in.
+        of_swarm: This is a node's copy of a network of its swarm.
+        ingress: This is the network of the routing mesh.
+        secrets: The complete `ipam_options` and `options`, if those have placeholders (values/network/secrets.py).
+    """
 
     name: str
     driver: str
@@ -73,9 +78,9 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
     def opened(self, decrypt: Decrypt) -> NetworkSettings:
         """Return the settings with their complete options. They must not enter the log."""
-        if self.secrets is None or (plain := decrypt(self.secrets)) is None:
+        if self.secrets is None or (plaintext := decrypt(self.secrets)) is None:
             return self
-        ipam_options, options = msgspec.json.decode(plain, type=tuple[dict[str, str], dict[str, str]])
+        ipam_options, options = msgspec.json.decode(plaintext, type=tuple[dict[str, str], dict[str, str]])
         return replace(
             self,
             ipam_options=self.ipam_options and network_secrets.unmasked(self.ipam_options, ipam_options),
@@ -113,8 +118,7 @@ class CreateNetwork(NetworkCommand, frozen=True, kw_only=True):
 
 
 class RedefineNetwork(NetworkCommand, frozen=True, kw_only=True):
-    """New settings for a predefined network, after a change of the engine's configuration. Does nothing while
-    containers are connected."""
+    """Give a predefined network the settings of a changed configuration. Does nothing while it has containers."""
 
     settings: NetworkSettings
 
@@ -136,16 +140,22 @@ class ReportNetworkReady(NetworkCommand, frozen=True, kw_only=True):
 
 
 class ReportNetworkFailed(NetworkCommand, frozen=True, kw_only=True):
-    """The kernel refused, and the network is removed again. fault: the kind of error, one of engine/errors.py."""
+    """The kernel refused, and the network is removed again. `fault` is the value of an `ErrorKind`."""
 
     error: str
     fault: str = ""
 
 
 class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
-    """Allocate an endpoint for a container. address, ipv6_address: requested by the user, or "". seed: random bytes for
-    the MAC address, used if there is no IPv4 address. ipv6: whether the container has IPv6. preferred: addresses that
-    it gets if they are free and the user has requested none."""
+    """Allocate an endpoint for a container.
+
+    Attributes:
+        address: The IPv4 address that the user has requested, or "".
+        ipv6_address: The same for IPv6.
+        seed: Random bytes for the MAC address, used if there is no IPv4 address.
+        ipv6: Whether the container has IPv6.
+        preferred: Addresses that it gets if they are free and the user has requested none.
+    """
 
     endpoint_id: EndpointID
     container_id: ContainerID
@@ -273,9 +283,13 @@ TRANSITIONS: dict[tuple[NetworkStatus, type[Event]], tuple[NetworkStatus, str]] 
 
 
 class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
-    """before: the previous settings, which the kernel may still have while the network is created again. cursors: the
-    last allocated address of each subnet, so that a released address is not reused at once. assigned: an IPAM plugin
-    has given the pools."""
+    """One network with its endpoints.
+
+    Attributes:
+        before: The previous settings, which the kernel may still have while the network is created again.
+        assigned: An IPAM plugin has given the pools.
+        cursors: The last allocated address of each subnet, so that a released address is not reused at once.
+    """
 
     network_id: NetworkID
     status: NetworkStatus = NetworkStatus.ABSENT
@@ -305,7 +319,7 @@ def initial(key: str) -> NetworkState:
 
 
 def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
-    if isinstance(event, NetworkCreateRequested) and _returns(state, event.settings):
+    if isinstance(event, NetworkCreateRequested) and _is_created_again(state, event.settings):
         state = initial(state.network_id)
     row = TRANSITIONS.get((state.status, type(event)))
     assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
@@ -335,13 +349,13 @@ def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
             endpoints = {**state.endpoints, ContainerID(endpoint.container_id): endpoint}
             return replace(state, endpoints=endpoints, cursors=cursors)
         case EndpointReleased():
-            left = {owner: held for owner, held in state.endpoints.items() if owner != event.container_id}
-            return replace(state, endpoints=left)
+            remaining = {owner: other for owner, other in state.endpoints.items() if owner != event.container_id}
+            return replace(state, endpoints=remaining)
         case _:
             assert_never(event)
 
 
-def _returns(state: NetworkState, settings: NetworkSettings) -> bool:
+def _is_created_again(state: NetworkState, settings: NetworkSettings) -> bool:
     """Whether the stream begins anew: a node makes its copy of a cluster's network whenever it needs it."""
     return settings.of_swarm and state.status in (NetworkStatus.REMOVED, NetworkStatus.FAILED)
 
@@ -369,16 +383,16 @@ NetworkCommands = (
 def decide(state: NetworkState, command: NetworkCommands) -> tuple[Event, ...]:
     match command:
         case CreateNetwork():
-            if state.status is not NetworkStatus.ABSENT and not _returns(state, command.settings):
+            if state.status is not NetworkStatus.ABSENT and not _is_created_again(state, command.settings):
                 return ()
             request = NetworkCreateRequested(at=command.at, settings=command.settings, predefined=command.predefined)
             return (request,)
         case RedefineNetwork():
-            changes = _is_idle_default(state) and command.settings != state.settings
-            return (NetworkRedefined(settings=command.settings),) if changes else ()
+            is_changed = _is_idle_default(state) and command.settings != state.settings
+            return (NetworkRedefined(settings=command.settings),) if is_changed else ()
         case RetireNetwork():
-            idle = _is_idle_default(state) and state.status is NetworkStatus.READY
-            return (NetworkRemoveRequested(at=command.at),) if idle else ()
+            is_idle = _is_idle_default(state) and state.status is NetworkStatus.READY
+            return (NetworkRemoveRequested(at=command.at),) if is_idle else ()
         case AssignPools():
             return (PoolsAssigned(pools=command.pools),) if state.status is NetworkStatus.CREATING else ()
         case ReportNetworkReady():
@@ -391,10 +405,10 @@ def decide(state: NetworkState, command: NetworkCommands) -> tuple[Event, ...]:
         case AssignEndpoint():
             return _assign(state, command.endpoint)
         case ReleaseEndpoint():
-            held = state.endpoints.get(command.container_id)
-            if held is None:
+            endpoint = state.endpoints.get(command.container_id)
+            if endpoint is None:
                 return ()
-            return (EndpointReleased(endpoint_id=EndpointID(held.endpoint_id), container_id=command.container_id),)
+            return (EndpointReleased(endpoint_id=EndpointID(endpoint.endpoint_id), container_id=command.container_id),)
         case RemoveNetwork():
             return _remove(state, command)
         case ReportNetworkRemoved():
@@ -404,8 +418,8 @@ def decide(state: NetworkState, command: NetworkCommands) -> tuple[Event, ...]:
 
 
 def _is_idle_default(state: NetworkState) -> bool:
-    living = state.status in (NetworkStatus.CREATING, NetworkStatus.READY)
-    return living and state.predefined and not state.endpoints
+    exists = state.status in (NetworkStatus.CREATING, NetworkStatus.READY)
+    return exists and state.predefined and not state.endpoints
 
 
 def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ...]:
@@ -416,12 +430,12 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
     if command.container_id in state.endpoints:
         return ()
     if state.settings.driver_record.spans_nodes and not command.address:
-        words = "the container has no address of the swarm: disconnect it, and connect it again"
-        raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.settings.name}: {words}")
+        message = "the container has no address of the swarm: disconnect it, and connect it again"
+        raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.settings.name}: {message}")
     if (command.address or command.ipv6_address) and state.predefined:
         raise Rejected(Reason.INVALID, "user-specified IP address is supported on user-defined networks only")
-    taken = frozenset(
-        address for held in state.endpoints.values() for address in (held.ipv4_address, held.ipv6_address) if address
+    in_use = frozenset(
+        address for other in state.endpoints.values() for address in (other.ipv4_address, other.ipv6_address) if address
     )
     endpoint = Endpoint(
         endpoint_id=command.endpoint_id,
@@ -430,19 +444,19 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
         dns_names=command.dns_names,
     )
     reused = []
-    for six, pools in by_family(state.settings.pools) if state.settings.node_ipam == DEFAULT_IPAM else ():
-        if six and not command.ipv6:
+    for is_ipv6, pools in by_family(state.settings.pools) if state.settings.node_ipam == DEFAULT_IPAM else ():
+        if is_ipv6 and not command.ipv6:
             continue
-        wanted = command.ipv6_address if six else command.address
-        previous = None if wanted else first_free(pools, taken, command.preferred)
-        pool, address = previous or next_in_pools(pools, taken, wanted, state.cursors)
+        requested = command.ipv6_address if is_ipv6 else command.address
+        previous = None if requested else first_free(pools, in_use, command.preferred)
+        pool, address = previous or next_in_pools(pools, in_use, requested, state.cursors)
         if previous:
             reused.append(address)
         endpoint = addressed(endpoint, state.settings, pool, address, int(pool.subnet.partition("/")[2]))
     if state.settings.driver_record.own_mac:
-        only_six_is_fixed = command.ipv6_address and not command.address
-        lasting = endpoint.ipv6_address if only_six_is_fixed else endpoint.ipv4_address
-        endpoint = replace(endpoint, mac_address=command.mac_address or mac_address(lasting, command.seed))
+        only_ipv6_is_fixed = command.ipv6_address and not command.address
+        stable_address = endpoint.ipv6_address if only_ipv6_is_fixed else endpoint.ipv4_address
+        endpoint = replace(endpoint, mac_address=command.mac_address or mac_address(stable_address, command.seed))
     return (EndpointAllocated(endpoint=endpoint, reused=tuple(reused)),)
 
 
@@ -451,7 +465,9 @@ def addressed(endpoint: Endpoint, settings: NetworkSettings, pool: Pool, address
     gateway = default_gateway(pool) if settings.driver == BRIDGE.name else pool.gateway
     if settings.driver == OVERLAY.name:
         gateway = ""
-        others = (each.subnet for each in settings.pools if each != pool and (":" in each.subnet) == (":" in address))
+        others = (
+            other.subnet for other in settings.pools if other != pool and (":" in other.subnet) == (":" in address)
+        )
         endpoint = replace(endpoint, other_subnets=(*endpoint.other_subnets, *others))
     if ":" in pool.subnet:
         return replace(endpoint, ipv6_address=address, ipv6_prefix_length=prefix_length, ipv6_gateway=gateway)
@@ -460,11 +476,11 @@ def addressed(endpoint: Endpoint, settings: NetworkSettings, pool: Pool, address
 
 
 def _assign(state: NetworkState, endpoint: Endpoint) -> tuple[Event, ...]:
-    others = [held for held in state.endpoints.values() if held.endpoint_id != endpoint.endpoint_id]
+    others = [other for other in state.endpoints.values() if other.endpoint_id != endpoint.endpoint_id]
     if len(others) == len(state.endpoints):
         raise Rejected(Reason.NOT_FOUND, f"endpoint {endpoint.endpoint_id} not found")
     for address in filter(None, (endpoint.ipv4_address, endpoint.ipv6_address)):
-        if any(address in (held.ipv4_address, held.ipv6_address) for held in others):
+        if any(address in (other.ipv4_address, other.ipv6_address) for other in others):
             raise Rejected(Reason.FORBIDDEN, f"Address already in use: the plugin has given {address} twice")
     return (EndpointAssigned(endpoint=endpoint),)
 
@@ -476,8 +492,8 @@ def _remove(state: NetworkState, command: RemoveNetwork) -> tuple[Event, ...]:
         raise Rejected(Reason.FORBIDDEN, f"{state.settings.name} is a pre-defined network and cannot be removed")
     if state.endpoints:
         users = ", ".join(
-            f'name:"{(held.dns_names or (owner[:12],))[0]}" id:"{held.endpoint_id[:12]}"'
-            for owner, held in sorted(state.endpoints.items())
+            f'name:"{(endpoint.dns_names or (owner[:12],))[0]}" id:"{endpoint.endpoint_id[:12]}"'
+            for owner, endpoint in sorted(state.endpoints.items())
         )
         raise Rejected(
             Reason.FORBIDDEN,

@@ -31,8 +31,13 @@ class PortCommand(Command, frozen=True, kw_only=True):
 
 
 class ReservePorts(PortCommand, frozen=True, kw_only=True):
-    """Reserve all requested ports, or none. ephemeral_first, ephemeral_last: the kernel's range. avoid: ports that are
-    known to be in use by other processes."""
+    """Reserve all requested ports, or none.
+
+    Attributes:
+        ephemeral_first: The start of the kernel's range for automatic ports.
+        ephemeral_last: Its end, inclusive.
+        avoid: Ports that other processes are known to use.
+    """
 
     requests: tuple[PortRequest, ...]
     ephemeral_first: int = 32768
@@ -56,8 +61,12 @@ class PortsReleased(Event, frozen=True, kw_only=True):
 
 
 class PortState(msgspec.Struct, frozen=True, kw_only=True):
-    """`cursor`: the last ephemeral port that was allocated. The next search starts after it, so that a released port is
-    not reused at once."""
+    """The published ports of the host.
+
+    Attributes:
+        held: By container.
+        cursor: The last automatic port. The next search starts after it, so that a released port is not reused at once.
+    """
 
     held: Mapping[ContainerID, tuple[PublishedPort, ...]] = {}
     cursor: int = 0
@@ -67,11 +76,11 @@ def evolve(state: PortState, event: PortsReserved | PortsReleased) -> PortState:
     match event:
         case PortsReserved():
             cursor = max((port.host_port for port in event.ports if port.host_port >= 32768), default=state.cursor)
-            held = {**state.held, event.container_id: event.ports}
-            return PortState(held=held, cursor=cursor)
+            reservations = {**state.held, event.container_id: event.ports}
+            return PortState(held=reservations, cursor=cursor)
         case PortsReleased():
-            held = {owner: ports for owner, ports in state.held.items() if owner != event.container_id}
-            return PortState(held=held, cursor=state.cursor)
+            reservations = {owner: ports for owner, ports in state.held.items() if owner != event.container_id}
+            return PortState(held=reservations, cursor=state.cursor)
         case _:
             assert_never(event)
 
@@ -83,38 +92,40 @@ def decide(state: PortState, command: ReservePorts | ReleasePorts) -> tuple[Even
                 return ()
             return (PortsReserved(container_id=command.container_id, ports=_reserve(state, command)),)
         case ReleasePorts():
-            held = command.container_id in state.held
-            return (PortsReleased(container_id=command.container_id),) if held else ()
+            has_ports = command.container_id in state.held
+            return (PortsReleased(container_id=command.container_id),) if has_ports else ()
         case _:
             assert_never(command)
 
 
 def _reserve(state: PortState, command: ReservePorts) -> tuple[PublishedPort, ...]:
-    taken: dict[tuple[str, int], frozenset[str]] = {}
+    addresses_by_port: dict[tuple[str, int], frozenset[str]] = {}
     for ports in state.held.values():
         for port in (port for port in ports if port.host_port):
             slot = (port.protocol, port.host_port)
-            taken[slot] = taken.get(slot, frozenset()) | {port.host_ip}
+            addresses_by_port[slot] = addresses_by_port.get(slot, frozenset()) | {port.host_ip}
     groups = _groups(command.requests)
     numbers = [0] * len(groups)
     cursor = state.cursor
-    for index, group in sorted(enumerate(groups), key=lambda each: _choice(each[1][0])):
+    for index, group in sorted(enumerate(groups), key=lambda entry: _freedom_of_choice(entry[1][0])):
         first = group[0]
         if first.routed:
             continue
         for number in _candidates(first, command, cursor):
-            holders = taken.get((first.protocol, number), frozenset())
-            if all(_free(holders, request.host_ip) for request in group):
+            holders = addresses_by_port.get((first.protocol, number), frozenset())
+            if all(_is_free(holders, request.host_ip) for request in group):
                 break
         else:
-            raise Rejected(Reason.SYSTEM, _refused(first))
-        taken[(first.protocol, number)] = holders | {request.host_ip for request in group}
+            raise Rejected(Reason.SYSTEM, _conflict_message(first))
+        addresses_by_port[(first.protocol, number)] = holders | {request.host_ip for request in group}
         cursor = number if first.first_port == 0 else cursor
         numbers[index] = number
-    return tuple(_published(each, number) for group, number in zip(groups, numbers, strict=True) for each in group)
+    return tuple(
+        _published(request, number) for group, number in zip(groups, numbers, strict=True) for request in group
+    )
 
 
-def _choice(request: PortRequest) -> tuple[bool, int]:
+def _freedom_of_choice(request: PortRequest) -> tuple[bool, int]:
     """Sort key: requests with the least choice come first, so that the others cannot take their ports."""
     return not request.first_port, request.last_port - request.first_port
 
@@ -138,14 +149,17 @@ def _groups(requests: tuple[PortRequest, ...]) -> list[tuple[PortRequest, ...]]:
 
 def _candidates(request: PortRequest, command: ReservePorts, cursor: int) -> Iterator[int]:
     if request.first_port:
-        wanted = range(request.first_port, request.last_port + 1)
-        return chain((n for n in wanted if n not in command.avoid), (n for n in wanted if n in command.avoid))
+        requested = range(request.first_port, request.last_port + 1)
+        return chain(
+            (port for port in requested if port not in command.avoid),
+            (port for port in requested if port in command.avoid),
+        )
     first, last = command.ephemeral_first, command.ephemeral_last
-    begin = cursor + 1 if first <= cursor < last else first
-    return (number for number in chain(range(begin, last + 1), range(first, begin)) if number not in command.avoid)
+    start = cursor + 1 if first <= cursor < last else first
+    return (number for number in chain(range(start, last + 1), range(first, start)) if number not in command.avoid)
 
 
-def _free(holders: frozenset[str], host_ip: str) -> bool:
+def _is_free(holders: frozenset[str], host_ip: str) -> bool:
     """A wildcard address collides with every address of its family."""
     family = ipaddress.ip_address(host_ip).version
     for holder in holders:
@@ -160,12 +174,12 @@ def _is_any(address: str) -> bool:
     return address in ("0.0.0.0", "::")  # noqa: S104 - compared, not bound
 
 
-def _refused(request: PortRequest) -> str:
+def _conflict_message(request: PortRequest) -> str:
     if request.first_port == 0:
         return "all ports are allocated"
     host = f"[{request.host_ip}]" if ":" in request.host_ip else request.host_ip
-    taken = f"Bind for {host}:{request.first_port} failed: port is already allocated"
-    return f"failed to set up container networking: {taken}"
+    message = f"Bind for {host}:{request.first_port} failed: port is already allocated"
+    return f"failed to set up container networking: {message}"
 
 
 DECIDER: Decider[PortState] = Decider(

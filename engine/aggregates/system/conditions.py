@@ -47,7 +47,7 @@ class ConditionCleared(Event, frozen=True, kw_only=True):
 
 
 class ConditionsState(msgspec.Struct, frozen=True, kw_only=True):
-    """open: by key."""
+    """The conditions that hold, by their keys."""
 
     host: str
     open: Mapping[str, Condition] = {}

@@ -1,4 +1,4 @@
-"""Named cursors: how far a reader of `/events` has come, kept for it by the engine. Small aggregate in one module."""
+"""Named cursors: how far a reader of `/events` has come, kept for it by the engine."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class CursorCommand(Command, frozen=True, kw_only=True):
 
 
 class MoveCursor(CursorCommand, frozen=True, kw_only=True):
-    """after: the cursor of the last message that the reader has dealt with. The first move creates the cursor."""
+    """Set a cursor to the last message that its reader has dealt with. The first move creates it."""
 
     after: int
 
@@ -48,7 +48,7 @@ class CursorState(msgspec.Struct, frozen=True, kw_only=True):
     after: int = 0
 
     def existing(self) -> CursorState:
-        """Raises Rejected(NOT_FOUND)."""
+        """Return the state, or raise Rejected(NOT_FOUND) if there is no such cursor."""
         if not self.exists:
             raise Rejected(Reason.NOT_FOUND, f"no such cursor: {self.name}")
         return self

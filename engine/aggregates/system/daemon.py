@@ -1,7 +1,7 @@
 """The engine itself: one stream, with starts and stops of the engine, boots of its host, and configuration reloads.
 
 The engine takes its configuration from the file and the flags, never from the log: `daemon.reloaded` only records the
-result. Small aggregate in one module.
+result.
 """
 
 from __future__ import annotations
@@ -26,14 +26,18 @@ class DaemonCommand(Command, frozen=True, kw_only=True):
 
 
 class ReportReloaded(DaemonCommand, frozen=True, kw_only=True):
-    """attributes: the values of all reloadable options, in Docker's words."""
+    """The configuration was reloaded. `attributes` has all reloadable options, under Docker's names."""
 
     attributes: Mapping[str, str]
 
 
 class ReportDaemonStarted(DaemonCommand, frozen=True, kw_only=True):
-    """boot_id: the kernel's, "" if unknown. seen_at: when the previous engine was last known to run (ns), 0 for
-    never."""
+    """An engine has started.
+
+    Attributes:
+        boot_id: The kernel's; "" if unknown.
+        seen_at: When the previous engine was last known to run, in ns; 0 for never.
+    """
 
     at: int
     version: str
@@ -60,7 +64,7 @@ class ReportSupervisorLost(DaemonCommand, frozen=True, kw_only=True):
 
 
 class DiskUser(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that takes space. what: for people, `the log of container web`. size: in bytes."""
+    """Something that takes space: `what` for people (`the log of container web`), and its `size` in bytes."""
 
     what: str
     size: int
@@ -73,7 +77,7 @@ class ReportDiskFilled(DaemonCommand, frozen=True, kw_only=True):
 
 
 class DiskFilled(Event, frozen=True, kw_only=True):
-    """The disk of the data root is full, or nearly. largest: the containers and volumes that take most."""
+    """The disk of the data root is full, or nearly. `largest` are the containers and volumes that take most."""
 
     NAME: ClassVar[str] = "daemon.disk_filled"
     at: int
@@ -87,8 +91,14 @@ class DaemonReloaded(Event, frozen=True, kw_only=True):
 
 
 class DaemonStarted(Event, frozen=True, kw_only=True):
-    """upgraded_from: the previous engine's version, if it differs. crashed: the previous engine did not shut down
-    cleanly. rebooted: the host has booted since then. seen_at: when the previous engine was last known to run (ns)."""
+    """An engine has started.
+
+    Attributes:
+        seen_at: When the previous engine was last known to run, in ns.
+        upgraded_from: The previous engine's version, if it differs.
+        crashed: The previous engine did not shut down cleanly.
+        rebooted: The host has booted since then.
+    """
 
     NAME: ClassVar[str] = "daemon.started"
     at: int
@@ -107,7 +117,12 @@ class DaemonStopped(Event, frozen=True, kw_only=True):
 
 
 class DaemonRecovered(Event, frozen=True, kw_only=True):
-    """adopted: containers that kept running without an engine. lost: containers that ended without a recorded exit."""
+    """The engine has taken over from the previous one.
+
+    Attributes:
+        adopted: How many containers kept running without an engine.
+        lost: How many ended without a recorded exit.
+    """
 
     NAME: ClassVar[str] = "daemon.recovered"
     adopted: int = 0
@@ -122,7 +137,7 @@ class SupervisorLost(Event, frozen=True, kw_only=True):
 
 
 class DaemonState(msgspec.Struct, frozen=True, kw_only=True):
-    """reloads: their number. attributes: the result of the last reload. version: "" before the first recorded start."""
+    """The engine's last start and reload. `version` is "" before the first start."""
 
     engine_id: str
     reloads: int = 0
@@ -169,13 +184,13 @@ def decide(state: DaemonState, command: AnyCommand) -> tuple[Event, ...]:
         case ReportDaemonStopped():
             return (DaemonStopped(at=command.at),) if state.runs else ()
         case ReportRecovered():
-            found = command.adopted or command.lost
-            return (DaemonRecovered(adopted=command.adopted, lost=command.lost),) if found else ()
+            had_containers = command.adopted or command.lost
+            return (DaemonRecovered(adopted=command.adopted, lost=command.lost),) if had_containers else ()
         case ReportDiskFilled():
             return (DiskFilled(at=command.at, free_bytes=command.free_bytes, largest=command.largest),)
         case ReportSupervisorLost():
-            again = command.at - state.supervisor_lost_at < SAME_LOSS_NS
-            return () if again else (SupervisorLost(at=command.at),)
+            is_same_loss = command.at - state.supervisor_lost_at < SAME_LOSS_NS
+            return () if is_same_loss else (SupervisorLost(at=command.at),)
         case _:
             assert_never(command)
 

@@ -1,7 +1,6 @@
 """Drift: differences between the log and the machine, and how the engine repaired them. One stream, `drift:host`.
 
-Only differences that the engine is about to repair are recorded; a check alone appends no event. Small aggregate in
-one module: commands, events, state, decide.
+Only differences that the engine is about to repair are recorded; a check alone appends no event.
 """
 
 from __future__ import annotations
@@ -25,8 +24,11 @@ class DriftCommand(Command, frozen=True, kw_only=True):
 
 
 class ReportDrift(DriftCommand, frozen=True, kw_only=True):
-    """All differences that a check found and that the engine repairs next. partial: it has examined only a part of the
-    machine, so it says nothing about other open differences."""
+    """The differences that a check has found, and that the engine repairs next.
+
+    Attributes:
+        partial: The check covered only a part of the machine, so it says nothing about other open differences.
+    """
 
     at: int
     differences: tuple[Difference, ...]
@@ -70,8 +72,7 @@ class DriftLeft(Event, frozen=True, kw_only=True):
 
 
 class DriftEnded(Event, frozen=True, kw_only=True):
-    """Found earlier, and gone now: repaired from outside, or by an engine that crashed before it reported the
-    repair."""
+    """Differences are gone: somebody else repaired them, or an engine that crashed before it reported that."""
 
     NAME: ClassVar[str] = "drift.ended"
     at: int
@@ -82,7 +83,7 @@ DriftEvent = DriftFound | DriftMended | DriftLeft | DriftEnded
 
 
 class DriftState(msgspec.Struct, frozen=True, kw_only=True):
-    """open: differences that are not repaired, by key. mended: the number of repaired ones."""
+    """The differences that are not repaired, by key, and the number of repaired ones."""
 
     host: str
     open: Mapping[str, Difference] = {}
@@ -96,7 +97,9 @@ def initial(key: str) -> DriftState:
 def evolve(state: DriftState, event: DriftEvent) -> DriftState:
     match event:
         case DriftFound():
-            return replace(state, open={**state.open, **{each.key: each for each in event.differences}})
+            return replace(
+                state, open={**state.open, **{difference.key: difference for difference in event.differences}}
+            )
         case DriftMended():
             return replace(state, open=_without(state, (event.difference,)), mended=state.mended + 1)
         case DriftLeft():
@@ -107,9 +110,9 @@ def evolve(state: DriftState, event: DriftEvent) -> DriftState:
             assert_never(event)
 
 
-def _without(state: DriftState, gone: tuple[Difference, ...]) -> dict[str, Difference]:
-    keys = {each.key for each in gone}
-    return {key: each for key, each in state.open.items() if key not in keys}
+def _without(state: DriftState, differences: tuple[Difference, ...]) -> dict[str, Difference]:
+    keys = {difference.key for difference in differences}
+    return {key: difference for key, difference in state.open.items() if key not in keys}
 
 
 DriftCommands = ReportDrift | ReportMended | ReportUnmended
@@ -118,9 +121,9 @@ DriftCommands = ReportDrift | ReportMended | ReportUnmended
 def decide(state: DriftState, command: DriftCommands) -> tuple[Event, ...]:
     match command:
         case ReportDrift():
-            found = {each.key: each for each in command.differences}
-            new = tuple(each for key, each in found.items() if state.open.get(key) != each)
-            ended = tuple(each for key, each in state.open.items() if key not in found)
+            reported = {difference.key: difference for difference in command.differences}
+            new = tuple(difference for key, difference in reported.items() if state.open.get(key) != difference)
+            ended = tuple(difference for key, difference in state.open.items() if key not in reported)
             events: list[Event] = []
             if ended and not command.partial:
                 events.append(DriftEnded(at=command.at, differences=ended))
@@ -128,12 +131,12 @@ def decide(state: DriftState, command: DriftCommands) -> tuple[Event, ...]:
                 events.append(DriftFound(at=command.at, differences=new))
             return tuple(events)
         case ReportMended():
-            known = command.difference.key in state.open
-            return (DriftMended(at=command.at, difference=command.difference),) if known else ()
+            is_open = command.difference.key in state.open
+            return (DriftMended(at=command.at, difference=command.difference),) if is_open else ()
         case ReportUnmended():
-            known = command.difference.key in state.open
-            left = DriftLeft(at=command.at, difference=command.difference, error=command.error)
-            return (left,) if known else ()
+            is_open = command.difference.key in state.open
+            unrepaired = DriftLeft(at=command.at, difference=command.difference, error=command.error)
+            return (unrepaired,) if is_open else ()
         case _:
             assert_never(command)
 

@@ -1,7 +1,7 @@
 """Names that must be unique. Each name has its own stream, so two owners cannot hold one name.
 
 `name:container/web`, `name:network/backend`, `name:image/docker.io/library/alpine:latest`. A name is reserved in the
-same transaction that creates its object. Small aggregate in one module: commands, events, state, decide.
+same transaction that creates its object.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def decide(state: NameState, command: ReserveName | MoveName | ReleaseName) -> t
             if state.owner == command.owner:
                 return ()
             if state.owner:
-                raise NameInUseError(Reason.CONFLICT, _taken(command, state.owner))
+                raise NameInUseError(Reason.CONFLICT, _conflict_message(command, state.owner))
             return (NameReserved(owner=command.owner),)
         case MoveName():
             return () if state.owner == command.owner else (NameReserved(owner=command.owner),)
@@ -99,7 +99,7 @@ def decide(state: NameState, command: ReserveName | MoveName | ReleaseName) -> t
             assert_never(command)
 
 
-def _taken(command: ReserveName, owner: str) -> str:
+def _conflict_message(command: ReserveName, owner: str) -> str:
     match command.kind:
         case NameKind.CONTAINER:
             return (
@@ -111,8 +111,8 @@ def _taken(command: ReserveName, owner: str) -> str:
         case NameKind.IMAGE:
             return f"{command.name} is already the name of image {short(owner)}"
         case NameKind.SERVICE:
-            words = f"name conflicts with an existing object: service {command.name} already exists"
-            return f"rpc error: code = AlreadyExists desc = {words}"
+            message = f"name conflicts with an existing object: service {command.name} already exists"
+            return f"rpc error: code = AlreadyExists desc = {message}"
         case NameKind.SECRET | NameKind.CONFIG | NameKind.VOLUME:
             return f"rpc error: code = AlreadyExists desc = {command.kind.value} {command.name} already exists"
         case _:

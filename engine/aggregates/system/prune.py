@@ -1,6 +1,6 @@
 """Prunes: one stream for each kind of object (`container`, `image`, ...), with the space that each prune reclaimed.
 
-The removal of each object has its own event. Small aggregate in one module.
+The removal of each object has its own event.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from engine.aggregates.decider import Command, Decider, Event
 
 
 class ReportPruned(Command, frozen=True, kw_only=True):
-    """kind: `container`, `image`, `volume`, `network`, `builder`."""
+    """A prune has ended. `kind` is `container`, `image`, `volume`, `network` or `builder`."""
 
     kind: str
     reclaimed_bytes: int
@@ -29,7 +29,7 @@ class Pruned(Event, frozen=True, kw_only=True):
 
 
 class PruneState(msgspec.Struct, frozen=True, kw_only=True):
-    """count: the number of prunes. reclaimed_bytes: of all of them."""
+    """The number of prunes of one kind, and the bytes that they have reclaimed in all."""
 
     kind: str
     count: int = 0

@@ -1,6 +1,6 @@
 """Refused requests: who was refused what, and why. Each refusal is a stream with one event.
 
-A refusal changes no other state. Small aggregate in one module.
+A refusal changes no other state.
 """
 
 from __future__ import annotations
@@ -15,8 +15,15 @@ CREATE_CONTAINER = "container.create"
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """action: `container.create`. subject: the object as the client named it, if it did. image: of a container that was
-    to be created. message: what the client was told. denied: authorization refused it, and no rule of the engine."""
+    """A request that was refused.
+
+    Attributes:
+        action: Such as `container.create`.
+        message: What the client was told.
+        subject: The object as the client named it, if it did.
+        image: Of a container that was to be created.
+        denied: Authorization refused it, and not a rule of the engine.
+    """
 
     action: str
     message: str
@@ -37,7 +44,11 @@ class ReportRefusal(Command, frozen=True, kw_only=True):
 
 
 class RequestRefused(Event, frozen=True, kw_only=True):
-    """unrecorded: how many refusals of the same client came too fast to be recorded, since its last recorded one."""
+    """A request was refused.
+
+    Attributes:
+        unrecorded: How many refusals of the same client came too fast to be recorded, since its last recorded one.
+    """
 
     NAME: ClassVar[str] = "refusal.recorded"
     RETENTION: ClassVar[Retention] = Retention.LOW

@@ -2,7 +2,7 @@
 
 The event and the change of the archive's manifest are committed together. Each event has a hash of the whole manifest,
 so the newest event authenticates the list of segments, and through it every file of the archive. Nothing can disappear
-from the archive without an event. Small aggregate in one module.
+from the archive without an event.
 """
 
 from __future__ import annotations
@@ -18,8 +18,14 @@ KIND = "segment"
 
 
 class SegmentChange(enum.Enum):
-    """`FOUND`: sealed before changes were recorded; events missing now were already missing then. `RESTATED`: only the
-    state snapshot of the segment was written again."""
+    """What happened to a segment.
+
+    Attributes:
+        SEALED: It was written.
+        THINNED: Events with low retention were removed from it.
+        RESTATED: Only its state snapshot was written again.
+        FOUND: It was written before changes were recorded. Events that are missing now were missing then.
+    """
 
     SEALED = "sealed"
     THINNED = "thinned"
@@ -28,8 +34,12 @@ class SegmentChange(enum.Enum):
 
 
 class RecordSegment(Command, frozen=True, kw_only=True):
-    """first, last: positions of the segment. removed: how many events this change removed (`FOUND`: how many were
-    missing). manifest: SHA-256 of the list of segments after the change, hexadecimal."""
+    """Record a change of the segment with the positions `first` to `last`.
+
+    Attributes:
+        removed: How many events this change removed. For `FOUND`, how many were missing.
+        manifest: The SHA-256 of the list of segments after the change, in hexadecimal.
+    """
 
     first: int
     last: int
@@ -53,7 +63,7 @@ class SegmentRecorded(Event, frozen=True, kw_only=True):
 
 
 class SegmentState(msgspec.Struct, frozen=True, kw_only=True):
-    """removed: the number of missing events, over all changes."""
+    """One segment, and how many events all its changes have removed."""
 
     first: str
     removed: int = 0

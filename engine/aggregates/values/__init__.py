@@ -1,0 +1,1 @@
+"""Immutable values that aggregates, drivers and the API share. They know no commands and no events."""

@@ -10,7 +10,7 @@ import msgspec
 
 
 class Severity(enum.Enum):
-    """error: containers or requests fail now. warning: something was lost, or will fail soon."""
+    """With an error, containers or requests fail now. With a warning, something was lost or will fail soon."""
 
     WARNING = "warning"
     ERROR = "error"
@@ -50,4 +50,6 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
 
 def same_conditions(first: Iterable[Condition], second: Iterable[Condition]) -> bool:
     """Whether both name the same problems. A cause may contain a figure that keeps changing, so it does not count."""
-    return {(one.key, one.severity) for one in first} == {(one.key, one.severity) for one in second}
+    return {(condition.key, condition.severity) for condition in first} == {
+        (condition.key, condition.severity) for condition in second
+    }

@@ -8,8 +8,13 @@ import msgspec
 
 
 class Deviation(enum.Enum):
-    """missing: in the log, but not on the machine. stray: on the machine, but without an owner in the log. wrong: on
-    both, and not equal."""
+    """How the machine differs from the log.
+
+    Attributes:
+        MISSING: In the log, but not on the machine.
+        STRAY: On the machine, but without an owner in the log.
+        WRONG: In both, and not equal.
+    """
 
     MISSING = "missing"
     STRAY = "stray"
@@ -17,9 +22,15 @@ class Deviation(enum.Enum):
 
 
 class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """kind: `bridge`, `veth`, `published port`, ... subject: its name on the machine; kind and subject together
-    identify it. owner: the id of its owner in the log, "" for a stray. words: details. remedy: what the user
-    must do if the engine cannot repair it."""
+    """One difference. Kind and subject identify it.
+
+    Attributes:
+        kind: `bridge`, `veth`, `published port` and so on.
+        subject: Its name on the machine.
+        owner: The id of its owner in the log; "" for a stray.
+        words: Details, for people.
+        remedy: What the user must do if the engine cannot repair it.
+    """
 
     kind: str
     deviation: Deviation
@@ -35,13 +46,13 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def sentence(self) -> str:
         owner = f" (of {self.owner[:12]})" if self.owner else ""
-        more = f": {self.words}" if self.words else ""
+        details = f": {self.words}" if self.words else ""
         remedy = f". {self.remedy}" if self.remedy else ""
-        return f"{self.kind} {self.subject}{owner} is {self.deviation.value}{more}{remedy}"
+        return f"{self.kind} {self.subject}{owner} is {self.deviation.value}{details}{remedy}"
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """The result for one difference. error: why the repair failed, "" if it succeeded, None if it was not attempted."""
+    """The result for one difference. `error` is "" if it was repaired, and None if no repair was attempted."""
 
     difference: Difference
     error: str | None = None

@@ -13,8 +13,12 @@ import msgspec
 
 
 class EncryptedValue(msgspec.Struct, frozen=True, kw_only=True):
-    """AES-256-GCM. `box`: the 12-byte nonce, then the ciphertext with its tag. `owner`: the stream whose key encrypts
-    it (`container:<id>`), also the associated data."""
+    """A value encrypted with AES-256-GCM.
+
+    Attributes:
+        owner: The stream whose key encrypts it (`container:<id>`). It is also the associated data.
+        box: The nonce of 12 bytes, then the ciphertext with its tag.
+    """
 
     owner: str
     box: bytes

@@ -25,7 +25,7 @@ class _Part(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class Setting(_Part, frozen=True):
-    """settable: the fields that `docker plugin set` may change."""
+    """Something in a plugin's configuration. `settable` has the fields that `docker plugin set` may change."""
 
     name: str = ""
     description: str = ""
@@ -52,7 +52,7 @@ class Mount(Setting, frozen=True):
 
 
 class Interface(_Part, frozen=True):
-    """types: `docker.volumedriver/1.0`. socket: a name in /run/docker/plugins."""
+    """What a plugin implements (`docker.volumedriver/1.0`), and the name of its socket in /run/docker/plugins."""
 
     socket: str = ""
     types: tuple[str, ...] = ()
@@ -99,11 +99,13 @@ class PluginConfig(_Part, frozen=True):
     @property
     def kinds(self) -> frozenset[str]:
         """`volumedriver` for `docker.volumedriver/1.0`."""
-        return frozenset(found[1].lower() for each in self.interface.types if (found := _TYPE.fullmatch(each)))
+        return frozenset(
+            match[1].lower() for interface_type in self.interface.types if (match := _TYPE.fullmatch(interface_type))
+        )
 
     @property
     def variables(self) -> tuple[str, ...]:
-        return tuple(f"{each.name}={each.value}" for each in self.env if each.value is not None)
+        return tuple(f"{variable.name}={variable.value}" for variable in self.env if variable.value is not None)
 
 
 class Privilege(_Part, frozen=True):
@@ -113,7 +115,7 @@ class Privilege(_Part, frozen=True):
 
 
 def parse_config(body: bytes) -> PluginConfig:
-    """Raises Rejected(INVALID)."""
+    """Parse a plugin's `config.json`. Raises Rejected(INVALID)."""
     if len(body) > CONFIG_BYTES_MAX or b"\\u0000" in body:
         raise Rejected(Reason.INVALID, "invalid config json: too long, or with a zero byte")
     try:
@@ -147,22 +149,25 @@ def privileges(config: PluginConfig) -> Iterator[Privilege]:
 
 
 def check_granted(config: PluginConfig, granted: Iterable[Privilege]) -> None:
-    """Raises Rejected(INVALID) unless exactly the required privileges were granted."""
-    required, given = (sorted((one.name, sorted(one.value)) for one in each) for each in (privileges(config), granted))
-    if required != given:
+    """Raise Rejected(INVALID) unless exactly the required privileges were granted."""
+
+    def comparable(items: Iterable[Privilege]) -> list[tuple[str, list[str]]]:
+        return sorted((privilege.name, sorted(privilege.value)) for privilege in items)
+
+    if comparable(privileges(config)) != comparable(granted):
         raise Rejected(Reason.INVALID, "incorrect privileges")
 
 
-def parse_settings(config: PluginConfig, words: Iterable[str]) -> dict[str, str]:
+def parse_settings(config: PluginConfig, assignments: Iterable[str]) -> dict[str, str]:
     """Return the values of `NAME[.FIELD]=VALUE` by name. Raises Rejected(INVALID)."""
     parts: tuple[Setting, ...] = (config.args, *config.linux.devices, *config.mounts, *config.env)
-    known = {each.name: each for each in parts if each.name}
+    settings = {setting.name: setting for setting in parts if setting.name}
     values = {}
-    for key, _, value in (word.partition("=") for word in words):
-        name, _, field = (key, "", "") if key in known or "." not in key else key.rpartition(".")
-        if name not in known:
+    for key, _, value in (assignment.partition("=") for assignment in assignments):
+        name, _, field = (key, "", "") if key in settings or "." not in key else key.rpartition(".")
+        if name not in settings:
             raise Rejected(Reason.INVALID, f'setting "{name}" not found in the plugin configuration')
-        if field not in ("", _field(known[name])) or not _is_settable(known[name]):
+        if field not in ("", _field(settings[name])) or not _is_settable(settings[name]):
             raise Rejected(Reason.INVALID, f'"{key}" is not settable')
         values[name] = value
     return values
@@ -174,11 +179,17 @@ def with_settings(config: PluginConfig, values: Mapping[str, str]) -> PluginConf
     def is_set(part: Setting) -> bool:
         return part.name in values and _is_settable(part)
 
-    devices = tuple(replace(one, path=values[one.name]) if is_set(one) else one for one in config.linux.devices)
+    devices = tuple(
+        replace(setting, path=values[setting.name]) if is_set(setting) else setting for setting in config.linux.devices
+    )
     return replace(
         config,
-        env=tuple(replace(one, value=values[one.name]) if is_set(one) else one for one in config.env),
-        mounts=tuple(replace(one, source=values[one.name]) if is_set(one) else one for one in config.mounts),
+        env=tuple(
+            replace(setting, value=values[setting.name]) if is_set(setting) else setting for setting in config.env
+        ),
+        mounts=tuple(
+            replace(setting, source=values[setting.name]) if is_set(setting) else setting for setting in config.mounts
+        ),
         linux=replace(config.linux, devices=devices),
         args=replace(config.args, value=tuple(values[config.args.name].split()))
         if is_set(config.args)
@@ -188,9 +199,9 @@ def with_settings(config: PluginConfig, values: Mapping[str, str]) -> PluginConf
 
 def with_settable(config: PluginConfig, names: Iterable[str]) -> PluginConfig:
     """Let these variables be set, whether or not the configuration has them."""
-    known = {each.name: each for each in config.env}
-    known |= {name: replace(known.get(name, Variable(name)), settable=("value",)) for name in names}
-    return replace(config, env=tuple(known.values()))
+    variables = {variable.name: variable for variable in config.env}
+    variables |= {name: replace(variables.get(name, Variable(name)), settable=("value",)) for name in names}
+    return replace(config, env=tuple(variables.values()))
 
 
 def _field(part: Setting) -> str:

@@ -1,4 +1,4 @@
-"""Port: plugins for networks and for their addresses (IPAM). See docs/design/plugins.md.
+"""The interface to plugins for networks and for their addresses (IPAM). See docs/design/plugins.md.
 
 All methods raise DriverError: `PluginRefused` if the plugin answered with an error, a retriable one if it has not seen
 the request. Returned addresses are valid and in their normal form.
@@ -24,7 +24,12 @@ FOR_GATEWAY: Options = {"RequestAddressType": "com.docker.network.gateway"}
 
 
 class IpamDriver(msgspec.Struct, frozen=True, kw_only=True):
-    """needs_mac: addresses are requested with MAC_OPTION. needs_replay: it keeps no state of its own."""
+    """The properties of an IPAM plugin.
+
+    Attributes:
+        needs_mac: Addresses are requested with MAC_OPTION.
+        needs_replay: It keeps no state of its own.
+    """
 
     name: str
     address_space: str
@@ -33,7 +38,7 @@ class IpamDriver(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EndpointOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What a network plugin learns about a container. exposed: `80/tcp`."""
+    """What a network plugin learns about a container. Exposed ports have the form `80/tcp`."""
 
     driver_options: Options = {}
     exposed: tuple[str, ...] = ()
@@ -41,20 +46,24 @@ class EndpointOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NetworkPlugins(Protocol):
+    """Calls the methods of network and IPAM plugins."""
+
     async def network_driver(self, name: str, options: Options) -> NetworkDriver:
         """Return a plugin's record for a network with these options."""
         ...
 
     async def ipam_driver(self, name: str, *, is_global: bool = False) -> IpamDriver:
-        """is_global: with the address space for networks that span nodes."""
+        """Return an IPAM plugin's properties; with `is_global`, those for networks that span nodes."""
         ...
 
-    async def request_pool(self, ipam: IpamDriver, wanted: Pool, options: Options, *, six: bool) -> tuple[str, Pool]:
-        """Return the pool's id, and its subnet with the gateway that the plugin names, if any. The plugin chooses the
-        subnet if `wanted` has none."""
+    async def request_pool(self, ipam: IpamDriver, requested: Pool, options: Options, *, six: bool) -> tuple[str, Pool]:
+        """Return the pool's id, and its subnet with the gateway that the plugin names, if any.
+
+        The plugin chooses the subnet if `requested` has none.
+        """
         ...
 
-    async def request_address(self, ipam: str, pool_id: str, wanted: str, options: Options) -> tuple[str, int]:
+    async def request_address(self, ipam: str, pool_id: str, requested: str, options: Options) -> tuple[str, int]:
         """Return an address and its prefix length; ("", 0) if the plugin leaves addresses to the network's driver."""
         ...
 
@@ -71,7 +80,7 @@ class NetworkPlugins(Protocol):
         ...
 
     async def join(self, driver: str, endpoint: Endpoint, sandbox_key: str, options: EndpointOptions) -> Endpoint:
-        """Return the endpoint with its link and gateways. sandbox_key: a path of the network namespace."""
+        """Return the endpoint with its link and gateways. `sandbox_key` is a path of the network namespace."""
         ...
 
     async def program_connectivity(self, driver: str, endpoint: Endpoint, options: EndpointOptions) -> None:

@@ -1,4 +1,4 @@
-"""Port: plugins of the Node Resource Interface, which adjust new containers (SYS-22). See docs/design/plugins.md."""
+"""The interface to plugins of the Node Resource Interface, which adjust new containers (docs/design/plugins.md)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from engine.config.daemon import NriConfig
 
 
 class NriContainer(msgspec.Struct, frozen=True, kw_only=True):
-    """What plugins see. name: "" while the engine has yet to choose one. status: as in `docker inspect`."""
+    """What plugins see of a container. `name` is "" until the engine has chosen one; `status` is as in inspect."""
 
     container_id: str
     name: str
@@ -27,7 +27,7 @@ class NriContainer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Adjustment(msgspec.Struct, frozen=True, kw_only=True):
-    """env: the whole new environment. mounts: additional ones."""
+    """A container's whole new environment, and additional mounts."""
 
     env: tuple[str, ...]
     mounts: tuple[Mount, ...] = ()
@@ -37,7 +37,7 @@ Listing = Callable[[], Sequence[NriContainer]]
 
 
 class NriPlugins(Protocol):
-    """listing: returns the containers for a plugin that has registered."""
+    """Runs and calls NRI plugins. `listing` returns the existing containers, for a plugin that has just registered."""
 
     async def run_installed(self, config: NriConfig, listing: Listing, task_status: trio.TaskStatus[None]) -> None:
         """Run the installed plugins until cancelled. `started` is called when each is ready or has failed."""

@@ -1,6 +1,6 @@
-"""The port to other nodes of a cluster: byte streams on which both sides have proved who they are.
+"""The interface to other nodes of a swarm: byte streams on which both sides have proved who they are.
 
-Does not know: the messages, and what a certificate's owner may do (engine/peers).
+The messages, and what a certificate's owner may do, are in engine/peers.
 """
 
 from __future__ import annotations
@@ -19,13 +19,18 @@ LOST_S = 4.0
 class PeerGone(DriverError):  # noqa: N818 - it says what the peer is
     """The connection has ended, or an invalid message arrived."""
 
-    def __init__(self, words: str, errno: int = 0) -> None:
-        super().__init__("talk to another node", words, kind=ErrorKind.UNAVAILABLE, errno=errno, retriable=True)
+    def __init__(self, message: str, errno: int = 0) -> None:
+        super().__init__("talk to another node", message, kind=ErrorKind.UNAVAILABLE, errno=errno, retriable=True)
 
 
 class Credentials(NamedTuple):
-    """All are PEM. roots: one must have signed the other side's certificate; a client without roots accepts any server.
-    key, certificate: of this node, followed by intermediate certificates; empty for a node that is joining."""
+    """A node's keys for TLS, in PEM.
+
+    Attributes:
+        roots: One must have signed the other side's certificate. A client without roots accepts any server.
+        key: Of this node; empty for a node that is joining.
+        certificate: Of this node, followed by intermediate certificates; empty for a node that is joining.
+    """
 
     roots: tuple[str, ...] = ()
     key: bytes = b""
@@ -36,7 +41,13 @@ class Credentials(NamedTuple):
 
 
 class Channel(NamedTuple):
-    """certificate: the other side's, verified, DER; empty if it showed none. local, remote: IP addresses."""
+    """An established connection.
+
+    Attributes:
+        certificate: The other side's, verified, in DER; empty if it showed none.
+        local: This side's IP address.
+        remote: The other side's.
+    """
 
     stream: trio.abc.Stream
     certificate: bytes
@@ -51,8 +62,11 @@ class Caller(Protocol):
     """The IP address of the other side; "" if it has disconnected."""
 
     async def handshake(self, credentials: Credentials) -> Channel:
-        """A client may show no certificate, but not an invalid one. Raises PeerGone. The connection is closed unless
-        this returns."""
+        """Run the handshake, in which a client may show no certificate, but not an invalid one.
+
+        Raises:
+            PeerGone: The handshake has failed. The connection is closed, as it is after a cancellation.
+        """
         ...
 
 
@@ -69,13 +83,16 @@ class PeerListener(Protocol):
 
 
 class PeerNetwork(Protocol):
-    """No method has a deadline; callers set their own."""
+    """Opens connections between nodes. No method has a deadline; callers set their own."""
 
     async def listen(self, host: str, port: int) -> PeerListener:
-        """port: 0 for any free one. Raises DriverError in Docker's words."""
+        """Bind a port, or any free one for 0. Raises DriverError with Docker's message."""
         ...
 
     async def connect(self, host: str, port: int, credentials: Credentials) -> Channel:
-        """Raises PeerGone; then nothing was sent. If the server refuses this node's certificate, the first read may
-        fail instead."""
+        """Connect to a node. If it refuses this node's certificate, the first read may fail instead of this call.
+
+        Raises:
+            PeerGone: Nothing was sent.
+        """
         ...

@@ -1,4 +1,4 @@
-"""Port: finds plugins and calls their methods. The users of a kind of plugin know its messages."""
+"""The interface that finds plugins and calls their methods. The users of each kind of plugin know its messages."""
 
 from __future__ import annotations
 
@@ -56,8 +56,12 @@ A = TypeVar("A", bound=Answer)
 
 
 class Plugin(msgspec.Struct, frozen=True, kw_only=True):
-    """address: `unix:///run/docker/plugins/x.sock`, or an HTTP URL. folders: of a plugin in a container, each as (its
-    path there, its path on the host)."""
+    """A plugin that the engine knows.
+
+    Attributes:
+        address: `unix:///run/docker/plugins/x.sock`, or an HTTP URL.
+        folders: Of a plugin in a container, each as its path there and its path on the host.
+    """
 
     name: str
     address: str
@@ -70,11 +74,13 @@ class Plugin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plugins(Protocol):
-    """All methods raise DriverError: NOT_FOUND for a name that no plugin has."""
+    """Finds and calls plugins. All methods raise DriverError, which is NOT_FOUND for an unknown name."""
 
     async def find(self, name: str, kind: str, *, patient: bool = False) -> Plugin:
-        """Return a plugin of this kind; the first call makes the handshake. patient: wait some seconds for a plugin
-        that is started together with the engine."""
+        """Return a plugin of this kind. The first call makes the handshake.
+
+        With `patient`, wait some seconds for a plugin that is started together with the engine.
+        """
         ...
 
     async def call(self, name: str, method: str, request: object, answer: type[A]) -> A:
@@ -103,8 +109,13 @@ class Plugins(Protocol):
 
 
 class PluginFolders(msgspec.Struct, frozen=True, kw_only=True):
-    """Paths on the host. propagated: mounts that the plugin makes below it reach the host. output: its own log.
-    metrics: has the engine's `metrics.sock`; a mount of the socket itself would not outlast the engine."""
+    """The paths of a managed plugin on the host.
+
+    Attributes:
+        propagated: Mounts that the plugin makes below it reach the host.
+        output: The plugin's own log.
+        metrics: Has the engine's `metrics.sock`. A mount of the socket itself would not outlast the engine.
+    """
 
     rootfs: str
     sockets: str
@@ -166,7 +177,7 @@ def not_found(name: str) -> DriverError:
 
 
 async def exists(plugins: Plugins, name: str, kind: str) -> bool:
-    """Raises DriverError if the plugin's handshake fails."""
+    """Return whether there is such a plugin. Raises DriverError if its handshake fails."""
     try:
         await plugins.find(name, kind)
     except DriverError as error:

@@ -1,4 +1,4 @@
-"""Port: an OCI distribution registry."""
+"""The interface to OCI registries."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from engine.errors import DriverError
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):
-    """The user of one request; never stored or printed. meta: headers that the client sends to the registry
-    (`X-Meta-...`)."""
+    """The user of one request, which is never stored or printed. `meta` has the client's `X-Meta-...` headers."""
 
     username: str = ""
     password: str = ""
@@ -39,8 +38,7 @@ class RemoteManifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
-    """A repository that a search found. is_automated: as the registry reports it; Docker Hub no longer has automated
-    builds."""
+    """A repository that a search found. `is_automated` is as reported; Docker Hub no longer has automated builds."""
 
     name: str = ""
     description: str = ""
@@ -87,14 +85,20 @@ class Registry(Protocol):
     async def manifest(
         self, reference: Reference, credentials: Credentials | None, *, to_pull: bool = True
     ) -> RemoteManifest:
-        """Return the manifest or index of a tag or digest, with its digest verified. to_pull: use Docker's error
-        messages for a pull (a denied repository is reported as not found), else the registry's. Raises DriverError
-        NOT_FOUND, UNAUTHORIZED, FORBIDDEN, UNAVAILABLE (registry down)."""
+        """Return the manifest or index of a tag or digest, with its digest verified.
+
+        Args:
+            reference: The image.
+            credentials: The user's, if any.
+            to_pull: Use Docker's error messages for a pull, in which a denied repository is not found.
+
+        Raises:
+            DriverError: NOT_FOUND, UNAUTHORIZED, FORBIDDEN, or UNAVAILABLE if the registry is down.
+        """
         ...
 
     async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
-        """Return the digest that the registry gives for a tag, or "" if it gives none. Docker Hub does not count this
-        as a pull. Raises DriverError like `manifest`."""
+        """Return the digest that the registry gives for a tag, or "". Docker Hub does not count this as a pull."""
         ...
 
     def blob(
@@ -122,8 +126,7 @@ class Registry(Protocol):
     async def mount_blob(
         self, reference: Reference, descriptor: Descriptor, source_path: str, credentials: Credentials | None
     ) -> bool:
-        """Ask the registry to copy a blob from another of its repositories (`library/alpine`). Returns False if it does
-        not; the blob must then be pushed."""
+        """Ask the registry to copy a blob from another of its repositories. If it does not, return False."""
         ...
 
     async def push_blob(
@@ -133,30 +136,40 @@ class Registry(Protocol):
         source: Callable[[int], AsyncIterator[bytes]],
         credentials: Credentials | None,
     ) -> None:
-        """Upload a blob of exactly `descriptor.size` bytes. source: returns the stream from an offset on; called again
-        for each attempt. The caller measures progress by what the stream has yielded. Raises DriverError, including
-        FORBIDDEN and UNAUTHORIZED."""
+        """Upload a blob of exactly `descriptor.size` bytes.
+
+        `source` returns the stream from an offset on, and is called again for each attempt. The caller measures
+        progress by what the stream has yielded.
+
+        Raises:
+            DriverError: Also FORBIDDEN and UNAUTHORIZED.
+        """
         ...
 
     async def push_manifest(
         self, reference: Reference, descriptor: Descriptor, body: bytes, credentials: Credentials | None
     ) -> None:
-        """Push a manifest under the reference's tag, or under its digest if there is no tag. Its blobs must have been
-        pushed."""
+        """Push a manifest, after its blobs, under the reference's tag, or under its digest if there is no tag."""
         ...
 
     async def search(
         self, domain: str, term: str, limit: int, credentials: Credentials | None
     ) -> tuple[SearchResult, ...]:
-        """Return the repositories that match a term, in the registry's order. Raises DriverError, INVALID if the
-        registry cannot be reached."""
+        """Return the repositories that match a term, in the registry's order.
+
+        Raises:
+            DriverError: INVALID if the registry cannot be reached.
+        """
         ...
 
     def download(
         self, url: str, headers: Mapping[str, str] | None = None, request: WebRequest = GET
     ) -> AbstractAsyncContextManager[WebContent]:
-        """What is at a URL, which need be no registry's; read within the block. Raises DriverError, before it or while
-        it is read. With the header `Accept-Encoding: gzip`, content that the server has compressed is decompressed."""
+        """Read any URL, within the block. With `Accept-Encoding: gzip`, compressed content is decompressed.
+
+        Raises:
+            DriverError: Before the block, or while the content is read.
+        """
         ...
 
     async def login(self, server: str, credentials: Credentials) -> str:

@@ -1,7 +1,4 @@
-"""Port Plugins: the plugins of this host by name (PLG-01, PLG-02).
-
-Owns: the handshake, and what is known of each plugin. discovery.py and client.py are imported at the first use.
-"""
+"""The plugins of this host by name, and the handshake with each."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from engine.errors import DriverError, ErrorKind
 
 PATIENCE_S = 15.0
 _SCAN_S = 2.0
-_LOOK_AGAIN_S = 0.2
+_POLL_S = 0.2
 
 
 class _Manifest(Answer, frozen=True):
@@ -28,18 +25,19 @@ class _Manifest(Answer, frozen=True):
 
 
 class HostPlugins:
-    """See engine/drivers/interfaces/plugins.py. patience_s: how long a plugin may take to appear or to listen again."""
+    """Implements `Plugins`. A plugin may take `patience_s` to appear, or to listen again."""
 
     def __init__(self, folders: Sequence[str], patience_s: float = PATIENCE_S) -> None:
-        self._folders, self._patience_s = folders, patience_s
-        self._known: dict[str, Plugin] = {}
+        self._folders = folders
+        self._patience_s = patience_s
+        self._plugins: dict[str, Plugin] = {}
         self._tls: dict[str, ssl.SSLContext | None] = {}
 
     async def find(self, name: str, kind: str, *, patient: bool = False) -> Plugin:
         plugin = await self._activated(name, patient=patient)
         if kind not in plugin.kinds:
-            words = f'plugin "{name}" does not provide "{kind}" capability'
-            raise DriverError("find plugin", words, kind=ErrorKind.NOT_FOUND)
+            message = f'plugin "{name}" does not provide "{kind}" capability'
+            raise DriverError("find plugin", message, kind=ErrorKind.NOT_FOUND)
         return plugin
 
     async def call(self, name: str, method: str, request: object, answer: type[A]) -> A:
@@ -48,7 +46,7 @@ class HostPlugins:
             return await self._call(plugin, method, request, answer, self._patience_s)
         except DriverError as error:
             if error.retriable and not plugin.managed:
-                self._known.pop(name, None)  # it may come back at another address
+                self._plugins.pop(name, None)  # it may come back at another address
             raise
 
     async def stream(self, name: str, method: str, request: object) -> AsyncGenerator[bytes, None]:
@@ -63,21 +61,21 @@ class HostPlugins:
                 plugin = await self._activated(name, patient=False)
                 await client.post(plugin, self._tls.get(name), "Plugin.Activate", None, 0)
             except DriverError as error:
-                if error.retriable and name in self._known and not self._known[name].managed:
-                    del self._known[name]  # it may come back at another address
+                if error.retriable and name in self._plugins and not self._plugins[name].managed:
+                    del self._plugins[name]  # it may come back at another address
                 return error.message
             return ""
         return f"no response within {timeout_s:.0f} seconds"
 
     def active(self, kind: str) -> tuple[str, ...]:
-        return tuple(sorted({plugin.name for plugin in self._known.values() if kind in plugin.kinds}))
+        return tuple(sorted({plugin.name for plugin in self._plugins.values() if kind in plugin.kinds}))
 
     async def available(self, kind: str) -> tuple[str, ...]:
         names: set[str] = set()
         for folder in self._folders:
             with contextlib.suppress(OSError):
                 names.update(os.path.splitext(file)[0] for file in os.listdir(folder))
-        self._known = {name: plugin for name, plugin in self._known.items() if plugin.managed or name in names}
+        self._plugins = {name: plugin for name, plugin in self._plugins.items() if plugin.managed or name in names}
         for name in sorted(names):
             with contextlib.suppress(DriverError), trio.move_on_after(_SCAN_S):
                 await self._activated(name, patient=False)
@@ -85,23 +83,23 @@ class HostPlugins:
 
     def register(self, name: str, plugin: Plugin | None) -> None:
         if plugin is None:
-            self._known.pop(name, None)
+            self._plugins.pop(name, None)
         else:
-            self._known[name] = plugin
+            self._plugins[name] = plugin
 
     async def _activated(self, name: str, *, patient: bool) -> Plugin:
         deadline = trio.current_time() + (self._patience_s if patient else 0)
-        while name not in self._known:
-            if found := discover(name, self._folders):
-                address, self._tls[name] = found
+        while name not in self._plugins:
+            if discovered := discover(name, self._folders):
+                address, self._tls[name] = discovered
                 plugin = Plugin(name=name, address=address)
                 manifest = await self._call(plugin, "Plugin.Activate", None, _Manifest, deadline - trio.current_time())
-                self._known[name] = replace(plugin, kinds=frozenset(map(str.lower, manifest.implements)))
+                self._plugins[name] = replace(plugin, kinds=frozenset(map(str.lower, manifest.implements)))
             elif trio.current_time() < deadline:
-                await trio.sleep(_LOOK_AGAIN_S)
+                await trio.sleep(_POLL_S)
             else:
                 raise not_found(name)
-        return self._known[name]
+        return self._plugins[name]
 
     async def _call(self, plugin: Plugin, method: str, request: object, answer: type[A], patience_s: float) -> A:
         status, body = await client.post(plugin, self._tls.get(plugin.name), method, request, patience_s)

@@ -31,8 +31,11 @@ _BROKEN = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.UnsupportedPr
 async def post(
     plugin: Plugin, tls: ssl.SSLContext | None, method: str, request: object, patience_s: float
 ) -> tuple[int, bytes]:
-    """Return status and body. Connecting is tried again for `patience_s`. Raises DriverError, retriable if the plugin
-    has not seen the request."""
+    """Call a method, and return the status and the body. Connecting is retried for `patience_s`.
+
+    Raises:
+        DriverError: It is retriable if the plugin has not seen the request.
+    """
     deadline, wait_s = trio.current_time() + patience_s, _WAIT_S_MIN
     body = b"" if request is None else msgspec.json.encode(request)
     while True:
@@ -48,7 +51,7 @@ async def post(
         except trio.TooSlowError as error:
             raise DriverError(method, f"{method}: context deadline exceeded") from error
         except _BROKEN as error:
-            raise _lost(method, error) from error
+            raise _connection_error(method, error) from error
         await trio.sleep(wait_s)
         wait_s = min(2 * wait_s, _WAIT_S_MAX)
 
@@ -64,10 +67,10 @@ async def stream(
             async for part in response.aiter_stream():
                 yield part
     except _BROKEN as error:
-        raise _lost(method, error) from error
+        raise _connection_error(method, error) from error
 
 
-def _lost(method: str, error: Exception) -> DriverError:
+def _connection_error(method: str, error: Exception) -> DriverError:
     return DriverError(method, f"{method}: {str(error)[:MESSAGE_LENGTH_MAX] or 'connection lost'}")
 
 
@@ -98,18 +101,20 @@ async def _body(method: str, response: httpcore.Response) -> bytes:
     return bytes(answer)
 
 
-def decode(method: str, status: int, body: bytes, wanted: type[A]) -> A:
-    """Raises DriverError for an error of the plugin: NOT_IMPLEMENTED if it does not have the method."""
+def decode(method: str, status: int, body: bytes, answer_type: type[A]) -> A:
+    """Decode a response. Raises DriverError for the plugin's error, which is NOT_IMPLEMENTED for an unknown method."""
     text = body.decode(errors="replace").strip()
-    if not text and wanted is Answer and status == 200:
-        return wanted()
-    fault = ErrorKind.NOT_IMPLEMENTED if status == 404 else ErrorKind.SYSTEM
-    quoted = f"status {status}" if wanted.IS_SECRET else text
+    if not text and answer_type is Answer and status == 200:
+        return answer_type()
+    kind = ErrorKind.NOT_IMPLEMENTED if status == 404 else ErrorKind.SYSTEM
+    quoted = f"status {status}" if answer_type.IS_SECRET else text
     try:
-        answer = msgspec.convert(fold(msgspec.json.decode(text) or {}, wanted), wanted)
+        answer = msgspec.convert(fold(msgspec.json.decode(text) or {}, answer_type), answer_type)
     except (msgspec.MsgspecError, RecursionError) as error:
-        kind, words = (DriverError, f"invalid response: {error}") if status == 200 else (PluginRefused, quoted)
-        raise kind(method, f"{method}: {words[:MESSAGE_LENGTH_MAX]}", kind=fault) from error
+        if status == 200:
+            message = f"invalid response: {error}"
+            raise DriverError(method, f"{method}: {message[:MESSAGE_LENGTH_MAX]}") from error
+        raise PluginRefused(method, f"{method}: {quoted[:MESSAGE_LENGTH_MAX]}", kind=kind) from error
     if answer.refusal or status != 200:
-        raise PluginRefused(method, f"{method}: {(answer.refusal or quoted)[:MESSAGE_LENGTH_MAX]}", kind=fault)
+        raise PluginRefused(method, f"{method}: {(answer.refusal or quoted)[:MESSAGE_LENGTH_MAX]}", kind=kind)
     return answer

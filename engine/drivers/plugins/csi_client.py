@@ -26,7 +26,11 @@ _ERROR_KINDS = {
 
 
 async def call(address: str, method: str, request: Message, answer: type[M]) -> M:
-    """address: `unix://PATH`. method: such as `Node/NodeGetInfo`. Raises DriverError, without the request's secrets."""
+    """Call a method, such as `Node/NodeGetInfo`, at `unix://PATH`.
+
+    Raises:
+        DriverError: Its message has none of the request's secrets.
+    """
     try:
         with trio.fail_after(CALL_S), pinned(address.removeprefix("unix://")) as path:
             outcome = await _exchange(path, method, encode(request))
@@ -38,14 +42,14 @@ async def call(address: str, method: str, request: Message, answer: type[M]) -> 
         outcome = grpc.Status(grpc.UNAVAILABLE, f"cannot connect to the plugin: {error.strerror or error}")
     except ValueError as error:
         outcome = grpc.Status(grpc.INTERNAL, f"invalid response: {error}")
-    name, words = method.partition("/")[2], outcome.message or f"status {outcome.code}"
+    name, message = method.partition("/")[2], outcome.message or f"status {outcome.code}"
     values = (value.decode(errors="replace") for value in getattr(request, "secrets", {}).values())
     lines = (line.strip() for value in values for line in value.splitlines())
     secrets = {form for line in lines for form in (line, json.dumps(line, ensure_ascii=False)[1:-1])}
     for secret in sorted(filter(None, secrets), key=len, reverse=True):
-        words = words[:ANSWER_BYTES_MAX].replace(secret, "***")
-    words = "".join(each if each.isprintable() else " " for each in words[:MESSAGE_LENGTH_MAX])
-    raise DriverError(name, f"{name}: {words}", kind=_ERROR_KINDS.get(outcome.code, ErrorKind.SYSTEM), retriable=True)
+        message = message[:ANSWER_BYTES_MAX].replace(secret, "***")
+    message = "".join(character if character.isprintable() else " " for character in message[:MESSAGE_LENGTH_MAX])
+    raise DriverError(name, f"{name}: {message}", kind=_ERROR_KINDS.get(outcome.code, ErrorKind.SYSTEM), retriable=True)
 
 
 async def _exchange(path: str, method: str, request: bytes) -> bytes | grpc.Status:

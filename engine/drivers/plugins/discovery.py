@@ -36,7 +36,7 @@ def discover(name: str, folders: Iterable[str]) -> tuple[str, ssl.SSLContext | N
     """Return address and TLS settings, or None if there is no such plugin. Raises DriverError for an invalid file."""
     if not _NAME.fullmatch(name):
         return None
-    for folder in (place for each in folders for place in (Path(each), Path(each, name))):
+    for folder in (candidate for parent in folders for candidate in (Path(parent), Path(parent, name))):
         if (folder / f"{name}.sock").is_socket():
             return f"unix://{folder}/{name}.sock", None
         for path in filter(Path.is_file, (folder / f"{name}.spec", folder / f"{name}.json")):

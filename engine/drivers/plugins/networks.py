@@ -1,4 +1,4 @@
-"""Port NetworkPlugins: the messages `NetworkDriver.*` and `IpamDriver.*`, and the checks of their answers.
+"""Calls network and IPAM plugins (`NetworkDriver.*`, `IpamDriver.*`), and checks their responses.
 
 Source: moby daemon/libnetwork/drivers/remote/api, ipams/remote/api.
 """
@@ -105,36 +105,36 @@ class _IpamAnswer(Answer, frozen=True):
 
 
 class RemoteNetworks:
-    """See engine/drivers/interfaces/network_plugins.py."""
+    """Implements `NetworkPlugins`."""
 
     def __init__(self, plugins: Plugins) -> None:
         self._find, self._call = plugins.find, plugins.call
 
     async def network_driver(self, name: str, options: Options) -> NetworkDriver:
-        found = await self._call(name, "NetworkDriver.GetCapabilities", None, _Capabilities)
+        capabilities = await self._call(name, "NetworkDriver.GetCapabilities", None, _Capabilities)
         with _checked("GetCapabilities"):
-            if found.scope not in ("local", "global"):
-                raise ValueError(f"invalid capability: expecting 'local' or 'global', got {found.scope}")
+            if capabilities.scope not in ("local", "global"):
+                raise ValueError(f"invalid capability: expecting 'local' or 'global', got {capabilities.scope}")
         check, request = _GatewayCheck(), {"Options": {f"{_LABEL}generic": options}}
-        if found.gw_alloc_checker:
+        if capabilities.gw_alloc_checker:
             check = await self._call(name, "NetworkDriver.GwAllocCheck", request, _GatewayCheck)
         skipped = tuple(version for version, skip in ((4, check.skip_ipv4), (6, check.skip_ipv6)) if skip)
-        return NetworkDriver(name=name, scope=found.scope, own_mac=False, is_plugin=True, no_gateway=skipped)
+        return NetworkDriver(name=name, scope=capabilities.scope, own_mac=False, is_plugin=True, no_gateway=skipped)
 
     async def ipam_driver(self, name: str, *, is_global: bool = False) -> IpamDriver:
-        found = _IpamAnswer()
+        capabilities = _IpamAnswer()
         with contextlib.suppress(PluginRefused):
-            found = await self._call(name, "IpamDriver.GetCapabilities", None, _IpamAnswer)
+            capabilities = await self._call(name, "IpamDriver.GetCapabilities", None, _IpamAnswer)
         spaces = await self._call(name, "IpamDriver.GetDefaultAddressSpaces", None, _IpamAnswer)
         return IpamDriver(
             name=name,
             address_space=spaces.global_default_address_space if is_global else spaces.local_default_address_space,
-            needs_mac=found.requires_mac_address,
-            needs_replay=found.requires_request_replay,
+            needs_mac=capabilities.requires_mac_address,
+            needs_replay=capabilities.requires_request_replay,
         )
 
-    async def request_pool(self, ipam: IpamDriver, wanted: Pool, options: Options, *, six: bool) -> tuple[str, Pool]:
-        place = {"AddressSpace": ipam.address_space, "Pool": wanted.subnet, "SubPool": wanted.ip_range}
+    async def request_pool(self, ipam: IpamDriver, requested: Pool, options: Options, *, six: bool) -> tuple[str, Pool]:
+        place = {"AddressSpace": ipam.address_space, "Pool": requested.subnet, "SubPool": requested.ip_range}
         request = {**place, "Options": options, "V6": six}
         answer = await self._call(ipam.name, "IpamDriver.RequestPool", request, _IpamAnswer)
         with _checked("RequestPool"):
@@ -142,8 +142,8 @@ class RemoteNetworks:
             gateway, _ = _parsed(answer.data.get(f"{_LABEL}gateway", ""), six=six)
         return answer.pool_id, Pool(subnet=str(subnet), gateway=gateway)
 
-    async def request_address(self, ipam: str, pool_id: str, wanted: str, options: Options) -> tuple[str, int]:
-        request = {"PoolID": pool_id, "Address": wanted, "Options": options}
+    async def request_address(self, ipam: str, pool_id: str, requested: str, options: Options) -> tuple[str, int]:
+        request = {"PoolID": pool_id, "Address": requested, "Options": options}
         answer = await self._call(ipam, "IpamDriver.RequestAddress", request, _IpamAnswer)
         with _checked("RequestAddress"):
             return _parsed(answer.address, six=":" in answer.address)
@@ -168,21 +168,21 @@ class RemoteNetworks:
         await self._call(spec.driver, "NetworkDriver.CreateNetwork", request, Answer)
 
     async def create_endpoint(self, driver: str, endpoint: Endpoint, options: EndpointOptions) -> Endpoint:
-        given = _Addresses(
+        allocated = _Addresses(
             _cidr(endpoint.ipv4_address, endpoint.ipv4_prefix_length),
             _cidr(endpoint.ipv6_address, endpoint.ipv6_prefix_length),
             endpoint.mac_address,
         )
-        named = {**options.driver_options, **_ports(options)}
-        if given.mac_address:
-            named[MAC_OPTION] = base64.b64encode(bytes.fromhex(given.mac_address.replace(":", ""))).decode()
-        request = {**_ids(endpoint), "Interface": given, "Options": named}
+        all_options = {**options.driver_options, **_ports(options)}
+        if allocated.mac_address:
+            all_options[MAC_OPTION] = base64.b64encode(bytes.fromhex(allocated.mac_address.replace(":", ""))).decode()
+        request = {**_ids(endpoint), "Interface": allocated, "Options": all_options}
         added = (await self._call(driver, "NetworkDriver.CreateEndpoint", request, _Created)).interface
         with _checked("CreateEndpoint"):
-            four, four_length = _parsed(_either(given.address, added.address), six=False)
-            six, six_length = _parsed(_either(given.address_ipv6, added.address_ipv6), six=True)
-            mac = _either(given.mac_address, added.mac_address and parse_mac_address(added.mac_address))
-        endpoint = replace(endpoint, ipv4_address=four, ipv4_prefix_length=four_length, mac_address=mac)
+            ipv4, ipv4_length = _parsed(_either(allocated.address, added.address), six=False)
+            six, six_length = _parsed(_either(allocated.address_ipv6, added.address_ipv6), six=True)
+            mac = _either(allocated.mac_address, added.mac_address and parse_mac_address(added.mac_address))
+        endpoint = replace(endpoint, ipv4_address=ipv4, ipv4_prefix_length=ipv4_length, mac_address=mac)
         return replace(endpoint, ipv6_address=six, ipv6_prefix_length=six_length)
 
     async def join(self, driver: str, endpoint: Endpoint, sandbox_key: str, options: EndpointOptions) -> Endpoint:
@@ -213,8 +213,8 @@ class RemoteNetworks:
         except DriverError as error:
             raise DriverError(error.operation, error.message, retriable=True) from error
         with _optional():
-            given = {name: value for name, value in request.items() if value}
-            await self._call(grant.plugin, _RELEASES[grant.kind], given, _IpamAnswer)
+            fields = {name: value for name, value in request.items() if value}
+            await self._call(grant.plugin, _RELEASES[grant.kind], fields, _IpamAnswer)
 
 
 @contextlib.contextmanager
@@ -239,14 +239,14 @@ def _parsed(text: str, *, six: bool) -> tuple[str, int]:
     """Return address and prefix length, or ("", 0). Raises ValueError."""
     if not text:
         return "", 0
-    found = (ipaddress.IPv6Interface if six else ipaddress.IPv4Interface)(text)
-    return str(found.ip), found.network.prefixlen
+    interface = (ipaddress.IPv6Interface if six else ipaddress.IPv4Interface)(text)
+    return str(interface.ip), interface.network.prefixlen
 
 
-def _either(given: str, added: str) -> str:
-    if given and added and given != added:
-        raise ValueError(f"driver modified interface address {given} to {added}")
-    return given or added
+def _either(allocated: str, added: str) -> str:
+    if allocated and added and allocated != added:
+        raise ValueError(f"driver modified interface address {allocated} to {added}")
+    return allocated or added
 
 
 def _route(route: _Route) -> Route:
@@ -274,21 +274,23 @@ def _ipam_data(pool: Pool, address_space: str) -> dict[str, object]:
     length = pool.subnet.partition("/")[2]
     auxiliary = {name: _cidr(address, length) for name, address in pool.auxiliary.items()}
     optional = {"Gateway": _cidr(pool.gateway, length), "AuxAddresses": auxiliary}
-    return {"AddressSpace": address_space, "Pool": pool.subnet} | {name: it for name, it in optional.items() if it}
+    return {"AddressSpace": address_space, "Pool": pool.subnet} | {
+        name: value for name, value in optional.items() if value
+    }
 
 
 def _ports(options: EndpointOptions) -> dict[str, object]:
-    exposed = (each.partition("/") for each in options.exposed)
+    exposed = (spec.partition("/") for spec in options.exposed)
     published = [
         {
-            "Proto": _PROTOCOLS[each.protocol],
+            "Proto": _PROTOCOLS[request.protocol],
             "IP": "",
-            "Port": each.container_port,
-            "HostIP": each.host_ip,
-            "HostPort": each.first_port,
-            "HostPortEnd": each.last_port,
+            "Port": request.container_port,
+            "HostIP": request.host_ip,
+            "HostPort": request.first_port,
+            "HostPortEnd": request.last_port,
         }
-        for each in options.ports
+        for request in options.ports
     ]
     return {
         f"{_LABEL}endpoint.exposedports": [{"Proto": _PROTOCOLS[name], "Port": int(port)} for port, _, name in exposed],

@@ -1,4 +1,4 @@
-"""The port NriPlugins: starts plugins, accepts their connections, and calls them.
+"""Starts NRI plugins, accepts their connections, and calls them.
 
 A plugin registers, is configured, gets the list of containers, and is then asked about each new one. Source:
 containerd/nri pkg/adaptation.
@@ -39,19 +39,24 @@ _NAME = regexp.compile(r"[0-9]{2}-[A-Za-z0-9_.+-]{1,200}")
 
 
 class _Plugin:
-    """name: `10-logger`; one that has connected by itself has none until it registers."""
+    """One plugin. Its name (`10-logger`) is "" until it registers, if it has connected by itself."""
 
     def __init__(self, stream: trio.abc.Stream, name: str = "", config: str = "") -> None:
-        self.connection, self.name, self._config = Connection(stream), name, config
+        self.connection = Connection(stream)
+        self.name = name
+        self._config = config
         self.events = 0
-        self.registered, self.settled, self.replaced = trio.Event(), trio.Event(), trio.Event()
-        """settled: it is ready, or has failed. replaced: a later one with its name is ready."""
+        self.registered = trio.Event()
+        self.settled = trio.Event()
+        """Set when the plugin is ready, or has failed."""
+        self.replaced = trio.Event()
+        """Set when a later plugin with its name is ready."""
 
     def handle(self, request: Request) -> str:
         if request.method != "RegisterPlugin":
             return "not implemented"
-        said = read(request.payload, pb.Plugin)
-        if not _NAME.fullmatch(name := self.name or f"{said.index}-{said.name}"):
+        registration = read(request.payload, pb.Plugin)
+        if not _NAME.fullmatch(name := self.name or f"{registration.index}-{registration.name}"):
             return "invalid plugin index or name"
         self.name = name
         self.registered.set()
@@ -84,7 +89,7 @@ class _Plugin:
 
 
 class HostNriPlugins:
-    """version: the engine's."""
+    """Implements `NriPlugins`, for an engine of this version."""
 
     def __init__(self, version: str) -> None:
         self._version = version
@@ -130,22 +135,22 @@ class HostNriPlugins:
 
     async def _launch(self, program: Path, configs: Path, listing: Listing, task_status: trio.TaskStatus[None]) -> None:
         index, _, base = program.name.partition("-")
-        ours, theirs = trio.socket.socketpair()
-        with ours, theirs:
-            env = {"NRI_PLUGIN_IDX": index, "NRI_PLUGIN_NAME": base, "NRI_PLUGIN_SOCKET": str(theirs.fileno())}
+        engine_end, plugin_end = trio.socket.socketpair()
+        with engine_end, plugin_end:
+            env = {"NRI_PLUGIN_IDX": index, "NRI_PLUGIN_NAME": base, "NRI_PLUGIN_SOCKET": str(plugin_end.fileno())}
             files = (configs / f"{name}.conf" for name in (program.name, base))
             try:
                 config = next((file.read_text("utf-8") for file in files if file.exists()), "")
-                os.set_blocking(theirs.fileno(), True)
+                os.set_blocking(plugin_end.fileno(), True)
                 process = await trio.lowlevel.open_process(
-                    [program], env=env, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
+                    [program], env=env, stdin=subprocess.DEVNULL, pass_fds=[plugin_end.fileno()]
                 )
             except (OSError, UnicodeError) as error:
                 logger.warning("cannot start the NRI plugin %s: %s", program.name, error)
                 task_status.started()
                 return
-            theirs.close()
-            plugin = _Plugin(trio.SocketStream(ours), program.name, config)
+            plugin_end.close()
+            plugin = _Plugin(trio.SocketStream(engine_end), program.name, config)
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._serve, plugin, listing, name=f"NRI plugin {plugin.name}")

@@ -54,16 +54,16 @@ class Adjustments:
         return request
 
     def add(self, plugin: pb.Plugin, answer: pb.Created) -> None:
-        """Raises DriverError."""
-        wanted = _supported(answer)
+        """Add a plugin's adjustments. Raises DriverError if they are unsupported, or conflict with earlier ones."""
+        adjustment = _supported(answer)
         self._plugins.append(plugin)
-        self._variables += wanted.env
-        for variable in wanted.env:
+        self._variables += adjustment.env
+        for variable in adjustment.env:
             if self._claim(ENV, variable.key, plugin):
                 self._env[variable.key] = f"{variable.key}={variable.value}"
             else:
                 self._env.pop(variable.key[1:], None)
-        for mount in wanted.mounts:
+        for mount in adjustment.mounts:
             if self._claim(MOUNTS, mount.destination, plugin):
                 self._mounts[mount.destination] = mount
             elif self._mounts.pop(mount.destination[1:], None) is None:
@@ -81,8 +81,8 @@ class Adjustments:
 
     def result(self) -> Adjustment:
         mounts = (
-            Mount(type=one.type, source=one.source, target=one.destination, read_only=bool(one.options))
-            for one in self._mounts.values()
+            Mount(type=mount.type, source=mount.source, target=mount.destination, read_only=bool(mount.options))
+            for mount in self._mounts.values()
         )
         return Adjustment(env=tuple(self._env.values()), mounts=tuple(mounts))
 
@@ -98,26 +98,26 @@ class Adjustments:
 
 
 def _supported(answer: pb.Created) -> pb.Adjustment:
-    wanted = answer.adjustment
-    linux = read(wanted.linux, pb.Linux)
+    adjustment = answer.adjustment
+    linux = read(adjustment.linux, pb.Linux)
     resources = linux.resources
     others = {
-        "annotations": wanted.annotations,
-        "hooks": wanted.hooks,
-        "linux": encode(linux) != wanted.linux,
+        "annotations": adjustment.annotations,
+        "hooks": adjustment.hooks,
+        "linux": encode(linux) != adjustment.linux,
         "linux.resources.memory": resources.memory,
         "linux.resources.cpu": resources.cpu,
-        "rlimits": wanted.rlimits,
-        "CDI": wanted.devices,
-        "args": wanted.args,
+        "rlimits": adjustment.rlimits,
+        "CDI": adjustment.devices,
+        "args": adjustment.args,
         "updates": answer.updates,
         "evictions": answer.evictions,
-        "mount options other than ro": any(set(mount.options) - {"ro", "readonly"} for mount in wanted.mounts),
+        "mount options other than ro": any(set(mount.options) - {"ro", "readonly"} for mount in adjustment.mounts),
     }
     if unsupported := [name for name, value in others.items() if value]:
         raise DriverError("adjust", f"unsupported container adjustments: {','.join(unsupported)}")
-    if any(not one.key or "=" in one.key or "\0" in one.key + one.value for one in wanted.env):
+    if any(not item.key or "=" in item.key or "\0" in item.key + item.value for item in adjustment.env):
         raise DriverError("adjust", "invalid environment variable")
-    if any("\0" in one.source + one.destination for one in wanted.mounts):
+    if any("\0" in item.source + item.destination for item in adjustment.mounts):
         raise DriverError("adjust", "invalid mount")
-    return wanted
+    return adjustment

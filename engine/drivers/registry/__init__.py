@@ -1,0 +1,1 @@
+"""The client of OCI registries. Start with client.py."""

@@ -1,6 +1,6 @@
 """Authentication to registries: basic, and bearer tokens as in the distribution token specification.
 
-Owns challenges, token requests and the token cache (per realm, service, scope and user, until shortly before a token
+Owns token requests and the token cache (per realm, service, scope and user, until shortly before a token
 expires). Credentials come with each call and are not stored. The cache has only tokens, with a hash of the user's
 credentials in their key.
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import httpx
@@ -19,26 +19,17 @@ import msgspec
 import trio
 
 from engine.drivers.interfaces.registry import Credentials
+from engine.drivers.registry.challenges import Challenge
+from engine.drivers.registry.errors import refusal
 from engine.errors import DriverError, ErrorKind, MissingCredentialsError
-from engine.gocompat import regexp
 
 CLIENT_ID = "docker"
 _EXPIRES_S_DEFAULT, _EXPIRES_S_MAX = 60, 86_400
 _EXPIRES_EARLY_S = 10
 T = TypeVar("T")
 CACHE_ENTRIES_MAX = 256
-CHALLENGES_LENGTH_MAX = 16 << 10
-_PARAMETER = regexp.compile(r'([a-zA-Z0-9_-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
-
 Send = Callable[..., Awaitable[tuple[httpx.Response, bytes]]]
 """send(method, url, *, headers, data) -> the response and its body (with a size limit)"""
-
-
-class Challenge(msgspec.Struct, frozen=True, kw_only=True):
-    """One WWW-Authenticate header. scheme: in lower case."""
-
-    scheme: str
-    parameters: Mapping[str, str] = {}
 
 
 class TokenAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,23 +42,6 @@ class TokenAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         return "TokenAnswer(***)"
-
-
-def challenges(response: httpx.Response) -> tuple[Challenge, ...]:
-    """Return the challenges of a response. Registries send each in a header of its own.
-
-    Raises:
-        DriverError: The headers are too long.
-    """
-    headers = response.headers.get_list("www-authenticate")
-    if sum(map(len, headers)) > CHALLENGES_LENGTH_MAX:
-        raise DriverError("registry", f"the registry's WWW-Authenticate is longer than {CHALLENGES_LENGTH_MAX} bytes")
-    found = []
-    for header in headers:
-        scheme, _, rest = header.strip().partition(" ")
-        parameters = {match[1].lower(): match[2] or match[3] for match in _PARAMETER.finditer(rest)}
-        found.append(Challenge(scheme=scheme.lower(), parameters=parameters))
-    return tuple(found)
 
 
 def forget_oldest(cache: dict[str, T]) -> None:
@@ -91,8 +65,11 @@ class Tokens:
     async def authorization(
         self, offered: tuple[Challenge, ...], scope: str, credentials: Credentials | None, url: str
     ) -> str | None:
-        """Return the Authorization header for a challenge; None if there is no way to authenticate. Raises
-        DriverError(UNAUTHORIZED) if the token server refuses."""
+        """Return the `Authorization` header for a challenge; None if there is no way to authenticate.
+
+        Raises:
+            DriverError: UNAUTHORIZED if the token server refuses.
+        """
         schemes = {challenge.scheme: challenge for challenge in reversed(offered)}
         if credentials is not None and credentials.registry_token:
             return f"Bearer {credentials.registry_token}"
@@ -108,20 +85,22 @@ class Tokens:
 
     async def identity_token(self, challenge: Challenge, credentials: Credentials) -> str:
         """For a login: check credentials with the token server. Returns a refresh token, or "" if there is none."""
-        return (await self._ask(challenge, "", credentials, offline=True)).refresh_token
+        return (await self._request_token(challenge, "", credentials, offline=True)).refresh_token
 
     def forget(self) -> None:
         """Drop all tokens, because one was refused before it expired."""
         self._cache.clear()
 
     async def _token(self, challenge: Challenge, scope: str, credentials: Credentials | None) -> str:
-        who = (credentials.username, credentials.password, credentials.identity_token) if credentials else ("", "", "")
-        parts = (challenge.parameters.get("realm", ""), challenge.parameters.get("service", ""), scope, *who)
+        identity = (
+            (credentials.username, credentials.password, credentials.identity_token) if credentials else ("", "", "")
+        )
+        parts = (challenge.parameters.get("realm", ""), challenge.parameters.get("service", ""), scope, *identity)
         key = hashlib.sha256("\0".join(parts).encode()).hexdigest()
         token, expires_at = self._cache.get(key, ("", 0.0))
         if token and trio.current_time() < expires_at:
             return token
-        answer = await self._ask(challenge, scope, credentials, offline=False)
+        answer = await self._request_token(challenge, scope, credentials, offline=False)
         token = answer.token or answer.access_token
         if not token:
             raise DriverError("registry", "authorization server did not include a token in the response")
@@ -130,7 +109,7 @@ class Tokens:
         forget_oldest(self._cache)
         return token
 
-    async def _ask(
+    async def _request_token(
         self, challenge: Challenge, scope: str, credentials: Credentials | None, *, offline: bool
     ) -> TokenAnswer:
         try:
@@ -171,8 +150,6 @@ class Tokens:
 
 
 def _token_refused(response: httpx.Response, body: bytes, realm: httpx.URL) -> DriverError:
-    from engine.drivers.registry.errors import refusal
-
     error = refusal(response, body, None, "registry")
     if response.status_code in (401, 403):
         return DriverError(

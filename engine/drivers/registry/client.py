@@ -1,7 +1,7 @@
-"""Port Registry: an OCI distribution registry.
+"""The client of OCI registries.
 
-Owns reading: manifests with verified digests, blobs that resume after a broken connection, tags, login. uploads.py
-writes, searching.py searches, session.py has what they share. The blob store verifies blobs. Source: OCI
+This module reads: manifests with verified digests, blobs that resume after a broken connection, tags and logins.
+uploads.py writes, searching.py searches, and session.py has what they share. The blob store verifies blobs. Source: OCI
 distribution-spec v1.1.
 """
 
@@ -20,13 +20,13 @@ from engine.aggregates.values.image.descriptor import INDEXES, MANIFESTS, SCHEMA
 from engine.aggregates.values.image.manifest import MANIFEST_BYTES_MAX
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
 from engine.drivers.interfaces.registry import GET, Credentials, RemoteManifest, SearchResult, WebContent, WebRequest
-from engine.drivers.registry.auth import challenges
+from engine.drivers.registry.challenges import challenges
 from engine.drivers.registry.downloads import download
 from engine.drivers.registry.errors import UNREADABLE, is_tls_failure, unreachable
 from engine.drivers.registry.http import SILENCE_S, bounded, url_of
 from engine.drivers.registry.policy import HUB_LOGIN_SERVERS, Endpoint, RegistryPolicy
 from engine.drivers.registry.searching import search
-from engine.drivers.registry.session import Ask, Session
+from engine.drivers.registry.session import RegistryRequest, Session
 from engine.drivers.registry.uploads import Uploads
 from engine.errors import DriverError, ErrorKind
 
@@ -38,7 +38,7 @@ _TAG_PAGES_MAX = 1000
 
 
 class RegistryClient:
-    """See engine/drivers/interfaces/registry.py, Registry. Use `async with`, or `aclose`."""
+    """Implements `Registry`. Use it with `async with`, or call `aclose`."""
 
     def __init__(
         self, policy: RegistryPolicy, *, backoff_s: tuple[float, ...] = BACKOFF_S, silence_s: float = SILENCE_S
@@ -63,18 +63,18 @@ class RegistryClient:
     async def manifest(
         self, reference: Reference, credentials: Credentials | None, *, to_pull: bool = True
     ) -> RemoteManifest:
-        ask = _manifest_request(reference, credentials, "GET", to_pull=to_pull)
-        response, body = await self._read(ask, MANIFEST_BYTES_MAX)
+        request = _manifest_request(reference, credentials, "GET", to_pull=to_pull)
+        response, body = await self._read(request, MANIFEST_BYTES_MAX)
         media_type = response.headers.get("content-type", "").partition(";")[0].strip()
-        found = descriptor_of(body, media_type)
+        descriptor = descriptor_of(body, media_type)
         promised = reference.digest or response.headers.get("docker-content-digest", "")
-        if (promised.startswith("sha256:") and promised != found.digest) or (
-            reference.digest and promised != found.digest
+        if (promised.startswith("sha256:") and promised != descriptor.digest) or (
+            reference.digest and promised != descriptor.digest
         ):
             raise DriverError(
                 "pull manifest", f"manifest verification failed for digest {promised}", kind=ErrorKind.INVALID
             )
-        return RemoteManifest(descriptor=found, body=body)
+        return RemoteManifest(descriptor=descriptor, body=body)
 
     async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
         response, _ = await self._read(_manifest_request(reference, credentials, "HEAD"), MANIFEST_BYTES_MAX)
@@ -83,17 +83,16 @@ class RegistryClient:
     async def blob(
         self, reference: Reference, digest: Digest, credentials: Credentials | None, offset: int = 0
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the blob. If the connection breaks, continue at the same byte with a new one, without the caller's
-        notice. Gives up after five failures in a row without new data."""
+        """Yield a blob. After a broken connection, resume it, until five attempts in a row bring no data."""
         path = f"/v2/{reference.path}/blobs/{digest}"
-        ask = Ask(reference=reference, path=path, operation="pull blob", credentials=credentials)
+        request = RegistryRequest(reference=reference, path=path, operation="pull blob", credentials=credentials)
         failures = 0
         while True:
             received = 0
             try:
                 async with AsyncExitStack() as stack:
                     headers = {"Range": f"bytes={offset}-"} if offset else {}
-                    response = await self._session.open(stack, msgspec.structs.replace(ask, headers=headers))
+                    response = await self._session.open(stack, msgspec.structs.replace(request, headers=headers))
                     skip = offset if response.status_code == 200 else 0  # The server does not support ranges.
                     async for part in response.aiter_raw():
                         fresh = part[skip:] if skip else part
@@ -106,14 +105,14 @@ class RegistryClient:
             except (httpx.TransportError, DriverError) as error:
                 failures = 1 if received else failures + 1
                 if failures >= ATTEMPTS or (isinstance(error, DriverError) and not error.retriable):
-                    raise self._session.translated(error, ask) from error
+                    raise self._session.translated(error, request) from error
             await trio.sleep(self._backoff_s[failures - 1])
 
     async def blob_range(
         self, reference: Reference, digest: Digest, credentials: Credentials | None, start: int, end: int
     ) -> AsyncGenerator[bytes, None]:
         span = f"{start}-{end - 1}"
-        ask = Ask(
+        request = RegistryRequest(
             reference=reference,
             path=f"/v2/{reference.path}/blobs/{digest}",
             operation="pull blob",
@@ -123,40 +122,42 @@ class RegistryClient:
         remaining = end - start
         try:
             async with AsyncExitStack() as stack:
-                response = await self._session.open(stack, ask)
+                response = await self._session.open(stack, request)
                 content_range = response.headers.get("content-range", "")
                 if response.status_code != 206 or not content_range.startswith(f"bytes {span}/"):
-                    raise DriverError(ask.operation, "the registry does not support ranges")
+                    raise DriverError(request.operation, "the registry does not support ranges")
                 async for chunk in response.aiter_raw():
                     remaining -= len(chunk)
                     if remaining < 0:
                         break
                     yield chunk
         except httpx.TransportError as error:
-            raise self._session.translated(error, ask) from error
+            raise self._session.translated(error, request) from error
         if remaining:
-            raise DriverError(ask.operation, f"the registry's answer for the range {span} has the wrong length")
+            raise DriverError(request.operation, f"the registry's answer for the range {span} has the wrong length")
 
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]:
-        found: list[str] = []
+        tags: list[str] = []
         path = f"/v2/{reference.path}/tags/list"
         bytes_left = _TAGS_BYTES_MAX
         for _ in range(_TAG_PAGES_MAX):
-            ask = Ask(reference=reference, path=path, operation="list tags", credentials=credentials, by_tag=True)
-            response, body = await self._read(ask, bytes_left)
+            request = RegistryRequest(
+                reference=reference, path=path, operation="list tags", credentials=credentials, by_tag=True
+            )
+            response, body = await self._read(request, bytes_left)
             bytes_left -= len(body)
             try:
-                found += msgspec.convert(bounded_json.decode(body).get("tags") or [], type=list[str])
+                tags += msgspec.convert(bounded_json.decode(body).get("tags") or [], type=list[str])
             except (*UNREADABLE, AttributeError) as error:
                 raise DriverError("list tags", f"the registry's list of tags makes no sense: {error}") from error
-            if len(found) > bounded_json.VALUES_MAX:
+            if len(tags) > bounded_json.VALUES_MAX:
                 raise DriverError("list tags", f"the repository has more than {bounded_json.VALUES_MAX} tags")
-            following = response.links.get("next", {}).get("url")
-            if not following:
+            next_page = response.links.get("next", {}).get("url")
+            if not next_page:
                 break
-            target = url_of(following, httpx.URL("http://registry" + path))
+            target = url_of(next_page, httpx.URL("http://registry" + path))
             path = target.raw_path.decode()  # Only the path is used: a list must not continue on another host.
-        return tuple(found)
+        return tuple(tags)
 
     async def search(
         self, domain: str, term: str, limit: int, credentials: Credentials | None
@@ -171,17 +172,17 @@ class RegistryClient:
     async def login(self, server: str, credentials: Credentials) -> str:
         host = server.rpartition("://")[2].partition("/")[0]
         domain = DEFAULT_DOMAIN if host in HUB_LOGIN_SERVERS else host
-        trouble: DriverError | None = None
+        failure: DriverError | None = None
         for endpoint in await self._session.hosts.default_endpoints(domain):
             if endpoint.mirror:
                 continue
             try:
                 return await self._login(endpoint, credentials)
             except httpx.TransportError as error:
-                trouble = trouble or unreachable(error, f"{endpoint.base}/v2/", "login")
+                failure = failure or unreachable(error, f"{endpoint.base}/v2/", "login")
                 if not is_tls_failure(error):
-                    trouble = unreachable(error, f"{endpoint.base}/v2/", "login")
-        raise trouble or DriverError("login", f"no endpoint for {server}")
+                    failure = unreachable(error, f"{endpoint.base}/v2/", "login")
+        raise failure or DriverError("login", f"no endpoint for {server}")
 
     async def _login(self, endpoint: Endpoint, credentials: Credentials) -> str:
         url = f"{endpoint.base}/v2/"
@@ -196,9 +197,9 @@ class RegistryClient:
             headers = {"Authorization": authorization}
             response, _ = await self._session.transport.send("GET", url, headers=headers, verify=endpoint.verify)
         if response.status_code != 200:
-            words = f"login attempt to {url} failed with status: {response.status_code} {response.reason_phrase}"
-            fault = ErrorKind.UNAUTHORIZED if response.status_code in (401, 403) else ErrorKind.SYSTEM
-            raise DriverError("login", words, kind=fault)
+            message = f"login attempt to {url} failed with status: {response.status_code} {response.reason_phrase}"
+            kind = ErrorKind.UNAUTHORIZED if response.status_code in (401, 403) else ErrorKind.SYSTEM
+            raise DriverError("login", message, kind=kind)
         return identity
 
     async def has_blob(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> bool:
@@ -223,26 +224,25 @@ class RegistryClient:
     ) -> None:
         await self._uploads.push_manifest(reference, descriptor, body, credentials)
 
-    async def _read(self, ask: Ask, limit: int) -> tuple[httpx.Response, bytes]:
-        """Return a small response, with retries. A failed connection attempt is not repeated, because the user
-        waits."""
+    async def _read(self, request: RegistryRequest, limit: int) -> tuple[httpx.Response, bytes]:
+        """Return a small response, with retries. A failure to connect is not retried, because the user is waiting."""
         for attempt in range(ATTEMPTS):
             try:
                 async with AsyncExitStack() as stack:
-                    response = await self._session.open(stack, ask)
+                    response = await self._session.open(stack, request)
                     return response, await bounded(response, limit)
             except (httpx.TransportError, DriverError) as error:
                 final = attempt == ATTEMPTS - 1 or isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
                 if final or (isinstance(error, DriverError) and not error.retriable):
-                    raise self._session.translated(error, ask) from error
+                    raise self._session.translated(error, request) from error
             await trio.sleep(self._backoff_s[attempt])
         raise AssertionError("the last attempt returns or raises")
 
 
 def _manifest_request(
     reference: Reference, credentials: Credentials | None, method: str, *, to_pull: bool = True
-) -> Ask:
-    return Ask(
+) -> RegistryRequest:
+    return RegistryRequest(
         reference=reference,
         method=method,
         path=f"/v2/{reference.path}/manifests/{reference.digest or reference.tag or 'latest'}",

@@ -57,8 +57,8 @@ async def download(
 
 def _modified_at_ns(response: httpx.Response) -> int:
     try:
-        found = parsedate_to_datetime(response.headers.get("last-modified", ""))
-        return int(found.timestamp()) * 1_000_000_000
+        modified = parsedate_to_datetime(response.headers.get("last-modified", ""))
+        return int(modified.timestamp()) * 1_000_000_000
     except (ValueError, OverflowError):
         return 0
 
@@ -101,10 +101,10 @@ async def _chunks(response: httpx.Response, url: str) -> AsyncGenerator[bytes, N
 
 
 async def _refusal(response: httpx.Response, url: str) -> WebStatusError:
-    said = (await bounded(response, ERROR_BYTES_MAX)).decode(errors="replace").strip()
-    words = (
-        f"failed to {response.request.method} {url} with status {response.status_code} {response.reason_phrase}: {said}"
+    body = (await bounded(response, ERROR_BYTES_MAX)).decode(errors="replace").strip()
+    message = (
+        f"failed to {response.request.method} {url} with status {response.status_code} {response.reason_phrase}: {body}"
     )
-    error = WebStatusError("download", words, kind=_ERROR_KINDS.get(response.status_code, ErrorKind.SYSTEM))
+    error = WebStatusError("download", message, kind=_ERROR_KINDS.get(response.status_code, ErrorKind.SYSTEM))
     error.status = response.status_code
     return error

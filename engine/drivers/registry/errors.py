@@ -15,7 +15,7 @@ import httpx
 import msgspec
 
 from engine.aggregates.values.image.reference import Reference
-from engine.drivers.registry.auth import challenges
+from engine.drivers.registry.challenges import challenges
 from engine.errors import DriverError, ErrorKind
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -24,18 +24,18 @@ RETRIABLE_STATUS = frozenset({408, 429, 500, 502, 503, 504})
 
 
 def refusal(response: httpx.Response, body: bytes, reference: Reference | None, operation: str) -> DriverError:
-    """Return a DriverError for an unsuccessful response. body: at most its first 64 KiB."""
-    code, words = _bearer_error(response) or _first_error(body)
+    """Return the error for an unsuccessful response, given at most the first 64 KiB of its body."""
+    code, message = _bearer_error(response) or _first_error(body)
     status = response.status_code
-    cause = f"{code.lower().replace('_', ' ')}: {words}" if code else _status_words(response)
+    cause = f"{code.lower().replace('_', ' ')}: {message}" if code else _status_message(response)
     retriable = status in RETRIABLE_STATUS
     if code == "TOOMANYREQUESTS" or status == 429:
         return DriverError(operation, cause, kind=ErrorKind.UNAVAILABLE, retriable=True)
     if reference is not None:
         if code == "DENIED" or (not code and status == 403):
-            words = f"pull access denied for {reference.familiar_name}, repository does not exist or may require "
-            words += "'docker login'"
-            return DriverError(operation, f"{words}: {cause}", kind=ErrorKind.NOT_FOUND)
+            message = f"pull access denied for {reference.familiar_name}, repository does not exist or may require "
+            message += "'docker login'"
+            return DriverError(operation, f"{message}: {cause}", kind=ErrorKind.NOT_FOUND)
         if code == "MANIFEST_UNKNOWN" or (not code and status == 404):
             cause = cause if code else "manifest unknown: manifest unknown"
             return DriverError(
@@ -50,16 +50,16 @@ def refusal(response: httpx.Response, body: bytes, reference: Reference | None, 
         return DriverError(operation, cause, kind=ErrorKind.UNAUTHORIZED)
     if code == "DENIED":
         return DriverError(operation, cause, kind=ErrorKind.FORBIDDEN)
-    fault = {403: ErrorKind.FORBIDDEN, 404: ErrorKind.NOT_FOUND}.get(
+    kind = {403: ErrorKind.FORBIDDEN, 404: ErrorKind.NOT_FOUND}.get(
         status, ErrorKind.UNAVAILABLE if retriable else ErrorKind.SYSTEM
     )
-    return DriverError(operation, cause, kind=fault, retriable=retriable)
+    return DriverError(operation, cause, kind=kind, retriable=retriable)
 
 
 def unreachable(error: httpx.HTTPError, url: str, operation: str, method: str = "Get") -> DriverError:
     """Return a DriverError for a failed or broken connection. The message is Go's, which scripts look for."""
-    words = _connection_words(error, httpx.URL(url))
-    return DriverError(operation, f'{method} "{url}": {words}', kind=ErrorKind.UNAVAILABLE, retriable=True)
+    message = _connection_message(error, httpx.URL(url))
+    return DriverError(operation, f'{method} "{url}": {message}', kind=ErrorKind.UNAVAILABLE, retriable=True)
 
 
 def is_tls_failure(error: BaseException) -> bool:
@@ -67,7 +67,7 @@ def is_tls_failure(error: BaseException) -> bool:
     return any(isinstance(cause, ssl.SSLError) for cause in _causes(error))
 
 
-def _connection_words(error: httpx.HTTPError, url: httpx.URL) -> str:
+def _connection_message(error: httpx.HTTPError, url: httpx.URL) -> str:
     port = url.port or (443 if url.scheme == "https" else 80)
     address = f"{url.host}:{port}"
     if isinstance(error, httpx.TimeoutException):
@@ -77,7 +77,7 @@ def _connection_words(error: httpx.HTTPError, url: httpx.URL) -> str:
         if isinstance(cause, socket.gaierror):
             return f"dial tcp: lookup {url.host}: no such host"
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return f"tls: failed to verify certificate: x509: {_certificate_words(cause)}"
+            return f"tls: failed to verify certificate: x509: {_certificate_message(cause)}"
         if isinstance(cause, ssl.SSLError):
             if "WRONG_VERSION_NUMBER" in str(cause) or "HTTP_REQUEST" in str(cause):
                 return "http: server gave HTTP response to HTTPS client"
@@ -87,7 +87,7 @@ def _connection_words(error: httpx.HTTPError, url: httpx.URL) -> str:
     return "EOF" if isinstance(error, httpx.RemoteProtocolError) else str(error) or type(error).__name__
 
 
-def _certificate_words(error: ssl.SSLCertVerificationError) -> str:
+def _certificate_message(error: ssl.SSLCertVerificationError) -> str:
     if "self-signed" in error.verify_message or "unable to get" in error.verify_message:
         return "certificate signed by unknown authority"
     return error.verify_message
@@ -95,22 +95,21 @@ def _certificate_words(error: ssl.SSLCertVerificationError) -> str:
 
 def _causes(error: BaseException | None) -> list[BaseException]:
     """Return the error, its causes, and the members of groups, innermost last."""
-    found: list[BaseException] = []
+    causes: list[BaseException] = []
     waiting = [error]
     while waiting:
-        one = waiting.pop(0)
-        if one is None or any(one is other for other in found):
+        cause = waiting.pop(0)
+        if cause is None or any(cause is other for other in causes):
             continue
-        found.append(one)
-        if isinstance(one, BaseExceptionGroup):
-            waiting += one.exceptions
-        waiting += [one.__cause__, one.__context__]
-    return found
+        causes.append(cause)
+        if isinstance(cause, BaseExceptionGroup):
+            waiting += cause.exceptions
+        waiting += [cause.__cause__, cause.__context__]
+    return causes
 
 
 def _bearer_error(response: httpx.Response) -> tuple[str, str] | None:
-    """Return the error of a challenge for an insufficient token (RFC 6750, 3.1). It takes precedence over the body, as
-    in moby."""
+    """Return the error in a challenge for an insufficient token (RFC 6750, 3.1). As in moby, it overrides the body."""
     codes = {
         "insufficient_scope": ("DENIED", "requested access to the resource is denied"),
         "invalid_token": ("UNAUTHORIZED", "authentication required"),
@@ -131,11 +130,11 @@ def _first_error(body: bytes) -> tuple[str, str]:
     except (*UNREADABLE, KeyError, IndexError, TypeError, AttributeError):
         pass
     try:
-        words = msgspec.json.decode(body).get("details")
+        details = msgspec.json.decode(body).get("details")
     except (*UNREADABLE, AttributeError):
         return "", ""
-    return ("UNAUTHORIZED", str(words)) if words else ("", "")
+    return ("UNAUTHORIZED", str(details)) if details else ("", "")
 
 
-def _status_words(response: httpx.Response) -> str:
+def _status_message(response: httpx.Response) -> str:
     return f"received unexpected HTTP status: {response.status_code} {response.reason_phrase}".rstrip()

@@ -85,35 +85,37 @@ class Transport:
         verify: bool = True,
         for_registry: bool = True,
     ) -> AsyncIterator[httpx.Response]:
-        """Send one request and yield the response with its body unread. Raises httpx.HTTPError, and DriverError for too
-        many redirects.
+        """Send one request, follow its redirects, and yield the response with its body unread.
 
-        Args:
-            for_registry: Apply what is known about the endpoints of registries (hosts.py).
+        With `for_registry`, what is known about the endpoints of registries applies (hosts.py).
+
+        Raises:
+            httpx.HTTPError: The request has failed.
+            DriverError: There are too many redirects, or one leaves TLS.
         """
         first = target = url_of(url)
-        sent = dict(headers)
+        request_headers = dict(headers)
         for _ in range(_REDIRECTS_MAX):
             _check_host(target)
             key = self._key(_host(target), verify=verify, for_registry=for_registry, is_redirected=target is not first)
             async with (
                 self._client(key) as client,
-                client.stream(method, target, headers=sent, content=content, data=data) as response,
+                client.stream(method, target, headers=request_headers, content=content, data=data) as response,
             ):
-                place = response.headers.get("location")
-                if response.status_code not in _REDIRECTS or not place or method not in ("GET", "HEAD"):
+                location = response.headers.get("location")
+                if response.status_code not in _REDIRECTS or not location or method not in ("GET", "HEAD"):
                     yield response
                     return
-                following = url_of(place, target)
-            if (following.scheme, _host(following)) != (target.scheme, _host(target)):
-                sent.pop("Authorization", None)
-            if target.scheme == "https" and following.scheme == "http" and verify:
+                next_url = url_of(location, target)
+            if (next_url.scheme, _host(next_url)) != (target.scheme, _host(target)):
+                request_headers.pop("Authorization", None)
+            if target.scheme == "https" and next_url.scheme == "http" and verify:
                 raise DriverError(
                     "registry",
-                    f"refusing a redirect from https to {following.host} in the clear",
+                    f"refusing a redirect from https to {next_url.host} in the clear",
                     kind=ErrorKind.FORBIDDEN,
                 )
-            target = following
+            target = next_url
         raise DriverError("registry", f"stopped after {_REDIRECTS_MAX} redirects")
 
     async def send(
@@ -171,8 +173,7 @@ class Transport:
 
 
 def _check_host(url: httpx.URL) -> None:
-    """Raises httpx.ConnectError for a name that DNS cannot represent (a label of more than 63 bytes). httpx would raise
-    an error of another library."""
+    """Raise httpx.ConnectError for a name that DNS cannot represent, for which httpx raises a foreign error."""
     try:
         url.raw_host.decode("ascii").encode("idna")
     except UnicodeError as error:

@@ -30,8 +30,13 @@ EVERYTHING: frozenset[Capability] = frozenset({"pull", "resolve", "push"})
 
 
 class RegistryPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """mirrors: URLs, only for docker.io, tried first. insecure: `host[:port]` or CIDR; 127.0.0.0/8 is always included.
-    certs_dir: has `<host[:port]>/{*.crt,*.cert,*.key}`."""
+    """The daemon's settings for registries.
+
+    Attributes:
+        mirrors: URLs that are tried first, only for docker.io.
+        insecure: `host[:port]` or CIDR. 127.0.0.0/8 is always included.
+        certs_dir: Has `<host[:port]>/{*.crt,*.cert,*.key}`.
+    """
 
     mirrors: tuple[str, ...] = ()
     insecure: tuple[str, ...] = ()
@@ -75,31 +80,28 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
 def endpoints(
     policy: RegistryPolicy, domain: str, accepts_insecure: Callable[[str], bool] | None = None
 ) -> tuple[Endpoint, ...]:
-    """Return the endpoints for a repository of `domain`, in order: mirrors, https, and for an insecure registry also
-    http.
+    """Return the endpoints for a repository of `domain`, in order: mirrors, HTTPS, and HTTP if it is insecure.
 
-    Args:
-        accepts_insecure: Replaces `is_insecure`, for a caller that resolves names.
+    A caller that resolves names passes `accepts_insecure`, which replaces `is_insecure`.
     """
     accepts_insecure = accepts_insecure or partial(is_insecure, policy)
-    found = []
+    ordered = []
     if domain == DEFAULT_DOMAIN:
         for mirror in policy.mirrors:
             scheme, _, rest = mirror.rstrip("/").rpartition("://")
             host = rest.partition("/")[0]
             base, verify = f"{scheme or 'https'}://{rest}", not accepts_insecure(host)
-            found.append(Endpoint(base=base, host=host, verify=verify, mirror=True, capabilities=READING))
+            ordered.append(Endpoint(base=base, host=host, verify=verify, mirror=True, capabilities=READING))
     host = HUB_HOST if domain == DEFAULT_DOMAIN else domain
     insecure = accepts_insecure(host)
-    found.append(Endpoint(base=f"https://{host}", host=host, verify=not insecure))
+    ordered.append(Endpoint(base=f"https://{host}", host=host, verify=not insecure))
     if insecure:
-        found.append(Endpoint(base=f"http://{host}", host=host, verify=False))
-    return tuple(found)
+        ordered.append(Endpoint(base=f"http://{host}", host=host, verify=False))
+    return tuple(ordered)
 
 
 def is_insecure(policy: RegistryPolicy, host: str) -> bool:
-    """Whether invalid certificates and plain HTTP are accepted. Names other than `localhost` are resolved by
-    hosts.py, not here."""
+    """Return whether invalid certificates and plain HTTP are accepted. Only hosts.py resolves names for this."""
     name = host_name(host)
     if host in policy.insecure or name in policy.insecure or name == "localhost":
         return True
@@ -111,8 +113,7 @@ def is_insecure(policy: RegistryPolicy, host: str) -> bool:
 
 
 def trust_state(policy: RegistryPolicy, host: str) -> tuple[tuple[str, int], ...]:
-    """Return a value that changes with a host's certificate files. They are then read again; moby reads them each
-    time."""
+    """Return a value that changes with a host's certificate files, so that they are read again, as moby does."""
     directory = os.path.join(policy.certs_dir, host)
     try:
         with os.scandir(directory) as entries:
@@ -122,8 +123,7 @@ def trust_state(policy: RegistryPolicy, host: str) -> tuple[tuple[str, int], ...
 
 
 def tls_context(policy: RegistryPolicy, host: str, *, verify: bool) -> ssl.SSLContext:
-    """Return the TLS context with trusted certificates and client certificates for one host. Raises DriverError for
-    inconsistent files."""
+    """Return the TLS context for one host, with its certificates. Raises DriverError for inconsistent files."""
     context = ssl.create_default_context()
     if not verify:
         context.check_hostname = False
@@ -161,13 +161,13 @@ def apply_settings(context: ssl.SSLContext, settings: TlsSettings) -> None:
 def _load_client_certificate(context: ssl.SSLContext, path: str, names: list[str]) -> None:
     key = os.path.basename(path)[:-5] + ".key"
     if key not in names:
-        words = f"missing key {key} for client certificate {os.path.basename(path)}"
-        raise _bad_certificates(words + ". CA certificates must use the extension .crt")
+        message = f"missing key {key} for client certificate {os.path.basename(path)}"
+        raise _bad_certificates(message + ". CA certificates must use the extension .crt")
     context.load_cert_chain(path, os.path.join(os.path.dirname(path), key))
 
 
-def _bad_certificates(words: str) -> DriverError:
-    return DriverError("registry", words, kind=ErrorKind.INVALID)
+def _bad_certificates(message: str) -> DriverError:
+    return DriverError("registry", message, kind=ErrorKind.INVALID)
 
 
 def insecure_ranges(policy: RegistryPolicy) -> tuple[Subnet, ...]:

@@ -12,7 +12,7 @@ import msgspec
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, LEGACY_DEFAULT_DOMAIN
 from engine.drivers.interfaces.registry import Credentials, SearchResult
-from engine.drivers.registry.auth import challenges
+from engine.drivers.registry.challenges import challenges
 from engine.drivers.registry.errors import UNREADABLE, unreachable
 from engine.drivers.registry.policy import Endpoint
 from engine.drivers.registry.session import Session
@@ -31,17 +31,17 @@ async def search(
     session: Session, domain: str, term: str, limit: int, credentials: Credentials | None
 ) -> tuple[SearchResult, ...]:
     """See engine/drivers/interfaces/registry.py, Registry.search."""
-    places = (_HUB_INDEX,) if domain == DEFAULT_DOMAIN else await session.hosts.default_endpoints(domain)
+    endpoints = (_HUB_INDEX,) if domain == DEFAULT_DOMAIN else await session.hosts.default_endpoints(domain)
     failures: list[DriverError] = []
-    for endpoint in places:
+    for endpoint in endpoints:
         url = str(httpx.URL(f"{endpoint.base}/v1/search", params={"q": term, "n": limit}))
         try:
-            return await _ask(session, endpoint, url, credentials)
+            return await _search_endpoint(session, endpoint, url, credentials)
         except httpx.TransportError as error:
             failures.append(unreachable(error, url, "search"))
     if domain == DEFAULT_DOMAIN:
         raise failures[0]
-    where = f"{places[-1].base}/v1/"
+    last_url = f"{endpoints[-1].base}/v1/"
     if len(failures) == 1:
         hint = (
             f". If this private registry supports only HTTP or HTTPS with an unknown CA certificate, add "
@@ -49,26 +49,26 @@ async def search(
             f"the registry's CA certificate, no need for the flag; place the CA certificate at "
             f"{session.hosts.policy.certs_dir}/{domain}/ca.crt"
         )
-        words = f"invalid registry endpoint {where}: {failures[0].message}{hint}"
-        raise DriverError("search", words, kind=ErrorKind.INVALID)
-    words = f'invalid registry endpoint "{where}". HTTPS attempt: {failures[0].message}. '
-    raise DriverError("search", words + f"HTTP attempt: {failures[1].message}", kind=ErrorKind.INVALID)
+        message = f"invalid registry endpoint {last_url}: {failures[0].message}{hint}"
+        raise DriverError("search", message, kind=ErrorKind.INVALID)
+    message = f'invalid registry endpoint "{last_url}". HTTPS attempt: {failures[0].message}. '
+    raise DriverError("search", message + f"HTTP attempt: {failures[1].message}", kind=ErrorKind.INVALID)
 
 
-async def _ask(
+async def _search_endpoint(
     session: Session, endpoint: Endpoint, url: str, credentials: Credentials | None
 ) -> tuple[SearchResult, ...]:
-    async def sent(headers: dict[str, str]) -> tuple[httpx.Response, bytes]:
+    async def get(headers: dict[str, str]) -> tuple[httpx.Response, bytes]:
         return await session.transport.send(
             "GET", url, headers=headers, limit=_ANSWER_BYTES_MAX, verify=endpoint.verify
         )
 
-    given = credentials or Credentials()
-    response, body = await sent({**given.meta})
-    if response.status_code == 401 and given.secret is not None and (offered := challenges(response)):
-        authorization = await session.tokens.authorization(offered, _SCOPE, given.secret, url)
+    user = credentials or Credentials()
+    response, body = await get({**user.meta})
+    if response.status_code == 401 and user.secret is not None and (offered := challenges(response)):
+        authorization = await session.tokens.authorization(offered, _SCOPE, user.secret, url)
         if authorization is not None:
-            response, body = await sent({**given.meta, "Authorization": authorization})
+            response, body = await get({**user.meta, "Authorization": authorization})
     if response.status_code != 200:
         raise DriverError("search", f"unexpected status code {response.status_code}")
     try:

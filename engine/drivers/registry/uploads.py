@@ -22,7 +22,7 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.http import ERROR_BYTES_MAX, bounded, url_of
-from engine.drivers.registry.session import WRITE, Ask, Session
+from engine.drivers.registry.session import WRITE, RegistryRequest, Session
 from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
 
@@ -30,14 +30,14 @@ OCTETS = "application/octet-stream"
 WHOLE_BYTES_MAX = 4 << 20
 """Blobs up to this size are sent with the request that ends their upload, which saves a round trip."""
 
-_HAVING = regexp.compile(r"(?:bytes=)?0-([0-9]{1,18})")
+_RECEIVED_RANGE = regexp.compile(r"(?:bytes=)?0-([0-9]{1,18})")
 _Source = Callable[[int], AsyncIterator[bytes]]
 
 
 class _Upload(msgspec.Struct, frozen=True, kw_only=True):
-    """An upload in progress. place: the URL at which it continues. sent: bytes that the registry has."""
+    """An upload in progress: the URL at which it continues, and the bytes that the registry has."""
 
-    place: str
+    url: str
     sent: int = 0
 
 
@@ -50,12 +50,12 @@ class Uploads:
         self._backoff_s = backoff_s
 
     async def has_blob(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> bool:
-        ask = Ask(
+        request = RegistryRequest(
             reference=reference, method="HEAD", path=f"/v2/{reference.path}/blobs/{descriptor.digest}",
             operation="push", credentials=credentials, actions=WRITE,
         )  # fmt: skip
         try:
-            await self._persistently(ask)
+            await self._send_with_retries(request)
         except DriverError as error:
             if error.kind is ErrorKind.NOT_FOUND:
                 return False
@@ -65,57 +65,62 @@ class Uploads:
     async def mount_blob(
         self, reference: Reference, descriptor: Descriptor, source_path: str, credentials: Credentials | None
     ) -> bool:
-        """Ask the registry to copy the blob from another of its repositories. Returns False if the registry starts an
-        upload instead, which is then cancelled."""
-        ask = Ask(
+        """Ask the registry to copy a blob. If it starts an upload instead, cancel that and return False."""
+        request = RegistryRequest(
             reference=reference, method="POST", operation="push", credentials=credentials, actions=WRITE,
             path=f"/v2/{reference.path}/blobs/uploads/?mount={descriptor.digest}&from={source_path}",
             headers={"Content-Length": "0"}, also=(f"repository:{source_path}:pull",),
         )  # fmt: skip
-        response = await self._once(ask)
+        response = await self._send(request)
         if response.status_code == 201:
             return True
-        place = response.headers.get("location", "")
-        if place:
-            abandon = replace(ask, method="DELETE", path=_place(response, place), expected=frozenset(range(200, 500)))
-            await self._once(abandon)
+        location = response.headers.get("location", "")
+        if location:
+            abandon = replace(
+                request, method="DELETE", path=_upload_url(response, location), expected=frozenset(range(200, 500))
+            )
+            await self._send(abandon)
         return False
 
     async def push_blob(
         self, reference: Reference, descriptor: Descriptor, source: _Source, credentials: Credentials | None
     ) -> None:
         """Upload a blob. Gives up after five failures in a row without progress."""
-        start = Ask(
+        start = RegistryRequest(
             reference=reference, method="POST", path=f"/v2/{reference.path}/blobs/uploads/", operation="push",
             credentials=credentials, actions=WRITE, headers={"Content-Length": "0"},
         )  # fmt: skip
         upload: _Upload | None = None
         failures = furthest = 0
         while True:
-            had = upload.sent if upload is not None else 0
+            resumed_at = upload.sent if upload is not None else 0
             try:
-                upload = upload or await self._begun(start)
-                upload = await self._streamed(start, upload, descriptor, source)
-                await self._ended(start, upload, descriptor, source)
+                upload = upload or await self._begin(start)
+                upload = await self._stream(start, upload, descriptor, source)
+                await self._finish(start, upload, descriptor, source)
             except DriverError as error:
                 # An error for a resumed upload may only mean that the registry cannot resume it.
-                hopeless = not error.retriable and not (had and error.kind in (ErrorKind.NOT_FOUND, ErrorKind.SYSTEM))
+                is_permanent = not error.retriable and not (
+                    resumed_at and error.kind in (ErrorKind.NOT_FOUND, ErrorKind.SYSTEM)
+                )
                 failures += 1
-                if hopeless or failures >= self._attempts:
+                if is_permanent or failures >= self._attempts:
                     raise
                 refused = not error.retriable
             else:
                 return
             await trio.sleep(self._backoff_s[failures - 1])
-            upload = None if upload is None or refused else await self._state(start, upload, descriptor.size)
+            upload = None if upload is None or refused else await self._progress(start, upload, descriptor.size)
             if upload is not None and upload.sent > furthest:
                 failures, furthest = 0, upload.sent
 
-    async def _begun(self, start: Ask) -> _Upload:
-        answer = await self._once(start)
-        return _Upload(place=_place(answer, answer.headers.get("location", "")))
+    async def _begin(self, start: RegistryRequest) -> _Upload:
+        response = await self._send(start)
+        return _Upload(url=_upload_url(response, response.headers.get("location", "")))
 
-    async def _streamed(self, start: Ask, upload: _Upload, descriptor: Descriptor, source: _Source) -> _Upload:
+    async def _stream(
+        self, start: RegistryRequest, upload: _Upload, descriptor: Descriptor, source: _Source
+    ) -> _Upload:
         """Send the data that the registry does not have, unless it is small and is sent with the last request."""
         left = descriptor.size - upload.sent
         if not left or (not upload.sent and left <= WHOLE_BYTES_MAX):
@@ -125,45 +130,45 @@ class Uploads:
             # The first stream of an upload has no Content-Range, as Docker's: some registries do not support it.
             headers["Content-Range"] = f"{upload.sent}-{descriptor.size - 1}"
         rest = partial(source, upload.sent)
-        answer = await self._once(replace(start, method="PATCH", path=upload.place, headers=headers, content=rest))
-        return _Upload(place=_place(answer, answer.headers.get("location", "")), sent=descriptor.size)
+        response = await self._send(replace(start, method="PATCH", path=upload.url, headers=headers, content=rest))
+        return _Upload(url=_upload_url(response, response.headers.get("location", "")), sent=descriptor.size)
 
-    async def _ended(self, start: Ask, upload: _Upload, descriptor: Descriptor, source: _Source) -> None:
-        path = str(httpx.URL(upload.place).copy_merge_params({"digest": descriptor.digest}))
+    async def _finish(self, start: RegistryRequest, upload: _Upload, descriptor: Descriptor, source: _Source) -> None:
+        path = str(httpx.URL(upload.url).copy_merge_params({"digest": descriptor.digest}))
         left = descriptor.size - upload.sent
         headers = {"Content-Type": OCTETS, "Content-Length": str(left)}
         content = partial(source, upload.sent) if left else None
-        await self._once(replace(start, method="PUT", path=path, headers=headers, content=content))
+        await self._send(replace(start, method="PUT", path=path, headers=headers, content=content))
 
-    async def _state(self, start: Ask, upload: _Upload, size: int) -> _Upload | None:
+    async def _progress(self, start: RegistryRequest, upload: _Upload, size: int) -> _Upload | None:
         """Return the progress of an upload; None if it must start again."""
-        ask = replace(start, method="GET", path=upload.place, headers={}, expected=frozenset({200, 204}))
+        request = replace(start, method="GET", path=upload.url, headers={}, expected=frozenset({200, 204}))
         try:
-            answer = await self._once(ask)
+            response = await self._send(request)
         except DriverError:
             return None
-        having = _HAVING.fullmatch(answer.headers.get("range", ""))
-        if having is None or not 0 < int(having[1]) < size:
+        received = _RECEIVED_RANGE.fullmatch(response.headers.get("range", ""))
+        if received is None or not 0 < int(received[1]) < size:
             return None  # `0-0` is ambiguous: it can mean no byte or one byte.
-        place = answer.headers.get("location", "")
-        return _Upload(place=_place(answer, place) if place else upload.place, sent=int(having[1]) + 1)
+        location = response.headers.get("location", "")
+        return _Upload(url=_upload_url(response, location) if location else upload.url, sent=int(received[1]) + 1)
 
     async def push_manifest(
         self, reference: Reference, descriptor: Descriptor, body: bytes, credentials: Credentials | None
     ) -> None:
         path = f"/v2/{reference.path}/manifests/{reference.tag or descriptor.digest}"
-        ask = Ask(
+        request = RegistryRequest(
             reference=reference, method="PUT", path=path,
             operation="push", credentials=credentials, actions=WRITE, headers={"Content-Type": descriptor.media_type},
             content=body,
         )  # fmt: skip
-        await self._persistently(ask)
+        await self._send_with_retries(request)
 
-    async def _persistently(self, ask: Ask) -> httpx.Response:
-        """Like `_once`, with retries. A failed connection attempt is not repeated, because the user waits."""
+    async def _send_with_retries(self, request: RegistryRequest) -> httpx.Response:
+        """Send a request with retries. A failure to connect is not retried, because the user is waiting."""
         for attempt in range(self._attempts):
             try:
-                return await self._once(ask)
+                return await self._send(request)
             except DriverError as error:
                 never_made = isinstance(error.__cause__, httpx.ConnectError | httpx.ConnectTimeout)
                 if never_made or not error.retriable or attempt == self._attempts - 1:
@@ -171,18 +176,18 @@ class Uploads:
             await trio.sleep(self._backoff_s[attempt])
         raise AssertionError("the last attempt returns or raises")
 
-    async def _once(self, ask: Ask) -> httpx.Response:
+    async def _send(self, request: RegistryRequest) -> httpx.Response:
         """Send one request and return the response; its small body is read and dropped. Raises DriverError."""
         try:
             async with AsyncExitStack() as stack:
-                response = await self._session.open(stack, ask)
+                response = await self._session.open(stack, request)
                 await bounded(response, ERROR_BYTES_MAX)
                 return response
         except (httpx.TransportError, DriverError) as error:
-            raise self._session.translated(error, ask) from error
+            raise self._session.translated(error, request) from error
 
 
-def _place(response: httpx.Response, location: str) -> str:
+def _upload_url(response: httpx.Response, location: str) -> str:
     """Return the URL at which an upload continues."""
     if not location:
         raise DriverError("push", "the registry began an upload and did not say where")

@@ -65,7 +65,7 @@ class Living(Protocol):
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """The client's request. networking: networks in addition to the network mode's."""
+    """A client's request for a container. `networking` has its networks besides that of the network mode."""
 
     config: ContainerConfig
     host: HostConfig
@@ -75,7 +75,11 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """command: has no name yet if the client gave none, and no environment, which is encrypted later."""
+    """A planned container.
+
+    Attributes:
+        command: Still without a name if the client gave none, and without the environment, which is encrypted later.
+    """
 
     command: CreateContainer
     env: tuple[str, ...]
@@ -83,7 +87,15 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ContainerPlanner:
-    """hostname: the host's own. new_name: returns a new name for an anonymous volume with each call."""
+    """Plans new containers.
+
+    Args:
+        views: The existing objects.
+        daemon: Has the defaults.
+        facts: What the host supports.
+        hostname: The host's own.
+        new_name: Returns a new name for an anonymous volume with each call.
+    """
 
     def __init__(
         self, views: Living, daemon: DaemonConfig, facts: RuleFacts, *, hostname: str, new_name: Callable[[], str]
@@ -104,8 +116,11 @@ class ContainerPlanner:
         name: str,
         at: int,
     ) -> Plan:
-        """Plan one container. config: the request's, merged with the image's (merge.py). Raises Rejected for the first
-        broken rule."""
+        """Plan one container, whose `config` is already merged with the image's.
+
+        Raises:
+            Rejected: For the first rule that is broken.
+        """
         host, warnings = self.checked(request, config)
         check_log_options(host.log_config, self._facts.log_drivers)
         port_requests(config.exposed_ports or {}, host.port_bindings or {}, host.publish_all_ports)
@@ -126,7 +141,7 @@ class ContainerPlanner:
             env=None,
             host=host,
             networks=self._attachments(host, request.networking),
-            mounts=tuple(replace(each, is_task_file=each.source in request.task_files) for each in mounts),
+            mounts=tuple(replace(mount, is_task_file=mount.source in request.task_files) for mount in mounts),
             selinux=self._labels(host, container_id),
             links=self._links(host),
             platform=image.platform.os if image.platform is not None else "linux",
@@ -144,7 +159,9 @@ class ContainerPlanner:
             return None
         used = {state.selinux.level for state in self._views.containers if state.selinux}
         shared = [
-            self._named(name).selinux for kind, name in namespace_owners(host).items() if kind is not Kind.NETWORK
+            self._find_container(name).selinux
+            for kind, name in namespace_owners(host).items()
+            if kind is not Kind.NETWORK
         ]
         return labels_of(host, self._facts.selinux, unused_level(container_id, used), shared)
 
@@ -175,11 +192,13 @@ class ContainerPlanner:
         kind, _, reference = mode.partition(":")
         if kind != "container" or not reference:
             return mode
-        return f"container:{self._named(reference).container_id}"
+        return f"container:{self._find_container(reference).container_id}"
 
-    def _named(self, reference: str) -> ContainerState:
-        """Find another container that the request names. Raises INVALID instead of NOT_FOUND, because clients take a
-        404 for a missing image and pull it."""
+    def _find_container(self, reference: str) -> ContainerState:
+        """Find another container that the request names.
+
+        The error is INVALID, not NOT_FOUND, because clients take a 404 for a missing image and pull it.
+        """
         try:
             return self._views.containers.find(reference)
         except Rejected as error:
@@ -189,14 +208,14 @@ class ContainerPlanner:
         if config.hostname:
             return config
         if host.network_mode.startswith("container:"):
-            donor: ContainerState = self._views.containers.find(host.network_mode.partition(":")[2])
-            return replace(config, hostname=donor.config.hostname)
-        own = self._hostname if host.network_mode == "host" or host.uts_mode == "host" else short(container_id)
-        return replace(config, hostname=own)
+            owner: ContainerState = self._views.containers.find(host.network_mode.partition(":")[2])
+            return replace(config, hostname=owner.config.hostname)
+        hostname = self._hostname if host.network_mode == "host" or host.uts_mode == "host" else short(container_id)
+        return replace(config, hostname=hostname)
 
     def _mounts(self, config: ContainerConfig, host: HostConfig) -> tuple[MountPoint, ...]:
         def mounts_of(reference: str) -> tuple[MountPoint, ...]:
-            return self._named(reference).mounts
+            return self._find_container(reference).mounts
 
         points = mount_points(config, host, new_name=self._new_name, mounts_of=mounts_of)
         return tuple(self._with_source(following_data_root(point, host, self._daemon.data_root)) for point in points)
@@ -216,22 +235,26 @@ class ContainerPlanner:
         return replace(point, source=f"{self._daemon.data_root}/volumes/{point.name}/_data")
 
     def _attachments(self, host: HostConfig, networking: NetworkingConfig) -> tuple[NetworkAttachment, ...]:
-        """Return the requested networks: first the network mode's, then the others in the given order (NET-21). If
-        other networks are named and the network mode's is not among them, the container joins only those."""
-        given: Mapping[str, EndpointConfig | None] = networking.endpoints_config or {}
+        """Return the requested networks: first that of the network mode, then the others in the given order.
+
+        If others are named, and that of the network mode is not among them, the container joins only the others.
+        """
+        configs: Mapping[str, EndpointConfig | None] = networking.endpoints_config or {}
         if host.network_mode.startswith("container:"):
             return ()
-        named = not given or any(self._same_network(name, host.network_mode) for name in given)
-        wished = {host.network_mode: EndpointConfig()} if named or host.network_mode in ("host", "none") else {}
-        for name, config in given.items():
+        joins_network_mode = not configs or any(self._same_network(name, host.network_mode) for name in configs)
+        requested = (
+            {host.network_mode: EndpointConfig()} if joins_network_mode or host.network_mode in ("host", "none") else {}
+        )
+        for name, config in configs.items():
             key = host.network_mode if self._same_network(name, host.network_mode) else name
-            wished[key] = config or EndpointConfig()
-        return tuple(self._attachment(name, config, host) for name, config in wished.items())
+            requested[key] = config or EndpointConfig()
+        return tuple(self._attachment(name, config, host) for name, config in requested.items())
 
-    def _same_network(self, one: str, other: str) -> bool:
-        if one == other or (one == "default" and other == "bridge"):
+    def _same_network(self, first_name: str, second_name: str) -> bool:
+        if first_name == second_name or (first_name == "default" and second_name == "bridge"):
             return True
-        first, second = (self._views.networks.lookup(name) for name in (one, other))
+        first, second = (self._views.networks.lookup(name) for name in (first_name, second_name))
         return first is not None and first is second
 
     def _attachment(self, name: str, config: EndpointConfig, host: HostConfig) -> NetworkAttachment:
@@ -246,9 +269,8 @@ class ContainerPlanner:
         return NetworkAttachment(name=name if network is None else network.settings.name, config=config)
 
     def _links(self, host: HostConfig) -> tuple[Link, ...]:
-        """CTR-44: legacy links, which apply only to the default network. Source: moby daemon/daemon_unix.go
-        registerLinks."""
-        found: dict[str, Link] = {}
+        """Return the legacy links, which apply only to the default network. Source: moby `registerLinks`."""
+        links: dict[str, Link] = {}
         for text in host.links or ():
             name, alias = parse_link(text)
             if host.on_user_network:
@@ -258,12 +280,12 @@ class ContainerPlanner:
                 linked = self._linked(linked.host.network_mode.partition(":")[2])
             if linked.host.network_mode == "host":
                 raise Rejected(Reason.INVALID, HOST_NETWORK_AND_LINKS)
-            found.setdefault(alias, Link(container_id=linked.container_id, name=linked.name, alias=alias))
-        return tuple(found.values())
+            links.setdefault(alias, Link(container_id=linked.container_id, name=linked.name, alias=alias))
+        return tuple(links.values())
 
     def _linked(self, name: str) -> ContainerState:
         try:
-            return self._named(name)
+            return self._find_container(name)
         except Rejected as error:
             raise Rejected(error.reason, f"could not get container for {name}: {error.message}") from error
 

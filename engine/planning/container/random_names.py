@@ -1,5 +1,4 @@
-"""Random names for containers without a name: an adjective and a person from the history, science or literature of the
-sea."""
+"""Random names for containers: an adjective, and a person from the history, science or literature of the sea."""
 
 from __future__ import annotations
 

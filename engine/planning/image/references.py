@@ -8,8 +8,10 @@ from engine.errors import Reason, Rejected
 
 
 def pull_reference(image: str, tag: str) -> tuple[Reference, bool]:
-    """Return (reference, whether all tags are pulled). `tag` may be a digest. Without any tag all tags are pulled: the
-    CLI always sends one, except with `-a`. Raises Rejected(INVALID)."""
+    """Return the reference, and whether all tags are pulled. Raises Rejected(INVALID).
+
+    `tag` may be a digest. Without any tag, all tags are pulled: the CLI always sends one, except with `-a`.
+    """
     reference = parse(image.removesuffix(":"))
     if tag:
         fields = {"domain": reference.domain, "path": reference.path}

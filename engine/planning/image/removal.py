@@ -21,7 +21,7 @@ from engine.projections.images import Images
 
 
 class Conflict(msgspec.Struct, frozen=True):
-    """A reason not to delete an image. hard: also with force."""
+    """A reason not to delete an image. A `hard` one holds even with force."""
 
     image_id: str
     message: str
@@ -33,7 +33,7 @@ class Conflict(msgspec.Struct, frozen=True):
 
 
 class Removal(msgspec.Struct, frozen=True, kw_only=True):
-    """The plan for one image. names: the names to remove. delete: whether to delete the image."""
+    """The names to remove from one image, and whether to delete the image too."""
 
     names: tuple[str, ...]
     delete: bool
@@ -59,8 +59,10 @@ class RemovalPlans:
         return state, self._by_id(state, force) if is_id(state, text) else self._by_name(state, text, force)
 
     def _by_name(self, state: ImageState, text: str, force: bool) -> Removal:
-        """Remove one name, and the repository's digests if this was its last tag. Delete the image after its last name,
-        unless something uses it; that is not an error here."""
+        """Remove one name, and the repository's digests if this was its last tag.
+
+        After its last name the image is deleted, unless something uses it, which is not an error here.
+        """
         if not force and single_reference(state):
             user = next(iter(self._users(state)), None)
             if user is not None:
@@ -74,12 +76,14 @@ class RemovalPlans:
         if name not in state.references | state.repository_digests:
             name = f"{reference.repository}@{reference.digest}"
         names = [name]
-        same = f"{reference.repository}:"
-        tags_left = any(other.startswith(same) and other != name for other in state.references)
+        prefix = f"{reference.repository}:"
+        tags_left = any(other.startswith(prefix) and other != name for other in state.references)
         if name in state.references and not tags_left:
-            names += sorted(held for held in state.repository_digests if held.startswith(f"{reference.repository}@"))
-        left = [other for other in names_of(state) if other not in names]
-        delete = not left and self.conflict(state, references=(), force=force) is None
+            names += sorted(
+                digest for digest in state.repository_digests if digest.startswith(f"{reference.repository}@")
+            )
+        remaining = [other for other in names_of(state) if other not in names]
+        delete = not remaining and self.conflict(state, references=(), force=force) is None
         return Removal(names=tuple(names), delete=delete)
 
     def _by_id(self, state: ImageState, force: bool) -> Removal:
@@ -90,21 +94,21 @@ class RemovalPlans:
         return Removal(names=names_of(state), delete=True)
 
     def conflict(self, state: ImageState, *, references: Iterable[str], force: bool = False) -> Conflict | None:
-        """Return the first conflict, in moby's order. references: names that prevent the removal."""
+        """Return the first conflict, in moby's order. Any of `references` prevents the removal."""
         if any(other.parent == state.image_id for other in self._images if other.status is ImageStatus.READY):
             return Conflict(state.image_id, "image has dependent child images", True)
         users = self._users(state)
         for user in users:
             if user.alive:
-                words = f"image is being used by running container {short(user.container_id)}"
-                return Conflict(state.image_id, words, True)
+                message = f"image is being used by running container {short(user.container_id)}"
+                return Conflict(state.image_id, message, True)
         if force:
             return None
         if any(references):
             return Conflict(state.image_id, "image is referenced in multiple repositories")
         for user in users:
-            words = f"image is being used by stopped container {short(user.container_id)}"
-            return Conflict(state.image_id, words)
+            message = f"image is being used by stopped container {short(user.container_id)}"
+            return Conflict(state.image_id, message)
         return None
 
     def _users(self, state: ImageState) -> list[ContainerState]:

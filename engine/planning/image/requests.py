@@ -10,9 +10,14 @@ from engine.drivers.interfaces.registry import Credentials
 
 
 class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """`docker pull`. platform: None selects the host's, and accepts any platform of an image without an index.
-    all_tags: pull all tags of the repository. is_preferred: an image without an index may also have another
-    platform. is_base: a build needs the image, which gets no name."""
+    """A request of `docker pull`.
+
+    Attributes:
+        platform: None selects the host's, and accepts any platform of an image without an index.
+        all_tags: Pull all tags of the repository.
+        is_preferred: An image without an index may also have another platform.
+        is_base: A build needs the image, which gets no name.
+    """
 
     reference: Reference
     platform: Platform | None = None
@@ -23,8 +28,12 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PushRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """`docker push`. reference: without a tag it stands for all tags of the repository. platform: push only this image
-    of an index."""
+    """A request of `docker push`.
+
+    Attributes:
+        reference: Without a tag, it stands for all tags of the repository.
+        platform: Push only this image of an index.
+    """
 
     reference: Reference
     platform: Platform | None = None
@@ -32,14 +41,24 @@ class PushRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoadRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """`docker load`. quiet: no progress of layers. platforms: load only these images of an index."""
+    """A request of `docker load`.
+
+    Attributes:
+        quiet: Send no progress of layers.
+        platforms: Load only these images of an index.
+    """
 
     quiet: bool = True
     platforms: tuple[Platform, ...] = ()
 
 
 class ImportRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """`docker import`. url: of the archive, "" if it is the request's body. changes: Dockerfile instructions."""
+    """A request of `docker import`.
+
+    Attributes:
+        changes: Dockerfile instructions.
+        url: Of the archive; "" if the archive is the request's body.
+    """
 
     platform: Platform
     reference: Reference | None = None

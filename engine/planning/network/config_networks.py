@@ -21,7 +21,7 @@ def source_of(body: CreateNetworkBody) -> str:
 
 
 def check(body: CreateNetworkBody) -> None:
-    """Raises Rejected(FORBIDDEN) for options that conflict."""
+    """Raise Rejected(FORBIDDEN) for options that conflict."""
     if body.config_only and (body.ingress or body.internal or body.attachable or body.scope):
         _refuse(
             "configuration network can only contain network specific fields. Network operator fields like "
@@ -45,8 +45,8 @@ def check(body: CreateNetworkBody) -> None:
         _refuse("network driver options are not supported if the network depends on a configuration network")
 
 
-def _refuse(words: str) -> None:
-    raise Rejected(Reason.FORBIDDEN, words)
+def _refuse(message: str) -> None:
+    raise Rejected(Reason.FORBIDDEN, message)
 
 
 def configured(body: CreateNetworkBody, source: NetworkSettings) -> CreateNetworkBody:

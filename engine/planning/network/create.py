@@ -40,7 +40,15 @@ def is_for_swarm(body: CreateNetworkBody) -> bool:
 
 
 class NetworkPlanner:
-    """networks: all existing ones. host_id: determines the host's own IPv6 pool."""
+    """Plans new networks.
+
+    Args:
+        networks: All existing ones.
+        daemon: Has the defaults.
+        host_routes: The destinations that new subnets must avoid.
+        host_id: Determines the host's own IPv6 pool.
+        decrypt: Opens the options of configuration networks.
+    """
 
     def __init__(
         self,
@@ -112,20 +120,20 @@ class NetworkPlanner:
         return settings
 
     def _config_network(self, name: str) -> NetworkState:
-        found = self._networks.named(name)
-        if found is None or not found.settings.config_only or found.status is not NetworkStatus.READY:
+        network = self._networks.named(name)
+        if network is None or not network.settings.config_only or network.status is not NetworkStatus.READY:
             raise Rejected(Reason.NOT_FOUND, f'configuration network "{name}" does not exist')
-        return found
+        return network
 
     def _pools(
         self, body: CreateNetworkBody, driver: NetworkDriver, *, enable_ipv4: bool, enable_ipv6: bool
     ) -> tuple[Pool, ...]:
         ipam = body.ipam or IPAMBody()
-        asked = subnets.asked_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+        requested = subnets.asked_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
         if body.config_only:
-            return asked
+            return requested
         if body.ipam_driver != DEFAULT_IPAM:  # A plugin is asked later, by the reactor.
-            pools = _NULL_POOLS if body.ipam_driver == NULL_IPAM else asked
+            pools = _NULL_POOLS if body.ipam_driver == NULL_IPAM else requested
             return tuple(pool for pool in pools if (enable_ipv6 if ":" in pool.subnet else enable_ipv4))
         configured = self._daemon.default_address_pools
         space = subnets.AddressSpace(
@@ -134,14 +142,14 @@ class NetworkPlanner:
             pools=tuple(AddressPool(base=pool.base, size=pool.size) for pool in configured),
             host_id=self._host_id,
         )
-        named = {pool.gateway for pool in asked}
+        requested_gateways = {pool.gateway for pool in requested}
 
         def has_gateway(six: bool) -> bool:
             needed = needs_gateway(body.options or {}, 6 if six else 4, internal=body.internal)
             return needed and driver.has_gateway(six=six)
 
         return tuple(
-            pool if pool.gateway in named or has_gateway(":" in pool.subnet) else replace(pool, gateway="")
+            pool if pool.gateway in requested_gateways or has_gateway(":" in pool.subnet) else replace(pool, gateway="")
             for pool in subnets.choose_pools(ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6, space=space)
         )
 

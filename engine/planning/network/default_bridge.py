@@ -34,14 +34,25 @@ def settings(
     taken: Sequence[str],
     *,
     host_id: str = "",
-    before: Sequence[Pool] = (),
-    given: Sequence[str] = (),
+    previous_pools: Sequence[Pool] = (),
+    bridge_addresses: Sequence[str] = (),
 ) -> NetworkSettings:
-    """taken: subnets of other networks. before: the network's previous pools. given: the addresses that the bridge has
-    in the kernel. Raises ConfigError, and Rejected if no pool is free."""
-    pools = [_pool(config, 4, taken, host_id, before, given)]
+    """Return the settings of the default network.
+
+    Args:
+        config: The engine's configuration.
+        taken: The subnets of other networks.
+        host_id: Determines the host's own IPv6 pool.
+        previous_pools: The network's pools at the last start.
+        bridge_addresses: The addresses that the bridge has in the kernel.
+
+    Raises:
+        ConfigError: The options contradict each other.
+        Rejected: No subnet is free.
+    """
+    pools = [_pool(config, 4, taken, host_id, previous_pools, bridge_addresses)]
     if config.ipv6:
-        pools.append(_pool(config, 6, taken, host_id, before, given))
+        pools.append(_pool(config, 6, taken, host_id, previous_pools, bridge_addresses))
     return NetworkSettings(
         name=DEFAULT_NETWORK,
         driver="bridge",
@@ -49,8 +60,8 @@ def settings(
         enable_ipv6=config.ipv6,
         options={
             "com.docker.network.bridge.default_bridge": "true",
-            "com.docker.network.bridge.enable_icc": _word(config.icc),
-            "com.docker.network.bridge.enable_ip_masquerade": _word(config.ip_masq),
+            "com.docker.network.bridge.enable_icc": _go_bool(config.icc),
+            "com.docker.network.bridge.enable_ip_masquerade": _go_bool(config.ip_masq),
             HOST_BINDING: config.ip,
             BRIDGE_NAME: config.bridge or config.default_bridge_name,
             "com.docker.network.driver.mtu": str(config.mtu),
@@ -59,83 +70,95 @@ def settings(
 
 
 def _pool(
-    config: DaemonConfig, version: int, taken: Sequence[str], host_id: str, before: Sequence[Pool], given: Sequence[str]
+    config: DaemonConfig,
+    version: int,
+    taken: Sequence[str],
+    host_id: str,
+    previous_pools: Sequence[Pool],
+    bridge_addresses: Sequence[str],
 ) -> Pool:
-    own, fixed = (config.bip, config.fixed_cidr) if version == 4 else (config.bip6, config.fixed_cidr_v6)
+    bip, fixed = (config.bip, config.fixed_cidr) if version == 4 else (config.bip6, config.fixed_cidr_v6)
     ip_range = str(ipaddress.ip_network(fixed, strict=False)) if fixed else ""
-    address = _own_address(config, version, own, ip_range, before, given)
+    address = _bridge_address(config, version, bip, ip_range, previous_pools, bridge_addresses)
     if address is not None and ip_range and not _contains(address.network, ip_range):
         option = f"{_option(version)}={fixed}"
-        words = f"{option} is outside any subnet implied by addresses on the user-managed default bridge"
+        message = f"{option} is outside any subnet implied by addresses on the user-managed default bridge"
         if version == 6:
-            raise ConfigError(words)
+            raise ConfigError(message)
         # Accepted for IPv4, because older versions of dockerd allowed it.
-        logger.warning("%s: addresses come from the whole subnet %s", words, address.network)
+        logger.warning("%s: addresses come from the whole subnet %s", message, address.network)
         ip_range = ""
     subnet = str(address.network) if address is not None else ip_range
     if not subnet:
         subnet = choose_subnet(taken, _pools(config, version, host_id))
     gateway = str(address.ip) if address is not None else ""
-    return make_pool(subnet, gateway=gateway, ip_range=ip_range, auxiliary=_leads_to(config, version, subnet, gateway))
+    return make_pool(
+        subnet, gateway=gateway, ip_range=ip_range, auxiliary=_default_gateway(config, version, subnet, gateway)
+    )
 
 
-def _leads_to(config: DaemonConfig, version: int, subnet: str, gateway: str) -> dict[str, str]:
+def _default_gateway(config: DaemonConfig, version: int, subnet: str, gateway: str) -> dict[str, str]:
     """Reserve the address of `--default-gateway` as an auxiliary address of the pool."""
-    wanted = config.default_gateway if version == 4 else config.default_gateway_v6
-    if not wanted:
+    requested = config.default_gateway if version == 4 else config.default_gateway_v6
+    if not requested:
         return {}
-    address, name = ipaddress.ip_address(wanted), DEFAULT_GATEWAYS[version]
+    address, name = ipaddress.ip_address(requested), DEFAULT_GATEWAYS[version]
     if address not in ipaddress.ip_network(subnet):
-        raise ConfigError(f"auxiliary address: ({name}:{wanted}) must belong to the master pool: {subnet}")
+        raise ConfigError(f"auxiliary address: ({name}:{requested}) must belong to the master pool: {subnet}")
     if gateway and address == ipaddress.ip_address(gateway):
-        raise ConfigError(f"failed to allocate secondary ip address ({name}:{wanted}): Address already in use")
+        raise ConfigError(f"failed to allocate secondary ip address ({name}:{requested}): Address already in use")
     return {name: str(address)}
 
 
-def _own_address(
-    config: DaemonConfig, version: int, own: str, fixed: str, before: Sequence[Pool], given: Sequence[str]
+def _bridge_address(
+    config: DaemonConfig,
+    version: int,
+    bip: str,
+    fixed: str,
+    previous_pools: Sequence[Pool],
+    bridge_addresses: Sequence[str],
 ) -> Interface | None:
-    """Return the bridge's address: the configured one, else an existing one that fits the configuration, else None for
-    a new one."""
-    if own:
-        interface = ipaddress.ip_interface(own)
+    """Return the bridge's configured address, or else an existing one that fits, or else None for a new one."""
+    if bip:
+        interface = ipaddress.ip_interface(bip)
         if fixed and not _contains(interface.network, fixed):
-            raise ConfigError(f"invalid {_option(version)}: {fixed} is outside the default bridge's subnet {own}")
+            raise ConfigError(f"invalid {_option(version)}: {fixed} is outside the default bridge's subnet {bip}")
         return interface
-    written = [f"{pool.gateway}/{pool.subnet.partition('/')[2]}" for pool in before if pool.gateway]
-    had, there = (
-        [each for each in map(ipaddress.ip_interface, texts) if each.version == version and _counts(each, fixed)]
-        for texts in (written, given)
+    previous_cidrs = [f"{pool.gateway}/{pool.subnet.partition('/')[2]}" for pool in previous_pools if pool.gateway]
+    previous, current = (
+        [
+            candidate
+            for candidate in map(ipaddress.ip_interface, texts)
+            if candidate.version == version and _is_usable(candidate, fixed)
+        ]
+        for texts in (previous_cidrs, bridge_addresses)
     )
     # If the bridge has several addresses, the network's previous one stays. If it has none, the previous one is
     # restored.
-    addresses = [each for each in had if each in there] + there
+    addresses = [candidate for candidate in previous if candidate in current] + current
     if not addresses and not config.bridge:
-        addresses = had
+        addresses = previous
     if not addresses:
         return None
     chosen = _closest(addresses, fixed) if fixed else addresses[0]
     return chosen if config.bridge or not fixed else _resized(chosen, fixed)
 
 
-def _counts(address: Interface, fixed: str) -> bool:
-    """Whether an existing address counts. The link-local address that the kernel assigns counts only if the containers'
-    range is link-local too."""
+def _is_usable(address: Interface, fixed: str) -> bool:
+    """Return False for the kernel's link-local address, unless the containers' range is link-local too."""
     return address.ip not in _LINK_LOCAL or (bool(fixed) and ipaddress.ip_network(fixed).network_address in _LINK_LOCAL)
 
 
 def _closest(addresses: Sequence[Interface], fixed: str) -> Interface:
-    """Return the first address whose subnet contains the containers' range, else the first within that range, else the
-    first."""
+    """Return the first address whose subnet contains the containers' range, or that lies in it, or else the first."""
     inner = ipaddress.ip_network(fixed)
-    around = (each for each in addresses if inner.network_address in each.network)
-    within = (each for each in addresses if each.ip in inner)
+    around = (candidate for candidate in addresses if inner.network_address in candidate.network)
+    within = (candidate for candidate in addresses if candidate.ip in inner)
     return next(around, None) or next(within, None) or addresses[0]
 
 
 def _resized(address: Interface, fixed: str) -> Interface | None:
-    """Adapt the engine's own bridge to a changed range: a larger range needs a larger subnet. Returns None if the range
-    is elsewhere, so that a new address is chosen."""
+    """Widen the subnet of the engine's own bridge for a larger range. Return None if the range is elsewhere."""
     inner = ipaddress.ip_network(fixed)
     if inner.network_address not in address.network:
         return None
@@ -157,5 +180,5 @@ def _pools(config: DaemonConfig, version: int, host_id: str) -> list[AddressPool
     return fitting or ([unique_local_pool(host_id)] if version == 6 else [])
 
 
-def _word(flag: bool) -> str:
+def _go_bool(flag: bool) -> str:
     return "true" if flag else "false"

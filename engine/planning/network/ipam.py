@@ -1,8 +1,7 @@
-"""Turns a request's IPAM settings into the pools of a network, and checks requests for addresses on an existing
-network.
+"""Turns a request's IPAM settings into the pools of a network, and checks requests for addresses. Pure.
 
-Pure: AddressSpace contains what is taken. Error messages are moby's. Source: moby api/types/network (ValidateIPAM),
-daemon/network.go, libnetwork/ipams/defaultipam.
+The error messages are moby's. Source: moby api/types/network (`ValidateIPAM`), daemon/network.go,
+libnetwork/ipams/defaultipam.
 """
 
 from __future__ import annotations
@@ -43,9 +42,14 @@ INTERFACE_NAME = regexp.compile(r"[^\s/:%*\"\\\x00-\x1f]{1,15}")
 
 
 class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
-    """What the choice of a subnet depends on. networks: subnets of all networks. host_routes: destinations of the
-    host's routes. pools: the configured ones (`base`, `size`), IPv4 and IPv6. host_id: determines the host's own IPv6
-    pool."""
+    """What the choice of a subnet depends on.
+
+    Attributes:
+        networks: The subnets of all networks.
+        host_routes: The destinations of the host's routes.
+        pools: The configured pools, for IPv4 and IPv6.
+        host_id: Determines the host's own IPv6 pool.
+    """
 
     networks: tuple[str, ...]
     host_routes: tuple[str, ...]
@@ -58,7 +62,7 @@ class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_drivers(body: CreateNetworkBody, available: Available) -> None:
-    """Raises Rejected for network drivers and IPAM drivers that do not exist, or not together."""
+    """Raise Rejected for a network driver or IPAM driver that does not exist, or that does not work with the other."""
     driver, drivers = body.driver or BRIDGE.name, available.drivers
     if driver in drivers and not drivers[driver].has_interfaces:
         raise Rejected(Reason.FORBIDDEN, f'only one instance of "{driver}" network is allowed')
@@ -76,8 +80,7 @@ def check_drivers(body: CreateNetworkBody, available: Available) -> None:
 
 
 def check_parent(body: CreateNetworkBody, networks: Iterable[tuple[NetworkID, NetworkSettings]]) -> None:
-    """An interface of the host can be the parent of at most one network of each driver. Raises Rejected in moby's
-    words."""
+    """Raise Rejected if the parent interface already has a network of this driver."""
     parent = (body.options or {}).get("parent", "")
     for network_id, settings in networks:
         is_same = body.driver == settings.driver and settings.options.get("parent") == parent
@@ -87,20 +90,22 @@ def check_parent(body: CreateNetworkBody, networks: Iterable[tuple[NetworkID, Ne
 
 
 def families(body: CreateNetworkBody, options: dict[str, str]) -> tuple[bool, bool]:
-    """Return (IPv4, IPv6) from the body, else from the driver options, else only IPv4. Removes from `options` what the
-    body sets."""
-    found = []
-    for said, option, default in ((body.enable_ipv4, ENABLE_IPV4, True), (body.enable_ipv6, ENABLE_IPV6, False)):
-        if said is not None:
+    """Return whether IPv4 and IPv6 are enabled: by the body, or else by the driver options, or else only IPv4.
+
+    What the body sets is removed from `options`.
+    """
+    enabled = []
+    for value, option, default in ((body.enable_ipv4, ENABLE_IPV4, True), (body.enable_ipv6, ENABLE_IPV6, False)):
+        if value is not None:
             options.pop(option, None)
-            found.append(said)
+            enabled.append(value)
         elif option in options:
-            found.append(_boolean(option, options[option]))
+            enabled.append(_boolean(option, options[option]))
         else:
-            found.append(default)
-    if not any(found):
+            enabled.append(default)
+    if not any(enabled):
         raise Rejected(Reason.INVALID, "IPv4 or IPv6 must be enabled")
-    return found[0], found[1]
+    return enabled[0], enabled[1]
 
 
 def _boolean(option: str, text: str) -> bool:
@@ -119,8 +124,7 @@ def check_default_gateways(driver: str, pools: Sequence[Pool], *, internal: bool
 
 
 def check_bridge(settings: NetworkSettings, networks: Iterable[tuple[NetworkID, NetworkSettings]]) -> None:
-    """A bridge belongs to one network, and a network has one subnet per address family. Raises Rejected(FORBIDDEN) in
-    moby's words."""
+    """Raise Rejected unless the bridge belongs to this network alone, and has at most one subnet of each family."""
     if settings.driver != BRIDGE.name or settings.config_only:
         return
     if len(settings.pools) > len({":" in pool.subnet for pool in settings.pools}):
@@ -139,22 +143,22 @@ def check_bridge(settings: NetworkSettings, networks: Iterable[tuple[NetworkID, 
 
 def choose_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool, space: AddressSpace) -> tuple[Pool, ...]:
     """Return the pools of a network, IPv4 first. Raises Rejected: INVALID, FORBIDDEN (overlap)."""
-    asked = tuple(ipam.config or ())
-    validate(asked, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+    configs = tuple(ipam.config or ())
+    validate(configs, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
     pools: list[Pool] = []
-    for six, enabled in ((False, enable_ipv4), (True, enable_ipv6)):
+    for is_ipv6, enabled in ((False, enable_ipv4), (True, enable_ipv6)):
         if not enabled:
             continue
-        mine = [config for config in asked if (":" in config.subnet) == six]
-        for config in mine or [IPAMConfigBody()]:
-            pools.append(_pool(config, six=six, space=space, others=pools))
+        of_family = [config for config in configs if (":" in config.subnet) == is_ipv6]
+        for config in of_family or [IPAMConfigBody()]:
+            pools.append(_pool(config, six=is_ipv6, space=space, others=pools))
     return tuple(pools)
 
 
 def asked_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool) -> tuple[Pool, ...]:
     """Return the pools of a configuration network: as requested, without choosing subnets. Raises Rejected(INVALID)."""
-    asked = tuple(ipam.config or ())
-    validate(asked, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+    configs = tuple(ipam.config or ())
+    validate(configs, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
     return tuple(
         Pool(
             subnet=config.subnet,
@@ -162,18 +166,18 @@ def asked_pools(ipam: IPAMBody, *, enable_ipv4: bool, enable_ipv6: bool) -> tupl
             ip_range=config.ip_range,
             auxiliary=dict(config.auxiliary or {}),
         )
-        for config in asked
+        for config in configs
     )
 
 
-def validate(asked: Sequence[IPAMConfigBody], *, enable_ipv4: bool, enable_ipv6: bool) -> None:
+def validate(configs: Sequence[IPAMConfigBody], *, enable_ipv4: bool, enable_ipv6: bool) -> None:
     """Raise one Rejected with all errors, as `docker network create` shows them."""
-    if len(asked) > POOLS_MAX:
+    if len(configs) > POOLS_MAX:
         raise Rejected(Reason.INVALID, f"a network can have at most {POOLS_MAX} subnets")
-    if sum(len(config.auxiliary or ()) for config in asked) > AUXILIARY_ADDRESSES_MAX:
+    if sum(len(config.auxiliary or ()) for config in configs) > AUXILIARY_ADDRESSES_MAX:
         raise Rejected(Reason.INVALID, f"a network can have at most {AUXILIARY_ADDRESSES_MAX} auxiliary addresses")
     errors: list[str] = []
-    for config in asked:
+    for config in configs:
         if not config.subnet:
             errors.append("invalid subnet : invalid CIDR block notation")
             continue
@@ -182,7 +186,7 @@ def validate(asked: Sequence[IPAMConfigBody], *, enable_ipv4: bool, enable_ipv6:
         errors += ipam_errors(
             config.subnet, gateway=config.gateway, ip_range=config.ip_range, auxiliary=config.auxiliary
         )
-    if not errors and not enable_ipv4 and any(config.subnet and ":" not in config.subnet for config in asked):
+    if not errors and not enable_ipv4 and any(config.subnet and ":" not in config.subnet for config in configs):
         errors.append("IPv4 configuration is given and IPv4 is not enabled")
     if errors:
         raise Rejected(Reason.INVALID, "invalid network config:\n" + "\n".join(errors))
@@ -204,35 +208,40 @@ def _pool(config: IPAMConfigBody, *, six: bool, space: AddressSpace, others: Seq
     )
 
 
-def check_connect(network: NetworkState, wanted: EndpointConfig) -> None:
+def check_connect(network: NetworkState, config: EndpointConfig) -> None:
     """Check the settings for a container's connection to a network (NET-05). Raises Rejected(INVALID)."""
-    check_endpoint(network, wanted)
+    check_endpoint(network, config)
     if network.settings.driver == HOST.name:
-        words = "cannot connect container to host network - container must be created in host network mode"
-        raise Rejected(Reason.INVALID, words)
+        message = "cannot connect container to host network - container must be created in host network mode"
+        raise Rejected(Reason.INVALID, message)
 
 
-def check_endpoint(network: NetworkState | None, wanted: EndpointConfig) -> None:
-    """Check the settings of an endpoint, for create and connect. Go clients parse them in every list of containers, so
-    one malformed address would break `docker ps`. network: None if it does not exist yet. Raises Rejected(INVALID)."""
-    for link in wanted.links or ():
+def check_endpoint(network: NetworkState | None, config: EndpointConfig) -> None:
+    """Check the settings of an endpoint, for create and connect. `network` is None if it does not exist yet.
+
+    Go clients parse these settings in every list of containers, so one malformed address would break `docker ps`.
+
+    Raises:
+        Rejected: INVALID, with all errors.
+    """
+    for link in config.links or ():
         parse_link(link)
-    endpoint_options.check(wanted.driver_opts)
-    if wanted.mac_address:
-        parse_mac_address(wanted.mac_address)
-    errors = list(_address_errors(network, wanted.ipam_config or EndpointIPAMConfig()))
-    if network is not None and network.predefined and wanted.aliases:
+    endpoint_options.check(config.driver_opts)
+    if config.mac_address:
+        parse_mac_address(config.mac_address)
+    errors = list(_address_errors(network, config.ipam_config or EndpointIPAMConfig()))
+    if network is not None and network.predefined and config.aliases:
         errors.append("network-scoped aliases are only supported for user-defined networks")
     if errors:
         raise Rejected(Reason.INVALID, "invalid endpoint settings:\n" + "\n".join(errors))
 
 
-def _address_errors(network: NetworkState | None, wanted: EndpointIPAMConfig) -> Iterator[str]:
+def _address_errors(network: NetworkState | None, config: EndpointIPAMConfig) -> Iterator[str]:
     """Static addresses are allowed only on a user's network with a subnet that contains them (NET-11)."""
-    for text in wanted.link_local_ips or ():
+    for text in config.link_local_ips or ():
         if not parse_address(text).is_link_local or "%" in text:
             yield f"invalid link local IP address: {text}"
-    for text, version in ((wanted.ipv4_address, 4), (wanted.ipv6_address, 6)):
+    for text, version in ((config.ipv4_address, 4), (config.ipv6_address, 6)):
         if not text:
             continue
         address = parse_address(text)

@@ -51,7 +51,9 @@ async def ensure_default_networks(context: EngineContext, *, host_routes: Sequen
     taken = [*(pool.subnet for state in others for pool in state.settings.pools), *host_routes]
     before = existing.settings.pools if existing is not None else ()
     given = await _given_addresses(context)
-    settings = default_bridge.settings(config, taken, host_id=context.engine_id, before=before, given=given)
+    settings = default_bridge.settings(
+        config, taken, host_id=context.engine_id, previous_pools=before, bridge_addresses=given
+    )
     if existing is None:
         ids[DEFAULT_NETWORK] = await _create(context, settings)
     else:

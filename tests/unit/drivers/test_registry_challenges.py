@@ -10,9 +10,9 @@ import httpx
 import pytest
 
 from engine.aggregates.values.image.reference import parse
-from engine.drivers.registry.auth import CHALLENGES_LENGTH_MAX, challenges
+from engine.drivers.registry.challenges import CHALLENGES_LENGTH_MAX, challenges
 from engine.drivers.registry.policy import RegistryPolicy
-from engine.drivers.registry.session import Ask, Session
+from engine.drivers.registry.session import RegistryRequest, Session
 from engine.errors import DriverError
 from tests.support.plugins.servers import Stub
 
@@ -22,9 +22,11 @@ async def test_a_password_for_one_repository_does_not_lock_the_others() -> None:
     listener = socket.create_server(("127.0.0.1", 0))
     address = f"127.0.0.1:{listener.getsockname()[1]}"
 
-    def ask(name: str) -> Ask:
+    def ask(name: str) -> RegistryRequest:
         path = f"http://{address}/{name}"
-        return Ask(reference=parse(f"{address}/{name}"), path=path, operation="push", credentials=None, method="POST")
+        return RegistryRequest(
+            reference=parse(f"{address}/{name}"), path=path, operation="push", credentials=None, method="POST"
+        )
 
     with stub.serving(listener):
         async with contextlib.aclosing(Session(RegistryPolicy())) as session, contextlib.AsyncExitStack() as stack:

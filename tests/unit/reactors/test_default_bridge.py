@@ -14,7 +14,7 @@ def pools(*there: str, bridge: str = "", **options: str) -> list[tuple[str, str,
     """Return (subnet, range, gateway) of both families. there: existing addresses of the bridge, in addition to the
     kernel's."""
     config = DaemonConfig(ipv6=True, bridge=bridge, **options)  # type: ignore[arg-type]
-    made = settings(config, (), host_id="host", given=(KERNEL_GIVEN, *there))
+    made = settings(config, (), host_id="host", bridge_addresses=(KERNEL_GIVEN, *there))
     return [(pool.subnet, pool.ip_range, pool.gateway) for pool in made.pools]
 
 

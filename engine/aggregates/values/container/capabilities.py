@@ -27,17 +27,24 @@ DEFAULT = tuple(
 
 
 def normalize(names: Iterable[str], option: str) -> tuple[str, ...]:
-    """`net_admin`, `CAP_NET_ADMIN` -> `CAP_NET_ADMIN`; ALL is unchanged. option: `CapAdd` or `CapDrop`, for the error.
-    Raises Rejected(INVALID)."""
-    known = set(ALL)
-    found: list[str] = []
+    """Convert `net_admin` to `CAP_NET_ADMIN`. `ALL` stays as it is.
+
+    Args:
+        names: As the user wrote them.
+        option: `CapAdd` or `CapDrop`, for the error message.
+
+    Raises:
+        Rejected: INVALID for an unknown capability.
+    """
+    valid_names = set(ALL)
+    normalized: list[str] = []
     for name in names:
         upper = name.upper()
         if upper == "ALL":
-            found.append(upper)
+            normalized.append(upper)
             continue
-        full = upper if upper.startswith("CAP_") else f"CAP_{upper}"
-        if full not in known:
-            raise Rejected(Reason.INVALID, f'invalid {option}: unknown capability: "{full}"')
-        found.append(full)
-    return tuple(found)
+        full_name = upper if upper.startswith("CAP_") else f"CAP_{upper}"
+        if full_name not in valid_names:
+            raise Rejected(Reason.INVALID, f'invalid {option}: unknown capability: "{full_name}"')
+        normalized.append(full_name)
+    return tuple(normalized)

@@ -11,7 +11,7 @@ PATH_MAX = 4096
 
 
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """directory: the value of --checkpoint-dir; "" for the container's own."""
+    """The name of a checkpoint, and the value of `--checkpoint-dir`, which is "" for the container's own directory."""
 
     name: str
     directory: str = ""
@@ -21,7 +21,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def checked(name: str, directory: str = "") -> Checkpoint:
-    """Raises Rejected(INVALID). Source: moby daemon/checkpoint.go."""
+    """Return a checkpoint with a valid name and directory, or raise Rejected(INVALID). Source: moby checkpoint.go."""
     if not RESTRICTED_NAME.fullmatch(name) or name.endswith("."):
         raise Rejected(Reason.INVALID, f'invalid checkpoint ID "{name}", only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed')
     if directory and (not directory.startswith("/") or "\0" in directory or len(directory) > PATH_MAX):

@@ -36,8 +36,7 @@ class HealthConfig(Value, frozen=True, kw_only=True):
 
 
 class ContainerConfig(Value, frozen=True, kw_only=True):
-    """The settings of the container's process, which do not depend on the host. Source: Engine API
-    `ContainerConfig`."""
+    """The settings of the container's process that do not depend on the host (Engine API `ContainerConfig`)."""
 
     hostname: str = ""
     domainname: str = ""
@@ -67,21 +66,26 @@ class ContainerConfig(Value, frozen=True, kw_only=True):
 
 
 class PortBinding(Value, frozen=True, kw_only=True):
-    """The host's side of a published port. `host_port`: "" for an ephemeral port, or a range `8000-8010`."""
+    """The host's side of a published port. `host_port` is a number, a range (`8000-8010`), or "" for any free port."""
 
     host_ip: str = ""
     host_port: str = ""
 
 
 class RestartPolicy(Value, frozen=True, kw_only=True):
-    """name: "" or no, always, unless-stopped, on-failure. maximum_retry_count: for on-failure; 0 means unlimited."""
+    """When a container is started again.
+
+    Attributes:
+        name: `no` (or ""), `always`, `unless-stopped` or `on-failure`.
+        maximum_retry_count: For `on-failure`; 0 means no limit.
+    """
 
     name: str = ""
     maximum_retry_count: int = 0
 
 
 class LogConfig(Value, frozen=True, kw_only=True):
-    """type "" means the daemon's default driver."""
+    """A log driver and its options. An empty `type` means the daemon's default."""
 
     type: str = ""
     config: Mapping[str, str] | None = None
@@ -148,7 +152,7 @@ class TmpfsOptions(Value, frozen=True, kw_only=True):
 
 
 class Mount(Value, frozen=True, kw_only=True):
-    """One entry of HostConfig.Mounts (`--mount`). type: bind, volume, tmpfs, image, npipe, cluster."""
+    """One entry of `HostConfig.Mounts` (`--mount`). Its type is bind, volume, tmpfs, image, npipe or cluster."""
 
     target: str = ""
     source: str = ""

@@ -27,9 +27,10 @@ def numbers(text: str) -> frozenset[int]:
     return frozenset(number for number in range(mask.bit_length()) if mask >> number & 1)
 
 
-def ranges(wanted: Collection[int]) -> str:
+def ranges(cpus: Collection[int]) -> str:
+    """Format numbers as such a list."""
     spans: list[list[int]] = []
-    for number in sorted(wanted):
+    for number in sorted(cpus):
         if spans and number == spans[-1][1] + 1:
             spans[-1][1] = number
         else:

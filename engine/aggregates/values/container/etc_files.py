@@ -38,7 +38,13 @@ ff02::2\tip6-allrouters
 
 
 class ResolvConf(msgspec.Struct, frozen=True, kw_only=True):
-    """A parsed resolv.conf. overrides: the parts that the user's flags replaced. other: lines with unknown keywords."""
+    """A parsed resolv.conf.
+
+    Attributes:
+        other: Lines with unknown keywords.
+        invalid: Nameservers that are no addresses.
+        overrides: The parts that the user's flags have replaced.
+    """
 
     path: str
     nameservers: tuple[str, ...] = ()
@@ -51,7 +57,7 @@ class ResolvConf(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RenderedResolvConf(msgspec.Struct, frozen=True, kw_only=True):
-    """upstreams: the nameservers that the embedded resolver forwards to; empty on a network without that resolver."""
+    """A container's resolv.conf, and the nameservers to which the embedded resolver forwards, if it has one."""
 
     text: str
     upstreams: tuple[str, ...] = ()
@@ -60,30 +66,30 @@ class RenderedResolvConf(msgspec.Struct, frozen=True, kw_only=True):
 @lru_cache(maxsize=4)
 def parse_resolv_conf(text: str, path: str = HOST_RESOLV_CONF) -> ResolvConf:
     """Parse a resolv.conf: all nameservers, the last `search` or `domain`, and the options of all lines."""
-    found: dict[str, list[str]] = {"nameserver": [], "search": [], "options": [], "other": [], "invalid": []}
+    entries: dict[str, list[str]] = {"nameserver": [], "search": [], "options": [], "other": [], "invalid": []}
     for line in text.splitlines():
-        words = line.split()
-        if not words or line[0] in "#;":
+        fields = line.split()
+        if not fields or line[0] in "#;":
             continue
-        match words[0]:
-            case "nameserver" if len(words) > 1:
-                found["nameserver" if _is_address(words[1]) else "invalid"].append(words[1])
-            case "search" | "domain" if len(words) > 1:
-                found["search"] = words[1:]
-            case "options" if len(words) > 1:
-                found["options"] += words[1:]
+        match fields[0]:
+            case "nameserver" if len(fields) > 1:
+                entries["nameserver" if _is_address(fields[1]) else "invalid"].append(fields[1])
+            case "search" | "domain" if len(fields) > 1:
+                entries["search"] = fields[1:]
+            case "options" if len(fields) > 1:
+                entries["options"] += fields[1:]
             case "nameserver" | "search" | "domain" | "options":
                 pass
             case _:
-                found["other"].append(line)
+                entries["other"].append(line)
     return ResolvConf(
         path=path,
-        nameservers=tuple(found["nameserver"]),
-        search=tuple(found["search"]),
-        options=tuple(found["options"]),
-        other=tuple(found["other"]),
-        invalid=tuple(found["invalid"]),
-        ndots_from="host" if _has_option(found["options"], "ndots") else "",
+        nameservers=tuple(entries["nameserver"]),
+        search=tuple(entries["search"]),
+        options=tuple(entries["options"]),
+        other=tuple(entries["other"]),
+        invalid=tuple(entries["invalid"]),
+        ndots_from="host" if _has_option(entries["options"], "ndots") else "",
     )
 
 
@@ -91,47 +97,49 @@ def override(
     conf: ResolvConf, *, dns: Sequence[str] = (), search: Sequence[str] = (), options: Sequence[str] = ()
 ) -> ResolvConf:
     """Apply `--dns`, `--dns-search` (a single `.` clears the list) and `--dns-opt`."""
-    marks = list(conf.overrides)
+    overrides = list(conf.overrides)
     if dns:
         conf = msgspec.structs.replace(conf, nameservers=tuple(dns))
-        marks.append("nameservers")
+        overrides.append("nameservers")
     if search:
-        conf = msgspec.structs.replace(conf, search=tuple(each for each in search if each != "."))
-        marks.append("search")
+        conf = msgspec.structs.replace(conf, search=tuple(domain for domain in search if domain != "."))
+        overrides.append("search")
     if options:
         ndots_from = "override" if _has_option(options, "ndots") else ""
         conf = msgspec.structs.replace(conf, options=tuple(options), ndots_from=ndots_from)
-        marks.append("options")
-    return msgspec.structs.replace(conf, overrides=tuple(marks))
+        overrides.append("options")
+    return msgspec.structs.replace(conf, overrides=tuple(overrides))
 
 
 def for_default_bridge(conf: ResolvConf, *, ipv6: bool) -> RenderedResolvConf:
-    """For containers without the embedded resolver. Removes the host's loopback nameservers, which a container cannot
-    reach, and IPv6 ones if the container has no IPv6. Uses public nameservers if none is left."""
+    """Return the file for a container without the embedded resolver.
+
+    The host's loopback nameservers are removed, because a container cannot reach them, and IPv6 ones if the container
+    has no IPv6. Public nameservers are used if none is left.
+    """
     warnings = []
     if "nameservers" not in conf.overrides:
-        kept = tuple(each for each in conf.nameservers if _is_reachable(each, ipv6=ipv6))
-        if not kept:
-            kept = _FALLBACK_IPV4 + (_FALLBACK_IPV6 if ipv6 else ())
+        nameservers = tuple(server for server in conf.nameservers if _is_reachable(server, ipv6=ipv6))
+        if not nameservers:
+            nameservers = _FALLBACK_IPV4 + (_FALLBACK_IPV6 if ipv6 else ())
             warnings.append("Used default nameservers.")
-        conf = msgspec.structs.replace(conf, nameservers=kept)
+        conf = msgspec.structs.replace(conf, nameservers=nameservers)
     return RenderedResolvConf(text=_render(conf, "legacy", warnings, ()))
 
 
 def for_embedded_resolver(conf: ResolvConf) -> RenderedResolvConf:
-    """For containers with the embedded resolver: it is the only nameserver, and the original ones become its
-    upstreams."""
+    """Return the file that names only the embedded resolver. The original nameservers become its upstreams."""
     from_user = "nameservers" in conf.overrides
-    upstreams = tuple(each for each in conf.nameservers if not (from_user and each == RESOLVER_ADDRESS))
-    options = [each for each in conf.options if not _is_invalid_ndots(each)]
+    upstreams = tuple(server for server in conf.nameservers if not (from_user and server == RESOLVER_ADDRESS))
+    options = [option for option in conf.options if not _is_invalid_ndots(option)]
     ndots_from = conf.ndots_from
     if not _has_option(options, "ndots"):
         options += RESOLVER_OPTIONS
         ndots_from = "internal"
     conf = msgspec.structs.replace(conf, nameservers=(RESOLVER_ADDRESS,), options=tuple(options), ndots_from=ndots_from)
     warnings = [] if upstreams else ["NO EXTERNAL NAMESERVERS DEFINED"]
-    shown = tuple(each if from_user else f"host({each})" for each in upstreams)
-    return RenderedResolvConf(text=_render(conf, "internal resolver", warnings, shown), upstreams=upstreams)
+    external = tuple(server if from_user else f"host({server})" for server in upstreams)
+    return RenderedResolvConf(text=_render(conf, "internal resolver", warnings, external), upstreams=upstreams)
 
 
 def for_host(conf: ResolvConf) -> RenderedResolvConf:
@@ -141,7 +149,7 @@ def for_host(conf: ResolvConf) -> RenderedResolvConf:
 
 def _render(conf: ResolvConf, transform: str, warnings: Sequence[str], external: Sequence[str]) -> str:
     lines = [_HEADER]
-    lines += [f"nameserver {each}" for each in conf.nameservers]
+    lines += [f"nameserver {server}" for server in conf.nameservers]
     if conf.search:
         lines.append("search " + " ".join(conf.search))
     if conf.options:
@@ -175,9 +183,20 @@ def hosts(
     linked: Sequence[tuple[str, str]] = (),
     ipv6: bool = True,
 ) -> str:
-    """/etc/hosts. addresses: the container's own, in the order of its interfaces. extra_hosts: `name:address` as in
-    HostConfig.ExtraHosts; `host-gateway` stands for each address of host_gateway. linked: addresses and names of linked
-    containers. ipv6: whether the container has IPv6. Raises Rejected(INVALID)."""
+    """Return the contents of /etc/hosts.
+
+    Args:
+        hostname: The container's.
+        domainname: The container's, or "".
+        addresses: The container's own, in the order of its interfaces.
+        extra_hosts: `name:address`, as in `HostConfig.ExtraHosts`.
+        host_gateway: The addresses that `host-gateway` stands for.
+        linked: The addresses and names of linked containers.
+        ipv6: Whether the container has IPv6.
+
+    Raises:
+        Rejected: INVALID for a malformed extra host.
+    """
     records = [record for entry in extra_hosts for record in parse_extra_host(entry, host_gateway)]
     full = f"{hostname}.{domainname}" if domainname else hostname
     first, dot, _ = full.partition(".")
@@ -197,36 +216,37 @@ def patched(text: str, old: str, new: str) -> str:
     """Remove the lines from a text that only `old` has, and add those that only `new` has."""
     before, after = set(old.splitlines()), new.splitlines()
     changed = before.symmetric_difference(after)
-    kept = [line for line in text.splitlines() if line not in changed]
-    return "".join(f"{line}\n" for line in (*kept, *(line for line in after if line not in before)))
+    unchanged = [line for line in text.splitlines() if line not in changed]
+    return "".join(f"{line}\n" for line in (*unchanged, *(line for line in after if line not in before)))
 
 
 def relinked(text: str, alias: str, records: Sequence[tuple[str, str]]) -> str:
-    """Replace the lines of a linked container in /etc/hosts by these records (address, names). Its lines are those with
-    at least two names, the first of which is its alias. All other lines stay."""
-    news = [f"{address}\t{names}" for address, names in records]
-    kept: list[str] = []
+    """Replace the lines of a linked container in /etc/hosts by these records of address and names.
+
+    Its lines are those with at least two names, the first of which is its alias. All other lines stay.
+    """
+    new_lines = [f"{address}\t{names}" for address, names in records]
+    lines: list[str] = []
     for line in text.splitlines():
-        words = line.split()
-        if len(words) > 2 and words[1] == alias:
-            kept += news
-            news = []
+        fields = line.split()
+        if len(fields) > 2 and fields[1] == alias:
+            lines += new_lines
+            new_lines = []
         else:
-            kept.append(line)
-    return "\n".join([*kept, *news]) + "\n"
+            lines.append(line)
+    return "\n".join([*lines, *new_lines]) + "\n"
 
 
 def parse_extra_host(entry: str, host_gateway: Sequence[str] = ()) -> list[tuple[str, str]]:
-    """Return (address, name) of `name:address`, `name=address` or `name:[v6]`; for host-gateway one per address
-    family."""
+    """Return address and name of `name:address`, `name=address` or `name:[v6]`; for `host-gateway`, one per family."""
     separator = "=" if "=" in entry and ":" not in entry.partition("=")[0] else ":"
-    name, found, address = entry.partition(separator)
-    if not found or not name:
+    name, has_separator, address = entry.partition(separator)
+    if not has_separator or not name:
         raise Rejected(Reason.INVALID, f'bad format for add-host: "{entry}"')
     if address == "host-gateway":
         if not host_gateway:
             raise Rejected(Reason.INVALID, "unable to derive the IP value for host-gateway")
-        return [(each, name) for each in host_gateway]
+        return [(gateway, name) for gateway in host_gateway]
     if _IPV4.fullmatch(address):  # lists of blocked hosts are long, and `ipaddress` takes ten times as long
         return [(address, name)]
     if address.startswith("[") and address.endswith("]"):
@@ -250,7 +270,7 @@ def _is_reachable(address: str, *, ipv6: bool) -> bool:
 
 
 def _has_option(options: Sequence[str], name: str) -> bool:
-    return any(each.partition(":")[0] == name for each in options)
+    return any(option.partition(":")[0] == name for option in options)
 
 
 def _is_invalid_ndots(option: str) -> bool:

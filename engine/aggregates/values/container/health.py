@@ -17,8 +17,12 @@ class HealthStatus(enum.Enum):
 
 
 class HealthResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One probe: times in ns, exit_code -1 for a timeout, output at most 4096 bytes. In the log, the output is empty
-    and `encrypted_output` has it."""
+    """The result of one probe. Times are in ns.
+
+    Attributes:
+        exit_code: -1 for a timeout.
+        output: At most 4096 bytes. In the log it is empty, and `encrypted_output` has it.
+    """
 
     started_at: int
     finished_at: int
@@ -34,7 +38,7 @@ class HealthResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True):
-    """`log`: the last five results that changed something. The health reactor keeps the other results."""
+    """A container's health. `log` has the last five results that changed something."""
 
     status: HealthStatus = HealthStatus.NONE
     failing_streak: int = 0

@@ -29,22 +29,22 @@ class IdMap(msgspec.Struct, frozen=True, kw_only=True):
 
 def outside(ranges: Iterable[IdRange], inside: int) -> int | None:
     """Return the host's id, or None if it is not mapped."""
-    for each in ranges:
-        if each.inside <= inside < each.inside + each.size:
-            return each.outside + inside - each.inside
+    for id_range in ranges:
+        if id_range.inside <= inside < id_range.inside + id_range.size:
+            return id_range.outside + inside - id_range.inside
     return None
 
 
 def joined(subordinate: Iterable[tuple[int, int]]) -> tuple[IdRange, ...]:
     """Map subordinate ranges (start, size) one after another, from the container's id 0. Source: moby idtools."""
-    found: list[IdRange] = []
-    following = 0
+    ranges: list[IdRange] = []
+    next_id = 0
     for start, size in subordinate:
-        found.append(IdRange(following, start, size))
-        following += size
-    return tuple(found)
+        ranges.append(IdRange(next_id, start, size))
+        next_id += size
+    return tuple(ranges)
 
 
 def table(ranges: Iterable[IdRange]) -> str:
     """Format for /proc/<pid>/uid_map."""
-    return "".join(f"{each.inside} {each.outside} {each.size}\n" for each in ranges)
+    return "".join(f"{id_range.inside} {id_range.outside} {id_range.size}\n" for id_range in ranges)

@@ -19,7 +19,7 @@ _LEFT_OUT = ("HOME", "PATH")
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A legacy link, stored with the linking container. name: the target's name when the link was created."""
+    """A legacy link, stored with the linking container. `name` is the target's name when the link was created."""
 
     container_id: ContainerID
     name: str
@@ -27,8 +27,11 @@ class Link(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def parse_link(text: str) -> tuple[str, str]:
-    """Return (container, alias) of `container:alias`, of `container`, or of inspect's form `/container:/web/alias`.
-    Raises Rejected(INVALID)."""
+    """Return container and alias of `container:alias`, `container`, or inspect's `/container:/web/alias`.
+
+    Raises:
+        Rejected: INVALID for any other text.
+    """
     parts = text.split(":")
     if not text:
         raise Rejected(Reason.INVALID, "empty string specified for links")
@@ -43,25 +46,31 @@ def parse_link(text: str) -> tuple[str, str]:
 
 
 def variables(link_name: str, address: str, env: Iterable[str], exposed: Iterable[str]) -> tuple[str, ...]:
-    """Return the variables that the linking container gets. link_name: `/web/db`. env, exposed (`80/tcp`): the linked
-    container's. The result contains the values of env, which may be secret."""
+    """Return the variables that the linking container gets. They contain values of `env`, which may be secret.
+
+    Args:
+        link_name: Such as `/web/db`.
+        address: Of the linked container.
+        env: Its environment.
+        exposed: Its ports, such as `80/tcp`.
+    """
     prefix = posixpath.basename(link_name).upper().replace("-", "_")
     ports = sorted((_port(spec) for spec in exposed), key=lambda port: (port[1] != "tcp", port[1], port[0]))
-    found = [f"{prefix}_PORT={ports[0][1]}://{address}:{ports[0][0]}"] if ports else []
+    result = [f"{prefix}_PORT={ports[0][1]}://{address}:{ports[0][0]}"] if ports else []
     for number, protocol in ports:
         name = f"{prefix}_PORT_{number}_{protocol.upper()}"
-        found.append(f"{name}={protocol}://{address}:{number}")
-        found += [f"{name}_ADDR={address}", f"{name}_PORT={number}", f"{name}_PROTO={protocol}"]
+        result.append(f"{name}={protocol}://{address}:{number}")
+        result += [f"{name}_ADDR={address}", f"{name}_PORT={number}", f"{name}_PROTO={protocol}"]
     for first, last, protocol in _ranges(ports):
         name = f"{prefix}_PORT_{first}_{protocol.upper()}"
-        found += [f"{name}_START={protocol}://{address}:{first}", f"{name}_PORT_START={first}"]
-        found += [f"{name}_END={protocol}://{address}:{last}", f"{name}_PORT_END={last}"]
-    found.append(f"{prefix}_NAME={link_name}")
+        result += [f"{name}_START={protocol}://{address}:{first}", f"{name}_PORT_START={first}"]
+        result += [f"{name}_END={protocol}://{address}:{last}", f"{name}_PORT_END={last}"]
+    result.append(f"{prefix}_NAME={link_name}")
     for variable in env:
         name, separator, value = variable.partition("=")
         if separator and name not in _LEFT_OUT:
-            found.append(f"{prefix}_ENV_{name}={value}")
-    return tuple(found)
+            result.append(f"{prefix}_ENV_{name}={value}")
+    return tuple(result)
 
 
 def _port(spec: str) -> tuple[int, str]:
@@ -77,4 +86,4 @@ def _ranges(ports: Sequence[tuple[int, str]]) -> list[tuple[int, int, str]]:
             ranges[-1] = (ranges[-1][0], number, protocol)
         else:
             ranges.append((number, number, protocol))
-    return [each for each in ranges if each[1] > each[0]]
+    return [span for span in ranges if span[1] > span[0]]

@@ -10,16 +10,22 @@ from engine.aggregates.values.ids import ChainID, ImageID
 
 
 class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One mount of a container, in the order of mounting.
+    """One mount of a container.
 
-    type: `bind`, `volume`, `tmpfs` or `image`. source: the path on the host (for a volume its mountpoint, for an image
-    the requested name; "" for tmpfs). image_id, layers: of an image, lowest layer first. lowers: the paths of these
-    layers, topmost first; set at the start, never stored.
-    name, driver: of the volume. propagation: `rprivate` by default. anonymous: `rm -v` removes the volume.
-    read_only_non_recursive: mounts below a read-only bind stay writable.
-    copy_up: fill the volume from the image when it is empty. subpath: below the volume's root; symlinks cannot leave
-    it.
-    options: of a tmpfs (`size=64m`, `mode=1777`). `mode` keeps relabel and consistency options for inspect.
+    Attributes:
+        type: `bind`, `volume`, `tmpfs` or `image`.
+        source: The path on the host. For a volume its mountpoint, for an image the requested name, for a tmpfs "".
+        name: Of the volume.
+        driver: Of the volume.
+        mode: The options for relabelling and consistency, for inspect.
+        propagation: Of a bind; `rprivate` by default.
+        anonymous: `rm -v` removes the volume.
+        copy_up: Copy the image's files into the volume if it is empty.
+        read_only_non_recursive: Mounts below a read-only bind stay writable.
+        subpath: Below the volume's root. Symbolic links cannot leave it.
+        options: Of a tmpfs (`size=64m`, `mode=1777`).
+        layers: Of an image, lowest first.
+        lowers: The paths of these layers, topmost first. Set at the start, and never stored.
     """
 
     type: str

@@ -44,9 +44,11 @@ def has_writable_cgroups(host: HostConfig) -> bool:
 
 
 def apparmor_profile(host: HostConfig) -> str:
-    """Return the AppArmor profile, for hosts that have AppArmor (SEC-04): the option's; by default none for privileged
-    containers, and Docker's own for others. It also applies to execs, including privileged ones. Source: moby
-    daemon/oci_linux.go, exec_linux.go."""
+    """Return the AppArmor profile of a container and its execs, including privileged execs.
+
+    Without an option, a privileged container has none, and the others have Docker's own. Source: moby
+    daemon/oci_linux.go, exec_linux.go.
+    """
     option = security_option(host, "apparmor")
     return option or (APPARMOR_UNCONFINED if host.privileged else APPARMOR_DEFAULT)
 
@@ -55,15 +57,15 @@ def masked_paths(host: HostConfig) -> tuple[str, ...]:
     """Return the paths that are hidden from the container."""
     if host.masked_paths is not None:
         return host.masked_paths
-    return () if _is_open(host) else MASKED_PATHS
+    return () if _has_unconfined_paths(host) else MASKED_PATHS
 
 
 def readonly_paths(host: HostConfig) -> tuple[str, ...]:
     """Return the paths that are read-only in the container."""
     if host.readonly_paths is not None:
         return host.readonly_paths
-    return () if _is_open(host) else READONLY_PATHS
+    return () if _has_unconfined_paths(host) else READONLY_PATHS
 
 
-def _is_open(host: HostConfig) -> bool:
+def _has_unconfined_paths(host: HostConfig) -> bool:
     return host.privileged or security_option(host, "systempaths") == "unconfined"

@@ -22,7 +22,7 @@ _OPTION = regexp.compile(r"(?:user|role|type|filetype):[\w.-]{1,255}|level:[\w.,
 
 
 class SecurityLabels(msgspec.Struct, frozen=True, kw_only=True):
-    """process: "" if its processes are not confined. mount: of its files."""
+    """The labels of a container's processes ("" if they are not confined) and of its files."""
 
     process: str
     mount: str
@@ -38,10 +38,19 @@ class SecurityLabels(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def labels_of(
-    host: HostConfig, usual: SecurityLabels, level: str, namespace_owners: Sequence[SecurityLabels | None]
+    host: HostConfig, defaults: SecurityLabels, level: str, namespace_owners: Sequence[SecurityLabels | None]
 ) -> SecurityLabels | None:
-    """Return the labels of a new container. usual: the policy's. level: an unused one. donors: the labels of containers
-    whose pid or IPC namespace it shares. Raises Rejected(INVALID)."""
+    """Return the labels of a new container, or None if it gets none.
+
+    Args:
+        host: Has its security options.
+        defaults: The policy's labels for containers.
+        level: An unused level.
+        namespace_owners: The labels of the containers whose PID or IPC namespace it shares.
+
+    Raises:
+        Rejected: INVALID for a malformed option, or owners with different labels.
+    """
     options = [option[6:] for option in host.security_opt or () if option.startswith(("label=", "label:"))]
     if not options and (host.privileged or "host" in (host.pid_mode, host.ipc_mode)):
         options = ["disable"]
@@ -53,12 +62,13 @@ def labels_of(
     sources = {"user": "user", "type": "filetype", "level": "level"}
     mount = {part: process[source] for part, source in sources.items() if source in process}
     return SecurityLabels(
-        process="" if "disable" in options else _changed(usual.process, process), mount=_changed(usual.mount, mount)
+        process="" if "disable" in options else _changed(defaults.process, process),
+        mount=_changed(defaults.mount, mount),
     )
 
 
 def unused_level(container_id: str, used: Collection[str]) -> str:
-    """The search begins at a pair that follows from the id, so concurrent creations do not all find the same."""
+    """Return a free level. The search begins at a pair derived from the id, so concurrent creations rarely collide."""
     start = int(container_id[:8], 16)
     for number in range(start, start + CATEGORIES**2):
         low, high = sorted(divmod(number % CATEGORIES**2, CATEGORIES))

@@ -1,5 +1,4 @@
-"""Names of kernel parameters, as sysctl(8) reads them: the first `.` or `/` in a name decides which of them
-separates."""
+"""Names of kernel parameters, as sysctl(8) reads them: the first `.` or `/` is the separator of the whole name."""
 
 from __future__ import annotations
 
@@ -17,8 +16,11 @@ def dotted(name: str) -> str:
 
 
 def sysctl_path(name: str) -> str:
-    """`net.ipv4.conf.eth0/100.forwarding` is `/proc/sys/net/ipv4/conf/eth0.100/forwarding`. Raises Rejected(INVALID)
-    for a name that leaves its directory: `net.//.kernel.core_pattern` would be a parameter of the host."""
+    """Convert `net.ipv4.conf.eth0/100.forwarding` to `/proc/sys/net/ipv4/conf/eth0.100/forwarding`.
+
+    Raises:
+        Rejected: INVALID for a name that leaves its directory. `net.//.kernel.core_pattern` is the host's.
+    """
     path = name.translate(_SWAP)
     if any(part in ("", ".", "..") for part in path.split("/")):
         raise Rejected(Reason.INVALID, f'sysctl "{name}" is not the name of a kernel parameter')
@@ -27,6 +29,6 @@ def sysctl_path(name: str) -> str:
 
 def has_ipv6(sysctls: Mapping[str, str] | None) -> bool:
     """Whether a network namespace with these settings has IPv6. Source: moby checks `lo`."""
-    given = {dotted(name): value.strip() for name, value in (sysctls or {}).items()}
+    values = {dotted(name): value.strip() for name, value in (sysctls or {}).items()}
     switches = ("net.ipv6.conf.all.disable_ipv6", "net.ipv6.conf.lo.disable_ipv6")
-    return all(given.get(name, "0") == "0" for name in switches)
+    return all(values.get(name, "0") == "0" for name in switches)

@@ -9,7 +9,12 @@ from engine.aggregates.values.image.reference import Reference
 
 
 class CommitRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """config: replaces the container's own configuration. changes: Dockerfile instructions that are applied to it."""
+    """A request for an image of a container.
+
+    Attributes:
+        changes: Dockerfile instructions that are applied to the configuration.
+        config: Replaces the container's own configuration.
+    """
 
     reference: Reference | None = None
     author: str = ""

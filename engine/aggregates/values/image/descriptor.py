@@ -34,7 +34,7 @@ DOCKER_LAYERS = {"uncompressed": DOCKER_LAYER, "gzip": DOCKER_LAYER_GZIP, "zstd"
 
 
 class Descriptor(msgspec.Struct, frozen=True, kw_only=True):
-    """OCI content descriptor of a blob. size: bytes."""
+    """The OCI content descriptor of a blob. The size is in bytes."""
 
     media_type: str
     digest: Digest
@@ -48,8 +48,13 @@ def descriptor_of(body: bytes, media_type: str) -> Descriptor:
 
 
 class Codec(msgspec.Struct, frozen=True, kw_only=True):
-    """How layers are compressed. name: `gzip`, `zstd` or `uncompressed`. level: None for the fast default. is_forced:
-    also layers that are compressed in another way."""
+    """How layers are compressed.
+
+    Attributes:
+        name: `gzip`, `zstd` or `uncompressed`.
+        level: None for the fast default.
+        is_forced: Also convert layers that are compressed in another way.
+    """
 
     name: str = "gzip"
     level: int | None = None

@@ -71,7 +71,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class IndexEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """One image of an index. platform: None if the index has none."""
+    """One image of an index. `platform` is None if the index names none."""
 
     descriptor: Descriptor
     platform: Platform | None = None
@@ -86,7 +86,7 @@ class ImageIndex(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One step of the build. created: RFC 3339 or ""; an empty_layer step has no layer in rootfs."""
+    """One step of a build. `created` is in RFC 3339, or "". A step with `empty_layer` has made no layer."""
 
     created: str = ""
     created_by: str = ""
@@ -96,7 +96,7 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class ImageConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The configuration blob of an image, whose digest is the image's ID. created: RFC 3339 or ""."""
+    """The configuration blob of an image, whose digest is the image's id. `created` is in RFC 3339, or ""."""
 
     architecture: str
     os: str
@@ -120,8 +120,15 @@ class ImageConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_manifest(body: bytes, media_type: str = "") -> Manifest | ImageIndex:
-    """Parse a manifest or index. media_type: the server's Content-Type, used only if the body has no media type. Raises
-    Rejected(INVALID) for schema 1, unknown types and malformed bodies."""
+    """Parse a manifest or an index.
+
+    Args:
+        body: The document.
+        media_type: The server's Content-Type, used only if the body names no media type.
+
+    Raises:
+        Rejected: INVALID for schema 1, an unknown type or a malformed body.
+    """
     if len(body) > MANIFEST_BYTES_MAX:
         raise Rejected(Reason.INVALID, f"manifest is larger than {MANIFEST_BYTES_MAX} bytes")
     document = _json_object(body, "manifest")
@@ -138,20 +145,22 @@ def index_entries(body: bytes) -> tuple[Mapping[str, object], ...]:
     return tuple(_list(_json_object(body, "manifest"), "manifests"))
 
 
-def choose(index: ImageIndex, wanted: Platform) -> IndexEntry:
-    """Return the entry to run on `wanted`: an exact match first, then fallbacks of its variant. Raises
-    Rejected(NOT_FOUND)."""
+def choose(index: ImageIndex, platform: Platform) -> IndexEntry:
+    """Return the entry for a platform: an exact match, or else a compatible variant. Raises Rejected(NOT_FOUND)."""
     runnable = [entry for entry in index.entries if ATTESTATION not in entry.annotations]
-    for candidate in fallbacks(wanted):
+    for candidate in fallbacks(platform):
         for entry in runnable:
             if entry.platform is not None and entry.platform.normalized == candidate:
                 return entry
-    unsaid = [entry for entry in runnable if entry.platform is None]
-    if len(runnable) == 1 and unsaid:
-        return unsaid[0]  # An index with one image and no platform: the image's configuration has the platform.
+    without_platform = [entry for entry in runnable if entry.platform is None]
+    if len(runnable) == 1 and without_platform:
+        return without_platform[
+            0
+        ]  # An index with one image and no platform: the image's configuration has the platform.
     raise Rejected(
         Reason.NOT_FOUND,
-        f"no matching manifest for {wanted} in the manifest list entries: no match for platform in manifest: not found",
+        f"no matching manifest for {platform} in the manifest list entries: "
+        "no match for platform in manifest: not found",
     )
 
 
@@ -161,17 +170,19 @@ def render_manifest(config: Descriptor, layers: Sequence[Descriptor]) -> bytes:
 
 
 def render_for_registry(config: Descriptor, layers: Sequence[Descriptor]) -> tuple[str, bytes]:
-    """Return (media type, body) of a manifest with media types of one format only: OCI if a layer has an OCI type or is
-    zstd, which Docker's format lacks, else Docker's."""
+    """Return the media type and the body of a manifest that uses the media types of only one format.
+
+    That is OCI if a layer has an OCI type or uses zstd, which Docker's format lacks, and otherwise Docker's.
+    """
     if not any(layer.media_type in _OCI_ONLY for layer in layers):
         return DOCKER_MANIFEST, render_manifest(config, layers)
     renamed = [replace(layer, media_type=_OCI_NAMES.get(layer.media_type, layer.media_type)) for layer in layers]
     return OCI_MANIFEST, _render(OCI_MANIFEST, replace(config, media_type=OCI_CONFIG), renamed)
 
 
-def descriptor(one: Descriptor) -> dict[str, object]:
+def descriptor(blob: Descriptor) -> dict[str, object]:
     """Return the descriptor as OCI JSON."""
-    return {"mediaType": one.media_type, "size": one.size, "digest": one.digest}
+    return {"mediaType": blob.media_type, "size": blob.size, "digest": blob.digest}
 
 
 def _render(media_type: str, config: Descriptor, layers: Sequence[Descriptor]) -> bytes:
@@ -213,8 +224,10 @@ def parse_image_config(body: bytes) -> ImageConfig:
 
 
 def layer_history(config: ImageConfig) -> tuple[tuple[HistoryEntry, DiffID | None], ...]:
-    """Return each history step with the layer that it made, oldest first. The configuration must have a step for each
-    layer or no steps, as in moby."""
+    """Return each step of the history with the layer that it made, oldest first.
+
+    As in moby, the configuration must have a step for each layer, or no steps.
+    """
     layers = iter(config.diff_ids)
     return tuple((step, None if step.empty_layer else next(layers, None)) for step in config.history)
 
@@ -227,17 +240,17 @@ def _kind(document: Mapping[str, object], media_type: str) -> str:
             "support for Docker Image Format v1 and Docker Image manifest version 2, schema 1 has been removed: "
             "manifest schema 1 is not supported",
         )
-    said = _text(document, "mediaType") or media_type.partition(";")[0].strip()
-    if said not in MANIFESTS and said not in INDEXES:
-        said = OCI_INDEX if "manifests" in document else OCI_MANIFEST if "layers" in document else said
-    if said not in MANIFESTS and said not in INDEXES:
-        raise Rejected(Reason.INVALID, f"unsupported manifest media type: {said or 'unknown'}")
+    kind = _text(document, "mediaType") or media_type.partition(";")[0].strip()
+    if kind not in MANIFESTS and kind not in INDEXES:
+        kind = OCI_INDEX if "manifests" in document else OCI_MANIFEST if "layers" in document else kind
+    if kind not in MANIFESTS and kind not in INDEXES:
+        raise Rejected(Reason.INVALID, f"unsupported manifest media type: {kind or 'unknown'}")
     # Other implementations could read a body with both fields as the other type (CVE-2021-41190).
     if ("manifests" in document) == ("layers" in document):
         raise Rejected(Reason.INVALID, "ambiguous manifest: it must have either layers or manifests")
-    if (said in INDEXES) != ("manifests" in document):
-        raise Rejected(Reason.INVALID, f"manifest's media type {said} and its content do not agree")
-    return said
+    if (kind in INDEXES) != ("manifests" in document):
+        raise Rejected(Reason.INVALID, f"manifest's media type {kind} and its content do not agree")
+    return kind
 
 
 def _container_config(raw: Any) -> ContainerConfig:
@@ -264,13 +277,13 @@ def _without_nulls(raw: Mapping[str, object]) -> dict[str, object]:
     return {name: value for name, value in raw.items() if value is not None}
 
 
-def _json_object(body: bytes, what: str) -> dict[str, Any]:
+def _json_object(body: bytes, description: str) -> dict[str, Any]:
     try:
         document = bounded_json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Rejected(Reason.INVALID, f"invalid {what}: {error}") from error
+        raise Rejected(Reason.INVALID, f"invalid {description}: {error}") from error
     if not isinstance(document, dict):
-        raise Rejected(Reason.INVALID, f"invalid {what}: not a JSON object")
+        raise Rejected(Reason.INVALID, f"invalid {description}: not a JSON object")
     return document
 
 
@@ -305,11 +318,11 @@ def _descriptor(raw: object) -> Descriptor:
 
 def _entry(raw: Any) -> IndexEntry:
     descriptor = _descriptor(raw)
-    said = raw.get("platform")
+    fields = raw.get("platform")
     platform = None
-    if isinstance(said, dict) and said.get("architecture") and said.get("os"):
+    if isinstance(fields, dict) and fields.get("architecture") and fields.get("os"):
         platform = Platform(
-            os=_text(said, "os"), architecture=_text(said, "architecture"), variant=_text(said, "variant")
+            os=_text(fields, "os"), architecture=_text(fields, "architecture"), variant=_text(fields, "variant")
         )
     return IndexEntry(descriptor=descriptor, platform=platform, annotations=_strings(raw.get("annotations")))
 

@@ -32,7 +32,7 @@ _KNOWN = frozenset(
 
 
 class Platform(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """variant: `v7` of `linux/arm/v7`; "" for the architecture's default."""
+    """An operating system and an architecture. `variant` is the `v7` of `linux/arm/v7`; "" for the default."""
 
     os: str
     architecture: str
@@ -56,8 +56,11 @@ class Platform(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def parse(text: str, host: Platform) -> Platform:
-    """Parse `os[/architecture[/variant]]` or an architecture alone; missing parts are the host's. Raises
-    Rejected(INVALID)."""
+    """Parse `os[/architecture[/variant]]`, or an architecture alone. Missing parts are the host's.
+
+    Raises:
+        Rejected: INVALID, with containerd's message.
+    """
     parts = text.strip().split("/")
     for number, part in enumerate(parts):
         if not _COMPONENT.fullmatch(part):
@@ -66,32 +69,36 @@ def parse(text: str, host: Platform) -> Platform:
     if len(parts) > 3:
         raise Rejected(Reason.INVALID, f'"{text}": cannot parse platform specifier: invalid argument')
     if len(parts) == 1:
-        one = Platform(os=host.os, architecture=parts[0]).normalized
-        if one.architecture in _KNOWN:
-            return one
+        platform = Platform(os=host.os, architecture=parts[0]).normalized
+        if platform.architecture in _KNOWN:
+            return platform
         if parts[0].lower() in ("linux", "windows", "darwin", "macos", "freebsd"):
             return Platform(os=parts[0], architecture=host.architecture, variant=host.variant).normalized
         raise Rejected(Reason.INVALID, f'"{text}": unknown operating system or architecture: invalid argument')
     return Platform(os=parts[0], architecture=parts[1], variant=parts[2] if len(parts) == 3 else "").normalized
 
 
-def fallbacks(wanted: Platform) -> tuple[Platform, ...]:
-    """Return the platforms that can run as `wanted`, best first, starting with `wanted` itself."""
-    wanted = wanted.normalized
-    candidates = [wanted]
-    level = _level(wanted.variant)
-    if wanted.architecture == "amd64":
-        candidates += [_sibling(wanted, "amd64", f"v{n}" if n > 1 else "") for n in range(level - 1, 0, -1)]
-    elif wanted.architecture == "arm":
-        candidates += [_sibling(wanted, "arm", f"v{n}") for n in range(level - 1, 4, -1)]
-    elif wanted.architecture == "arm64" and level in (0, 8):
-        candidates += [_sibling(wanted, "arm", f"v{n}") for n in range(8, 4, -1)]
+def fallbacks(platform: Platform) -> tuple[Platform, ...]:
+    """Return the platforms whose images run on this one, best first."""
+    platform = platform.normalized
+    candidates = [platform]
+    level = _level(platform.variant)
+    if platform.architecture == "amd64":
+        candidates += [
+            _sibling(platform, "amd64", f"v{lower}" if lower > 1 else "") for lower in range(level - 1, 0, -1)
+        ]
+    elif platform.architecture == "arm":
+        candidates += [_sibling(platform, "arm", f"v{lower}") for lower in range(level - 1, 4, -1)]
+    elif platform.architecture == "arm64" and level in (0, 8):
+        candidates += [_sibling(platform, "arm", f"v{lower}") for lower in range(8, 4, -1)]
     return tuple(candidates)
 
 
 def _level(variant: str) -> int:
-    """Return 7 for `v7`. Returns 0 without a level, and for one of three digits or more, because `fallbacks` makes a
-    candidate for each level below."""
+    """Return 7 for `v7`, and 0 without a level.
+
+    A level of three digits or more also counts as 0, because `fallbacks` makes a candidate for each level below it.
+    """
     match = regexp.fullmatch(r"v([0-9]{1,2})", variant)
     return int(match[1]) if match else 0
 

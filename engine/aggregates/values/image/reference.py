@@ -30,8 +30,14 @@ _HEX64 = regexp.compile(r"[a-f0-9]{64}")
 
 
 class Reference(msgspec.Struct, frozen=True, kw_only=True, order=True):
-    """A normalised reference. domain: `docker.io`, `127.0.0.1:5000`; path: `library/alpine`; tag and digest may be
-    ""."""
+    """A normalised reference.
+
+    Attributes:
+        domain: `docker.io` or `127.0.0.1:5000`.
+        path: `library/alpine`.
+        tag: May be "".
+        digest: May be "".
+    """
 
     domain: str
     path: str
@@ -95,8 +101,10 @@ def parse(text: str) -> Reference:
 
 
 def _split_domain(name: str) -> tuple[str, str]:
-    """Split into registry and path. The first component is a registry if it has a dot, a colon or capitals, or is
-    localhost."""
+    """Split into registry and path. The first component is a registry if it has a dot, a colon or capitals.
+
+    `localhost` is one too.
+    """
     head, slash, rest = name.partition("/")
     is_domain = slash and ("." in head or ":" in head or head == "localhost" or head.lower() != head)
     domain, path = (head, rest) if is_domain else (DEFAULT_DOMAIN, name)

@@ -6,15 +6,14 @@ import msgspec
 
 
 class LogFile(msgspec.Struct, frozen=True, kw_only=True):
-    """format: `json-file` or `local`. path: the newest file; rotated ones are beside it as `.1`, `.2.gz`."""
+    """The newest file of a log, in the format `json-file` or `local`. Rotated ones are beside it as `.1`, `.2.gz`."""
 
     format: str
     path: str
 
 
 def log_file(driver: str, *, cached: bool, folder: str, container_id: str) -> LogFile | None:
-    """Return the log file of a driver, or its cache if the driver cannot read logs (`cached`); None if there is
-    neither."""
+    """Return a driver's own log file, or else the engine's cache if there is one (`cached`), or else None."""
     if driver == "json-file":
         return LogFile(format="json-file", path=f"{folder}/{container_id}-json.log")
     if driver == "local":

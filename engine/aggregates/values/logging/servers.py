@@ -21,7 +21,7 @@ FLUENTD_PORT = 24224
 
 
 class LogServer(msgspec.Struct, frozen=True, kw_only=True):
-    """network: udp, tcp, tls, unix, unixgram. path: for the unix ones."""
+    """The address of a log server. `network` is udp, tcp or tls with host and port, or unix or unixgram with a path."""
 
     network: str
     host: str = ""

@@ -23,6 +23,7 @@ _STRFTIME = {
 
 
 def flag(options: Options, name: str, *, default: bool = False) -> bool:
+    """Return a boolean option. Raises ValueError."""
     try:
         return strconv.boolean(options[name]) if options.get(name) else default
     except ValueError as error:
@@ -51,8 +52,8 @@ def check_awslogs(options: Options) -> None:
     if (kind := options.get("awslogs-format")) and kind != _EMF:
         raise ValueError(f"unsupported log format '{kind}'")
     if multiline_pattern(options) and kind:
-        words = f"you cannot configure log opt '{_DATETIME}' or '{_MULTILINE}'"
-        raise ValueError(f"{words} when log opt 'awslogs-format' is set to '{_EMF}'")
+        message = f"you cannot configure log opt '{_DATETIME}' or '{_MULTILINE}'"
+        raise ValueError(f"{message} when log opt 'awslogs-format' is set to '{_EMF}'")
     if not (options.get("awslogs-credentials-endpoint") or "/").startswith("/"):
         raise ValueError("log opt 'awslogs-credentials-endpoint' must be a path that begins with /")
 

@@ -23,7 +23,7 @@ SHORT = 12
 
 
 class LogSubject(msgspec.Struct, frozen=True, kw_only=True):
-    """The data about a container that log drivers use. created_at: RFC 3339. hostname: the host's own."""
+    """The data about a container that log drivers use. `created_at` is in RFC 3339, and `hostname` is the host's."""
 
     config: Mapping[str, str]
     container_id: str
@@ -44,18 +44,25 @@ class LogSubject(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def attributes(subject: LogSubject, key: Callable[[str], str] = str) -> dict[str, str]:
-    """Return what `labels`, `labels-regex`, `env` and `env-regex` select. key: converts names to the driver's
-    spelling. Raises ValueError if an expression is too large for the names."""
+    """Return the labels and variables that the options `labels`, `labels-regex`, `env` and `env-regex` select.
+
+    Args:
+        subject: The container.
+        key: Converts a name to the driver's spelling.
+
+    Raises:
+        ValueError: An expression is too large for the names.
+    """
     variables = dict(text.split("=", 1) for text in subject.env if "=" in text)
-    found: dict[str, str] = {}
+    selected: dict[str, str] = {}
     for kind, values in (("labels", subject.labels), ("env", variables)):
         names = [name for name in subject.config.get(kind, "").split(",") if name in values]
         pattern = subject.config.get(f"{kind}-regex", "")
         if pattern:
-            wanted, budget = compiled(pattern), SearchBudget()
-            names += [name for name in values if budget.matches(wanted, name)]
-        found |= {key(name): values[name] for name in names}
-    return found
+            expression, budget = compiled(pattern), SearchBudget()
+            names += [name for name in values if budget.matches(expression, name)]
+        selected |= {key(name): values[name] for name in names}
+    return selected
 
 
 def tag(subject: LogSubject, default: str = DEFAULT_TAG) -> str:
@@ -66,9 +73,9 @@ def tag(subject: LogSubject, default: str = DEFAULT_TAG) -> str:
 
 def file_attributes(subject: LogSubject) -> dict[str, str]:
     """Return the attributes of every entry in a log file: those above, and the tag if the option is set."""
-    found = attributes(subject)
-    wanted = tag(subject, "") if subject.config.get("tag") else ""
-    return dict(sorted((found | {"tag": wanted} if wanted else found).items()))
+    selected = attributes(subject)
+    tag_text = tag(subject, "") if subject.config.get("tag") else ""
+    return dict(sorted((selected | {"tag": tag_text} if tag_text else selected).items()))
 
 
 def _fields(subject: LogSubject) -> dict[str, Any]:

@@ -13,11 +13,16 @@ import msgspec
 
 
 class NetworkDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """scope: Docker's word for how far a network reaches. has_interfaces: whether containers get an interface; users
-    cannot create networks of a driver without interfaces. own_mac: whether an endpoint has its own MAC address.
-    publishes_ports: whether ports of the host can lead to its containers. parent: the prefix for the name of a parent
-    interface that the network creates itself; "" for a driver whose networks have no parent. no_gateway: the
-    versions of IP for which a plugin wants no address set aside as the gateway."""
+    """The properties of one network driver.
+
+    Attributes:
+        scope: How far its networks reach, in Docker's terms.
+        has_interfaces: Whether containers get an interface. Users cannot create networks of a driver without.
+        own_mac: Whether an endpoint has its own MAC address.
+        publishes_ports: Whether ports of the host can lead to its containers.
+        parent: The prefix of a parent interface that a network creates itself; "" if its networks have no parent.
+        no_gateway: The versions of IP for which a plugin wants no address set aside as the gateway.
+    """
 
     name: str
     scope: str = "local"
@@ -47,7 +52,9 @@ MACVLAN = NetworkDriver(name="macvlan", parent="dm-")
 OVERLAY = NetworkDriver(name="overlay", scope="swarm")
 IPVLAN = NetworkDriver(name="ipvlan", own_mac=False, parent="di-")
 
-DOCKERS: Mapping[str, NetworkDriver] = {each.name: each for each in (BRIDGE, HOST, NULL, MACVLAN, IPVLAN, OVERLAY)}
+DOCKERS: Mapping[str, NetworkDriver] = {
+    driver.name: driver for driver in (BRIDGE, HOST, NULL, MACVLAN, IPVLAN, OVERLAY)
+}
 BRIDGED = frozenset({BRIDGE.name, OVERLAY.name})
 """The drivers whose containers are ports of a bridge on the host."""
 

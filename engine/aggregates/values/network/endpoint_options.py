@@ -21,15 +21,15 @@ _NAME_LENGTH_MAX = 15
 
 
 def check(options: Mapping[str, str] | None) -> None:
-    """Raises Rejected(INVALID) in moby's words."""
-    given = options or {}
-    settings = given[SYSCTLS].split(",") if SYSCTLS in given else []
-    wrong = [_wrong(each) for each in settings if not _is_well_formed(each)]
-    name = given.get(IFNAME, "")
+    """Check an endpoint's driver options. Raises Rejected(INVALID) with moby's message."""
+    values = options or {}
+    settings = values[SYSCTLS].split(",") if SYSCTLS in values else []
+    errors = [_malformed_message(setting) for setting in settings if not _is_well_formed(setting)]
+    name = values.get(IFNAME, "")
     if len(name) > _NAME_LENGTH_MAX or "/" in name or any(character.isspace() for character in name):
-        wrong.append(f"invalid interface name {name!r}")
-    if wrong:
-        raise Rejected(Reason.INVALID, "invalid endpoint settings:\n" + "\n".join(wrong))
+        errors.append(f"invalid interface name {name!r}")
+    if errors:
+        raise Rejected(Reason.INVALID, "invalid endpoint settings:\n" + "\n".join(errors))
 
 
 def _is_well_formed(text: str) -> bool:
@@ -40,7 +40,7 @@ def _is_well_formed(text: str) -> bool:
     return True
 
 
-def _wrong(text: str) -> str:
+def _malformed_message(text: str) -> str:
     return (
         f"unrecognised network interface sysctl '{text}'; represent 'net.X.Y.ethN.Z=V' as 'net.X.Y.IFNAME.Z=V', "
         "'X' must be 'ipv4', 'ipv6' or 'mpls'"
@@ -53,22 +53,21 @@ def interface_name(options: Mapping[str, str] | None) -> str:
 
 
 def sysctls(options: Mapping[str, str] | None) -> Mapping[str, str]:
-    """Return values by sysctl name. The interface's name is still a placeholder:
-    `net.ipv4.conf.IFNAME.log_martians`."""
-    found = {}
-    for each in filter(None, (options or {}).get(SYSCTLS, "").split(",")):
-        name, _, value = each.partition("=")
+    """Return the values by sysctl name, still with the placeholder: `net.ipv4.conf.IFNAME.log_martians`."""
+    values = {}
+    for setting in filter(None, (options or {}).get(SYSCTLS, "").split(",")):
+        name, _, value = setting.partition("=")
         parts = name.split(".", 4)
-        found[".".join((*parts[:3], _PLACEHOLDERS[0], parts[4]))] = value
-    return found
+        values[".".join((*parts[:3], _PLACEHOLDERS[0], parts[4]))] = value
+    return values
 
 
-def wants_ipv6(options: Mapping[str, str] | None, of_container: Mapping[str, str] | None) -> bool:
+def wants_ipv6(options: Mapping[str, str] | None, container_sysctls: Mapping[str, str] | None) -> bool:
     """False if the endpoint's sysctls or those of its container turn IPv6 off."""
-    return has_ipv6(of_container) and sysctls(options).get("net.ipv6.conf.IFNAME.disable_ipv6", "0").strip() == "0"
+    return has_ipv6(container_sysctls) and sysctls(options).get("net.ipv6.conf.IFNAME.disable_ipv6", "0").strip() == "0"
 
 
-def of_interface(given: Mapping[str, str], interface: str) -> dict[str, str]:
+def of_interface(values: Mapping[str, str], interface: str) -> dict[str, str]:
     """Replace the placeholder by the interface's name; dots in the name become slashes."""
-    spelled = interface.replace(".", "/")
-    return {name.replace(f".{_PLACEHOLDERS[0]}.", f".{spelled}.", 1): value for name, value in given.items()}
+    escaped = interface.replace(".", "/")
+    return {name.replace(f".{_PLACEHOLDERS[0]}.", f".{escaped}.", 1): value for name, value in values.items()}

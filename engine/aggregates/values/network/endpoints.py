@@ -10,8 +10,13 @@ from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 
 
 class PublishedPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, order=True):
-    """A host port that leads to a container port. protocol: tcp, udp, sctp. host_ip: `0.0.0.0`, `::` or one address.
-    host_port: 0 if the container's own address is reached from outside and no host port is used."""
+    """A port of the host that leads to a port of a container.
+
+    Attributes:
+        host_ip: `0.0.0.0`, `::` or one address.
+        host_port: 0 if the container's own address is reached from outside, and no host port is used.
+        protocol: tcp, udp or sctp.
+    """
 
     host_ip: str
     host_port: int
@@ -20,7 +25,7 @@ class PublishedPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """destination: CIDR. next_hop: "" if the destination is on the link."""
+    """A route to a destination in CIDR notation. `next_hop` is "" if the destination is on the link."""
 
     destination: str
     next_hop: str = ""
@@ -31,8 +36,13 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PluginLink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a network plugin has made for an endpoint. source: the interface on the host that the container gets, if
-    any. prefix: of its name inside. gateway_service: a container without a gateway is to get one from the engine."""
+    """What a network plugin has made for an endpoint.
+
+    Attributes:
+        source: The interface on the host that the container gets, if any.
+        prefix: Of its name inside the container.
+        gateway_service: A container without a gateway is to get one from the engine.
+    """
 
     source: str = ""
     prefix: str = ""
@@ -74,8 +84,12 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PortRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A request to publish a port on any free host port of `first_port`..`last_port` (0, 0: an ephemeral one). routed:
-    the container's own address is reached from outside, and no host port is needed."""
+    """A request to publish a port on any free host port from `first_port` to `last_port`.
+
+    Attributes:
+        first_port: 0 for an ephemeral port.
+        routed: The container's own address is reached from outside, so no host port is needed.
+    """
 
     host_ip: str
     first_port: int
@@ -86,10 +100,17 @@ class PortRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class NetworkAttachment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A container's request to be on a network. `name`: as the user gave it, or the network's own. `network_id`: ""
-    until the container has joined. Before that, the attachment follows the name; afterwards it stays with that network,
-    as in moby (getNetworkID). `config`: the user's EndpointConfig. `secrets`: its complete `driver_opts`, if they have
-    placeholders (network_secrets.py)."""
+    """A container's request to be on a network.
+
+    Until the container has joined, the attachment follows the name. Afterwards it stays with that network, as in moby
+    (`getNetworkID`).
+
+    Attributes:
+        name: As the user gave it, or the network's own.
+        network_id: "" until the container has joined.
+        config: The user's settings for the endpoint.
+        secrets: The complete `driver_opts`, if those in `config` have placeholders (secrets.py).
+    """
 
     name: str
     network_id: str = ""
@@ -98,7 +119,7 @@ class NetworkAttachment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
     def opened(self, decrypt: Decrypt) -> NetworkAttachment:
         """Return the attachment with its complete options. It must not enter the log."""
-        if self.secrets is None or (plain := decrypt(self.secrets)) is None:
+        if self.secrets is None or (plaintext := decrypt(self.secrets)) is None:
             return self
-        config = replace(self.config, driver_opts=msgspec.json.decode(plain, type=dict[str, str]))
+        config = replace(self.config, driver_opts=msgspec.json.decode(plaintext, type=dict[str, str]))
         return replace(self, config=config, secrets=None)

@@ -18,8 +18,12 @@ class GrantKind(enum.Enum):
 
 
 class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """owner: the id of an endpoint, or in the cluster's log of a task, service or guest; "" for the network itself.
-    subnet: of a pool, and of an address's pool."""
+    """One thing that a plugin holds for the engine.
+
+    Attributes:
+        owner: The id of an endpoint, or in a swarm's log of a task, service or attachment; "" for the network itself.
+        subnet: Of a pool, or of the pool that an address is from.
+    """
 
     plugin: str
     kind: GrantKind

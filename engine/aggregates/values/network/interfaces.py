@@ -6,8 +6,13 @@ import msgspec
 
 
 class HostInterface(msgspec.Struct, frozen=True, kw_only=True):
-    """kind: `bridge`, `veth` and so on; "" for hardware and loopback. engine_made: the interface belongs to a container
-    network. addresses: without prefix lengths."""
+    """A network interface of the host.
+
+    Attributes:
+        kind: `bridge`, `veth` and so on; "" for hardware and loopback.
+        engine_made: It belongs to a container network.
+        addresses: Without prefix lengths.
+    """
 
     name: str
     kind: str = ""

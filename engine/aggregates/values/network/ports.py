@@ -58,20 +58,20 @@ def parse_port_range(text: str) -> PortRange:
     return PortRange(first=first, last=last, protocol=_protocol(protocol, text))
 
 
-def _number(text: str, what: str) -> int:
+def _number(text: str, prefix: str) -> int:
     if not text:
-        raise Rejected(Reason.INVALID, f"{what}: value is empty")
+        raise Rejected(Reason.INVALID, f"{prefix}: value is empty")
     if not (text.isascii() and text.isdecimal()):
-        raise Rejected(Reason.INVALID, f"{what}: invalid syntax")
+        raise Rejected(Reason.INVALID, f"{prefix}: invalid syntax")
     if len(text.lstrip("0")) > 5 or int(text) > _PORT_MAX:
-        raise Rejected(Reason.INVALID, f"{what}: value out of range")
+        raise Rejected(Reason.INVALID, f"{prefix}: value out of range")
     return int(text)
 
 
-def _protocol(text: str, whole: str) -> str:
+def _protocol(text: str, spec: str) -> str:
     protocol = text.lower() or "tcp"
     if protocol not in PROTOCOLS:
-        raise Rejected(Reason.INVALID, f'invalid port specification: "{whole}"')
+        raise Rejected(Reason.INVALID, f'invalid port specification: "{spec}"')
     return protocol
 
 
@@ -101,8 +101,8 @@ def validate_port_bindings(bindings: Mapping[str, Sequence[PortBinding] | None])
     for text, hosts in bindings.items():
         try:
             port = parse_port(text)
-        except Rejected as wrong:  # moby parses the keys while it decodes the body
-            raise Rejected(Reason.INVALID, f"invalid JSON: {wrong.message}") from None
+        except Rejected as error:  # moby parses the keys while it decodes the body
+            raise Rejected(Reason.INVALID, f"invalid JSON: {error.message}") from None
         if port.first == 0:
             raise Rejected(Reason.INVALID, f'invalid port specification: "{text}"')
         for host in hosts or ():
@@ -129,25 +129,30 @@ def port_requests(
     *,
     default_addresses: Sequence[str] = ANY_ADDRESSES,
 ) -> tuple[PortRequest, ...]:
-    """Return the requests for all ports that a container publishes, in the order of container ports.
+    """Return the requests for all ports that a container publishes, in the order of its own ports.
 
-    bindings: HostConfig.PortBindings. publish_all: each exposed port without a binding gets an ephemeral port (`-P`).
-    default_addresses: used for an empty HostIp (`com.docker.network.bridge.host_binding_ipv4` changes them). Two
-    addresses make two requests, which get the same host port. Raises Rejected(INVALID).
+    Args:
+        exposed: `ExposedPorts`.
+        bindings: `HostConfig.PortBindings`.
+        publish_all: Each exposed port without a binding gets an ephemeral port (`-P`).
+        default_addresses: For an empty `HostIp`. Two addresses make two requests, which get the same host port.
+
+    Raises:
+        Rejected: INVALID for a malformed binding.
     """
     validate_port_bindings(bindings)
-    wanted: dict[PortRange, list[PortBinding]] = {}
+    bindings_by_port: dict[PortRange, list[PortBinding]] = {}
     for text, hosts in bindings.items():
-        wanted.setdefault(parse_port(text), []).extend(hosts or ())
+        bindings_by_port.setdefault(parse_port(text), []).extend(hosts or ())
     if publish_all:
         for text in (*exposed_ports(exposed), *bindings):
-            hosts_of = wanted.setdefault(parse_port(text), [])
-            if not hosts_of:
-                hosts_of.append(PortBinding())
+            port_bindings = bindings_by_port.setdefault(parse_port(text), [])
+            if not port_bindings:
+                port_bindings.append(PortBinding())
     return tuple(
         request
-        for port in sorted(wanted)
-        for host in wanted[port]
+        for port in sorted(bindings_by_port)
+        for host in bindings_by_port[port]
         for request in _requests(port, host, default_addresses)
     )
 

@@ -27,8 +27,13 @@ _MAC = regexp.compile(r"[0-9a-fA-F]{2}(?:(?::[0-9a-fA-F]{2}){5}|(?:-[0-9a-fA-F]{
 
 
 class Pool(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One subnet of a network. ip_range: the part of it that addresses are allocated from, or "". gateway: "" only if
-    there is none. auxiliary: reserved addresses by name, never allocated."""
+    """One subnet of a network.
+
+    Attributes:
+        gateway: "" only if there is none.
+        ip_range: The part of the subnet that addresses are allocated from, or "".
+        auxiliary: Reserved addresses by name, which are never allocated.
+    """
 
     subnet: str
     gateway: str = ""
@@ -37,8 +42,7 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class AddressPool(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A pool to allocate subnets from (`default-address-pools`): `base`, divided into subnets of prefix length
-    `size`."""
+    """One of the `default-address-pools`: `base`, divided into subnets with the prefix length `size`."""
 
     base: str
     size: int
@@ -59,8 +63,13 @@ def unique_local_pool(host_id: str) -> AddressPool:
 
 
 def parse_prefix(text: str) -> ipaddress.IPv4Interface | ipaddress.IPv6Interface:
-    """Parse `address/length` as strictly as Go's netip.ParsePrefix, with which clients read it back. Python also takes
-    netmasks, zones and no length at all. Raises ValueError."""
+    """Parse `address/length` as strictly as Go's `netip.ParsePrefix`, with which clients read it back.
+
+    Python would also accept netmasks, zones, and no length at all.
+
+    Raises:
+        ValueError: The text is not in CIDR notation.
+    """
     interface = ipaddress.ip_interface(text)
     if "%" in text or not text.endswith(f"/{interface.network.prefixlen}"):
         raise ValueError("not in CIDR notation")
@@ -80,43 +89,52 @@ def parse_subnet(text: str) -> IPNetwork:
     return interface.network
 
 
-def overlap(one: str, other: str) -> bool:
+def overlap(first: str, second: str) -> bool:
     """Whether two CIDRs share an address; false for different families. Host bits are ignored."""
-    return _overlap(ipaddress.ip_network(one, strict=False), ipaddress.ip_network(other, strict=False))
+    return _overlap(ipaddress.ip_network(first, strict=False), ipaddress.ip_network(second, strict=False))
 
 
-def _overlap(one: IPNetwork, other: IPNetwork) -> bool:
+def _overlap(first: IPNetwork, second: IPNetwork) -> bool:
     return (
-        one.version == other.version
-        and int(one.network_address) <= int(other.broadcast_address)
-        and int(other.network_address) <= int(one.broadcast_address)
+        first.version == second.version
+        and int(first.network_address) <= int(second.broadcast_address)
+        and int(second.network_address) <= int(first.broadcast_address)
     )
 
 
 def claim_subnet(subnet: str, networks: Iterable[str]) -> str:
-    """Check a subnet that the user requested. Raises Rejected: FORBIDDEN if it overlaps another network's. Host routes
-    are not checked, because the user chose the subnet."""
-    wanted = parse_subnet(subnet)
-    if any(_overlap(wanted, ipaddress.ip_network(each, strict=False)) for each in networks):
+    """Check a subnet that the user has requested. The host's routes are not checked, because the user chose it.
+
+    Raises:
+        Rejected: FORBIDDEN if it overlaps the subnet of another network.
+    """
+    requested = parse_subnet(subnet)
+    if any(_overlap(requested, ipaddress.ip_network(other, strict=False)) for other in networks):
         raise Rejected(Reason.FORBIDDEN, "invalid pool request: Pool overlaps with other one on this address space")
-    return str(wanted)
+    return str(requested)
 
 
 def choose_subnet(taken: Iterable[str], pools: Sequence[AddressPool] = DEFAULT_POOLS, *, size: int = 0) -> str:
-    """Return the first subnet of the pools that overlaps nothing in `taken`: subnets of networks and destinations of
-    host routes.
+    """Return the first free subnet of the pools.
 
-    size: a prefix length that replaces the pools' own (`--subnet 0.0.0.0/24`), or 0. Skips taken ranges at once, so the
-    cost depends on their number, not on the 2**40 subnets of a pool. Raises Rejected(INVALID).
+    Taken ranges are skipped at once, so the cost depends on their number, not on the size of a pool.
+
+    Args:
+        taken: The subnets of networks, and the destinations of the host's routes.
+        pools: Where to search.
+        size: A prefix length that replaces the pools' own (`--subnet 0.0.0.0/24`), or 0.
+
+    Raises:
+        Rejected: INVALID if no subnet is free.
     """
-    used = [ipaddress.ip_network(each, strict=False) for each in taken]
+    used = [ipaddress.ip_network(cidr, strict=False) for cidr in taken]
     fitting = [pool for pool in pools if not size or _base(pool).prefixlen <= size <= _base(pool).max_prefixlen]
     if not fitting:
         raise Rejected(Reason.INVALID, "invalid address pool")
     for pool in fitting:
-        found = _first_free(_base(pool), size or pool.size, used)
-        if found is not None:
-            return str(found)
+        subnet = _first_free(_base(pool), size or pool.size, used)
+        if subnet is not None:
+            return str(subnet)
     raise Rejected(Reason.INVALID, "all predefined address pools have been fully subnetted")
 
 
@@ -128,12 +146,12 @@ def _first_free(base: IPNetwork, size: int, used: Iterable[IPNetwork]) -> IPNetw
     step = 1 << (base.max_prefixlen - size)
     start = int(base.network_address)
     end = int(base.broadcast_address)
-    inside = [each for each in used if _overlap(each, base)]
-    for each in sorted(inside, key=lambda network: int(network.network_address)):
-        if start + step <= int(each.network_address):
+    overlapping = [other for other in used if _overlap(other, base)]
+    for other in sorted(overlapping, key=lambda network: int(network.network_address)):
+        if start + step <= int(other.network_address):
             break
-        if int(each.broadcast_address) >= start:
-            start = (int(each.broadcast_address) // step + 1) * step
+        if int(other.broadcast_address) >= start:
+            start = (int(other.broadcast_address) // step + 1) * step
     if start + step - 1 > end:
         return None
     return _network(start, size, base.version)
@@ -151,32 +169,45 @@ def make_pool(
     auxiliary: Mapping[str, str] | None = None,
     without_gateway: bool = False,
 ) -> Pool:
-    """Return a pool with its gateway: the requested one, else the first address of the ip-range or subnet that is not
-    auxiliary. The caller validates with `ipam_errors` first. Raises Rejected(UNAVAILABLE) if the subnet is full."""
+    """Return a pool whose gateway is the requested one, or else its first address that is not auxiliary.
+
+    The caller validates the arguments with `ipam_errors` first.
+
+    Raises:
+        Rejected: UNAVAILABLE if the subnet is full.
+    """
     pool = Pool(subnet=str(parse_subnet(subnet)), ip_range=ip_range, auxiliary=dict(auxiliary or {}))
     if without_gateway:
         return pool
     return msgspec.structs.replace(pool, gateway=gateway or next_address(pool, (), "", ""))
 
 
-def next_address(pool: Pool, taken: Collection[str], wanted: str, cursor: str) -> str:
+def next_address(pool: Pool, taken: Collection[str], requested: str, cursor: str) -> str:
     """Return an address of the pool that is not taken, not the gateway and not auxiliary.
 
-    taken: allocated addresses. wanted: the user's choice, or "". cursor: the last allocated address, or "". The search
-    starts after it and wraps around, so that a released address is not reused at once. The first address of a subnet is
-    never allocated, nor the last one of IPv4 (except in /31 and /32). Raises Rejected: FORBIDDEN if taken, INVALID if
-    out of range, UNAVAILABLE if none is left.
+    The first address of a subnet is never allocated, nor the last one of IPv4, except in /31 and /32.
+
+    Args:
+        pool: Where to search.
+        taken: The allocated addresses.
+        requested: The user's choice, or "".
+        cursor: The last allocated address, or "". The search starts after it and wraps around, so that a released
+            address is not reused at once.
+
+    Raises:
+        Rejected: FORBIDDEN if the requested address is taken, INVALID if it is out of range, UNAVAILABLE if no address
+            is left.
     """
-    reserved = {*taken, *_held_back(pool.gateway, *pool.auxiliary.values())}
-    if wanted:
-        return _claim(pool, reserved, wanted)
+    reserved = {*taken, *_normalized(pool.gateway, *pool.auxiliary.values())}
+    if requested:
+        return _claim(pool, reserved, requested)
     first, last = _assignable(pool.subnet, pool.ip_range)
     newest = int(ipaddress.ip_address(cursor)) if cursor else last
-    begin = newest + 1 if first <= newest < last else first
-    written = _written_6 if ":" in pool.subnet else _written_4
+    start = newest + 1 if first <= newest < last else first
+    format_address = _format_ipv6 if ":" in pool.subnet else _format_ipv4
     # Skips at most as many addresses as are reserved.
-    for number in itertools.chain(range(begin, last + 1), range(first, begin)):
-        if (address := written(number)) not in reserved:
+    for number in itertools.chain(range(start, last + 1), range(first, start)):
+        if (address := format_address(number)) not in reserved:
             return address
     raise Rejected(Reason.UNAVAILABLE, "no available addresses on this pool")
 
@@ -198,26 +229,32 @@ def pool_of(pools: Sequence[Pool], address: str) -> Pool | None:
 
 def by_family(pools: Sequence[Pool]) -> list[tuple[bool, list[Pool]]]:
     """Return (whether it is IPv6, its pools) for each family that has some, IPv4 first."""
-    return [(six, own) for six in (False, True) if (own := [pool for pool in pools if (":" in pool.subnet) == six])]
+    return [
+        (is_ipv6, members)
+        for is_ipv6 in (False, True)
+        if (members := [pool for pool in pools if (":" in pool.subnet) == is_ipv6])
+    ]
 
 
 def next_in_pools(
-    pools: Sequence[Pool], taken: Collection[str], wanted: str, cursors: Mapping[str, str]
+    pools: Sequence[Pool], taken: Collection[str], requested: str, cursors: Mapping[str, str]
 ) -> tuple[Pool, str]:
-    """Like `next_address`, in the pool that contains the wanted address, or else in the first that is not full. pools:
-    of one family, at least one. cursors: by subnet."""
-    *first, last = [pool_of(pools, wanted) or pools[0]] if wanted else pools
+    """Like `next_address`, in the pool that contains the requested address, or else in the first that is not full.
+
+    The pools are of one family, and there is at least one. `cursors` are by subnet.
+    """
+    *first, last = [pool_of(pools, requested) or pools[0]] if requested else pools
     for pool in first:
         with contextlib.suppress(Rejected):
             return pool, next_address(pool, taken, "", cursors.get(pool.subnet, ""))
-    return last, next_address(last, taken, wanted, cursors.get(last.subnet, ""))
+    return last, next_address(last, taken, requested, cursors.get(last.subnet, ""))
 
 
 def first_free(pools: Sequence[Pool], taken: Collection[str], candidates: Sequence[str]) -> tuple[Pool, str] | None:
     """Return the first candidate that one of the pools could allocate now, with that pool."""
     for address in candidates:
         pool = pool_of(pools, address)
-        if pool is None or address in taken or address in _held_back(pool.gateway, *pool.auxiliary.values()):
+        if pool is None or address in taken or address in _normalized(pool.gateway, *pool.auxiliary.values()):
             continue
         first, last = _assignable(pool.subnet, pool.ip_range)
         if first <= int(ipaddress.ip_address(address)) <= last:
@@ -226,16 +263,16 @@ def first_free(pools: Sequence[Pool], taken: Collection[str], candidates: Sequen
 
 
 @functools.lru_cache(maxsize=256)
-def _held_back(*addresses: str) -> frozenset[str]:
+def _normalized(*addresses: str) -> frozenset[str]:
     """Return the addresses in the form of allocated ones: a user may write a gateway as `2001:db8::0001`."""
     return frozenset(str(ipaddress.ip_address(address)) for address in addresses if address)
 
 
-def _written_4(number: int) -> str:
+def _format_ipv4(number: int) -> str:
     return f"{number >> 24}.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
 
 
-def _written_6(number: int) -> str:
+def _format_ipv6(number: int) -> str:
     return str(ipaddress.IPv6Address(number))
 
 
@@ -251,11 +288,11 @@ def _assignable(subnet_text: str, ip_range: str) -> tuple[int, int]:
     return first, last
 
 
-def _claim(pool: Pool, reserved: Collection[str], wanted: str) -> str:
+def _claim(pool: Pool, reserved: Collection[str], requested: str) -> str:
     try:
-        address = ipaddress.ip_address(wanted)
+        address = ipaddress.ip_address(requested)
     except ValueError:
-        raise Rejected(Reason.INVALID, f"invalid IPv{6 if ':' in wanted else 4} address: {wanted}") from None
+        raise Rejected(Reason.INVALID, f"invalid IPv{6 if ':' in requested else 4} address: {requested}") from None
     subnet = ipaddress.ip_network(pool.subnet, strict=False)
     if address.version != subnet.version or address not in subnet:
         raise Rejected(Reason.INVALID, "requested address is out of range")
@@ -268,8 +305,7 @@ def _claim(pool: Pool, reserved: Collection[str], wanted: str) -> str:
 def ipam_errors(
     subnet: str, *, gateway: str = "", ip_range: str = "", auxiliary: Mapping[str, str] | None = None
 ) -> list[str]:
-    """Return all errors of one IPAM configuration, in moby's words. The caller joins the errors of all configurations
-    after `invalid network config:` and answers 400."""
+    """Return all errors of one IPAM configuration, with moby's messages."""
     try:
         interface = parse_prefix(subnet)
     except ValueError:
@@ -315,8 +351,10 @@ def _address_errors(text: str, subnet: IPNetwork) -> list[str]:
 
 
 def mac_address(address: str, seed: bytes) -> str:
-    """Return a locally administered unicast address from an IP address, so that the same address keeps the same MAC
-    and the caches of neighbours stay right; without one, from the first four bytes of `seed`."""
+    """Return a locally administered unicast address, derived from an IP address or else from four bytes of `seed`.
+
+    The same IP address keeps the same MAC address, so the caches of its neighbours stay correct.
+    """
     if ":" in address:
         return (b"\x06" + hashlib.sha256(address.encode()).digest()[:5]).hex(":")
     tail = ipaddress.IPv4Address(address).packed if address else seed[:4]
@@ -326,7 +364,7 @@ def mac_address(address: str, seed: bytes) -> str:
 
 
 def parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """Raises Rejected(INVALID) in the words of Go's netip.ParseAddr, which moby uses."""
+    """Parse an IP address. Raises Rejected(INVALID) with the message of Go's `netip.ParseAddr`."""
     try:
         return ipaddress.ip_address(text)
     except ValueError:

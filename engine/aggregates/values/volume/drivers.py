@@ -22,9 +22,13 @@ PLUGIN = "plugin"
 
 
 class VolumeDriver(msgspec.Struct, frozen=True, kw_only=True):
-    """check: raises ValueError for invalid options; its argument says whether the size of volumes can be limited.
-    local_options: translates the options into those of the driver `local`; None for that driver itself. pruned: whether
-    `volume prune` removes its volumes."""
+    """The properties of one volume driver.
+
+    Attributes:
+        check: Raises ValueError for invalid options. Its second argument says whether volumes can have quotas.
+        local_options: Translates the options into those of the driver `local`; None for that driver itself.
+        pruned: Whether `volume prune` removes its volumes.
+    """
 
     name: str
     check: Callable[[Options, bool], None]
