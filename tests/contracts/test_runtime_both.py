@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Launch, LogSpec, RootFilesystem, Runtime, Stdio
 from engine.drivers.linux.runtime.driver import LinuxRuntime
+from engine.drivers.linux.supervisor.protocol.messages import HELLO
 from engine.errors import DriverError, ErrorKind
 from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.faults import Faults, Gate
@@ -54,7 +55,7 @@ class Native(RuntimeFixture):
         return LinuxRuntime(str(self.directory / "exec"), str(self.directory / "data"))
 
     async def lose_supervisor(self) -> None:
-        os.kill((await self.runtime._connection.request("hello"))["pid"], signal.SIGKILL)
+        os.kill((await self.runtime._connection.request(HELLO, {}))["pid"], signal.SIGKILL)
 
     def has_group(self, container_id: str) -> bool:
         return bool(cgroups_of(container_id))

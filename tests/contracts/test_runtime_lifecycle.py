@@ -15,6 +15,7 @@ import trio
 from engine.aggregates.values.container.config import HostConfig
 from engine.drivers.interfaces.runtime import Stdio
 from engine.drivers.linux.runtime.meter import LinuxMeter
+from engine.drivers.linux.supervisor.protocol.messages import HELLO
 from engine.errors import DriverError, ErrorKind
 from tests.support.containers import Client, RuntimeFixture, cgroups_of, entries, logged, runtime_fixture
 
@@ -205,7 +206,7 @@ async def converse(port: RuntimeFixture, container_id: str, client: Client) -> N
 async def test_a_supervisor_killed_hard_is_replaced_and_its_containers_are_reported_lost(port: RuntimeFixture) -> None:
     launch = port.launch("sleep", "60")
     pid = await port.runtime.start(launch)
-    supervisor = (await port.runtime._connection.request("hello"))["pid"]
+    supervisor = (await port.runtime._connection.request(HELLO, {}))["pid"]
     os.kill(supervisor, signal.SIGKILL)
     assert (await port.exit_of(launch)).exit_code == 255
     inventory = await port.runtime.list()

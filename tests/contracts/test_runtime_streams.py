@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from engine.drivers.interfaces.runtime import Stdio, StreamEnd
+from engine.drivers.linux.supervisor.protocol.messages import HELLO
 from tests.support.containers import DEADLINE_S, Client, RuntimeFixture, entries, frames, logged
 
 pytestmark = pytest.mark.root
@@ -269,7 +270,7 @@ async def test_a_killed_copier_is_replaced_and_output_goes_on(port: RuntimeFixtu
         first = Attachment(port, nursery, launch.container_id, stdin=True)
         await first.client.stream.send_all(b"one\n")
         await first.client.read_until(b"one\n")
-        os.kill((await port.runtime._connection.request("hello"))["copier"], signal.SIGKILL)
+        os.kill((await port.runtime._connection.request(HELLO, {}))["copier"], signal.SIGKILL)
         assert await first.reason() == "gone"
         second = Attachment(port, nursery, launch.container_id, stdin=True)
         await second.client.stream.send_all(b"two\n")
@@ -282,7 +283,7 @@ async def test_a_killed_copier_is_replaced_and_output_goes_on(port: RuntimeFixtu
 async def test_the_copier_ends_without_work_and_returns_with_it(port: RuntimeFixture) -> None:
     for word in ("one", "two"):
         with trio.fail_after(DEADLINE_S):
-            while (await port.runtime._connection.request("hello"))["copier"]:  # noqa: ASYNC110 - another process
+            while (await port.runtime._connection.request(HELLO, {}))["copier"]:  # noqa: ASYNC110 - another process
                 await trio.sleep(0.1)
         launch = port.launch("echo", word)
         await port.runtime.start(launch)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import HostConfig
 from engine.drivers.interfaces.runtime import Launch
+from engine.drivers.linux.supervisor.protocol.messages import HELLO
 from engine.errors import DriverError
 from engine.oci.spec import Shared
 from tests.linux.supervisor.test_prefork import sleeper, until
@@ -67,7 +68,7 @@ async def test_it_dies_with_the_supervisor(port: RuntimeFixture) -> None:
 
     async def kill() -> None:
         await waiting(launch)
-        os.kill((await port.runtime._connection.request("hello"))["pid"], signal.SIGKILL)
+        os.kill((await port.runtime._connection.request(HELLO, {}))["pid"], signal.SIGKILL)
         await until(lambda: not cgroups_of(launch.container_id))
 
     with pytest.raises(DriverError, match="not reachable"):
@@ -83,7 +84,7 @@ async def test_none_is_begun_early_in_a_shared_pid_namespace(port: RuntimeFixtur
         launch = port.launch("true", host=host, shared=shared)
 
         async def look(launch: Launch = launch) -> None:
-            await port.runtime._connection.request("hello")  # requests are handled in order
+            await port.runtime._connection.request(HELLO, {})  # requests are handled in order
             assert not cgroups_of(launch.container_id)
 
         await port.runtime.start(launch, look)

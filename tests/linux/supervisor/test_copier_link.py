@@ -8,6 +8,7 @@ import resource
 import pytest
 import trio
 
+from engine.drivers.linux.supervisor.protocol.messages import HELLO
 from tests.linux.runtime.test_gate import waiting
 from tests.linux.supervisor.test_prefork import sleeper, until
 from tests.support.containers import DEADLINE_S, RuntimeFixture, logged
@@ -21,7 +22,7 @@ async def test_output_is_copied_if_descriptors_were_short_until_after_the_exit(
 ) -> None:
     if has_copier:
         await sleeper(port)
-    launch, supervisor = port.launch("echo", "ahoy"), (await port.runtime._connection.request("hello"))["pid"]
+    launch, supervisor = port.launch("echo", "ahoy"), (await port.runtime._connection.request(HELLO, {}))["pid"]
     limits = resource.prlimit(supervisor, resource.RLIMIT_NOFILE)
 
     async def take_descriptors() -> None:
@@ -37,5 +38,5 @@ async def test_output_is_copied_if_descriptors_were_short_until_after_the_exit(
         await port.runtime.drained(launch.container_id, launch.run)
     assert logged(launch) == "ahoy\n"
     if not has_copier:
-        copier = (await port.runtime._connection.request("hello"))["copier"]
+        copier = (await port.runtime._connection.request(HELLO, {}))["copier"]
         await until(lambda: not os.path.exists(f"/proc/{copier}"))

@@ -23,6 +23,19 @@ import trio
 
 from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.protocol import wire
+from engine.drivers.linux.supervisor.protocol.messages import (
+    HELLO,
+    LEAVE,
+    LIST,
+    SHUTDOWN,
+    Arguments,
+    ErrorReply,
+    HelloReply,
+    NoArguments,
+    Notification,
+    Reply,
+    Verb,
+)
 from engine.errors import DriverError, ErrorKind
 
 _logger = logging.getLogger(__name__)
@@ -40,16 +53,18 @@ SPARE_S = 60.0
 """A supervisor without work stays this long after the last request. It takes 8 MiB, and the next one 30 ms to start."""
 FIRST_LOOK_S = 2.0
 """One that this engine never needed stays this long. It was started to learn that it can be, and for its journal."""
-QUESTIONS = ("hello", "list")
+QUESTIONS = (HELLO.name, LIST.name)
 """Requests that do not count as work."""
 
 
-class Refusal(Exception):  # noqa: N818 - what the supervisor said, for the driver to translate
-    """The supervisor refused. exit_code, errno: as it reported them."""
+class SupervisorError(Exception):
+    """The supervisor's reply to a request that failed. The driver converts it to a DriverError."""
 
-    def __init__(self, message: str, number: int, exit_code: int) -> None:
-        super().__init__(message)
-        self.message, self.number, self.exit_code = message, number, exit_code
+    def __init__(self, reply: ErrorReply) -> None:
+        super().__init__(reply["message"])
+        self.message = reply["message"]
+        self.errno = reply["errno"]
+        self.exit_code = reply["exit_code"]
 
 
 class _Waiting:
@@ -62,7 +77,7 @@ def lost(operation: str) -> DriverError:
     return DriverError(operation, "the supervisor is not reachable", kind=ErrorKind.UNAVAILABLE, retriable=True)
 
 
-def _data_root_of(sock: socket.socket | trio.socket.SocketType) -> str:
+def _data_root_of(sock: trio.socket.SocketType) -> str:
     """Return the data root of the supervisor at the other end, which is the last argument of its command; "" if it
     cannot be read."""
     pid, _, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -71,6 +86,55 @@ def _data_root_of(sock: socket.socket | trio.socket.SocketType) -> str:
             return os.fsdecode(file.read().rstrip(b"\0").rpartition(b"\0")[2])
     except OSError:
         return ""
+
+
+async def _greet(sock: trio.socket.SocketType) -> HelloReply | None:
+    """Send `hello` on a new connection, and return the reply; None if the supervisor has ended meanwhile."""
+    packet, _, _ = wire.pack((1, HELLO.name, {}))
+    with contextlib.suppress(ConnectionError):
+        await sock.send(packet)
+        while packet := await sock.recv(wire.INLINE_MAX):
+            (sequence, _, value), _ = wire.unpack(packet, [])
+            if sequence:  # Notifications are skipped: `list` reports the same exits and OOM kills afterwards.
+                hello: HelloReply = value
+                return hello
+    return None
+
+
+def _protocol_version(hello: HelloReply) -> int:
+    return hello.get("protocol", 0)
+
+
+async def _check_protocol(sock: trio.socket.SocketType) -> bool:
+    """Return whether a new connection can be used. A spare supervisor of another protocol version is dismissed.
+
+    Raises:
+        DriverError: The supervisor has another version and holds containers. It is left alone.
+    """
+    hello = await _greet(sock)
+    if hello is None:
+        return False
+    version = _protocol_version(hello)
+    if version == wire.PROTOCOL_VERSION:
+        return True
+    if not hello["spare"]:
+        raise DriverError(
+            "start supervisor",
+            f"the supervisor (pid {hello['pid']}) has protocol version {version}, and this engine needs version "
+            f"{wire.PROTOCOL_VERSION}: its containers keep running; stop them with the engine that started them",
+            kind=ErrorKind.CONFLICT,
+        )
+    await _send_last(sock, LEAVE)
+    return False
+
+
+async def _send_last(sock: trio.socket.SocketType, verb: Verb[NoArguments, None]) -> None:
+    """Send a request after which the supervisor closes the connection, and wait for that."""
+    packet, _, _ = wire.pack((1, verb.name, {}))
+    with contextlib.suppress(OSError):
+        await sock.send(packet)
+        while await sock.recv(wire.INLINE_MAX):
+            pass
 
 
 class Connection:
@@ -99,11 +163,11 @@ class Connection:
         while True:
             if trio.current_time() - self._used_at >= SPARE_S and not self._waiting:
                 question = self._sequence + 1
-                spare = (await self.request("hello"))["spare"]
+                spare = (await self.request(HELLO, {}))["spare"]
                 if spare and self._sequence == question and not self._waiting and self._sock is not None:
                     break
             await trio.sleep(SPARE_S / 4)
-        self.notify("leave")
+        self.notify(LEAVE, {})
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_WR)  # the connection must end, even if the message could not be sent
         self._disconnect()
@@ -139,8 +203,16 @@ class Connection:
                     sock.close()
                     await self._start()
                     continue
-                if not self._is_own(raw):
+                if not self._is_own(sock):
                     await self._end_idle(sock)
+                    continue
+                try:
+                    is_usable = await _check_protocol(sock)
+                except BaseException:
+                    sock.close()
+                    raise
+                if not is_usable:
+                    sock.close()
                     continue
                 self._sock, self._raw = sock, raw
                 self._up.set()
@@ -148,15 +220,16 @@ class Connection:
         raise lost("connect")
 
     async def is_there(self) -> bool:
-        """Whether a supervisor of this data root is running."""
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
+        """Whether a supervisor of this data root is running. A spare one of another protocol version does not count."""
+        with trio.socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
             try:
-                sock.connect(self.path)
+                await sock.connect(self.path)
             except OSError:
                 return False
-            return self._is_own(sock)
+            hello = await _greet(sock) if self._is_own(sock) else None
+        return hello is not None and (_protocol_version(hello) == wire.PROTOCOL_VERSION or not hello["spare"])
 
-    def _is_own(self, sock: socket.socket) -> bool:
+    def _is_own(self, sock: trio.socket.SocketType) -> bool:
         """Whether the supervisor at the other end writes its exits to this data root. A supervisor outlives its engine,
         so an unlocked exec root can still have the containers of another engine."""
         return os.path.realpath(_data_root_of(sock) or self._data_root) == os.path.realpath(self._data_root)
@@ -172,11 +245,7 @@ class Connection:
                     f"has left {len(holding)} containers running: choose another one with --exec-root",
                     kind=ErrorKind.CONFLICT,
                 )
-            data, _, _ = wire.pack((1, "shutdown", {}))
-            with contextlib.suppress(OSError):
-                await sock.send(data)
-                while await sock.recv(wire.INLINE_MAX):
-                    pass
+            await _send_last(sock, SHUTDOWN)
 
     async def _start(self) -> None:
         """Start a supervisor. Returns when it listens. The interpreter loads few modules (-S -E -I), because a small
@@ -204,7 +273,7 @@ class Connection:
         elif done.returncode:
             raise DriverError("start supervisor", done.stderr.decode(errors="replace").strip())
 
-    async def receive(self, on_push: Callable[[str, Any], None]) -> None:
+    async def receive(self, on_push: Callable[[Notification], None]) -> None:
         """Read until the supervisor closes the connection. Replies wake their requests; pushed messages go to
         `on_push`."""
         sock, raw = self._sock, self._raw
@@ -222,7 +291,7 @@ class Connection:
                         waiting.answer = (ok, value)
                         waiting.done.set()
                 else:
-                    on_push(*value)
+                    on_push(value)
         except OSError as error:
             if error.errno not in (errno.ECONNRESET, errno.EPIPE):
                 raise
@@ -232,12 +301,12 @@ class Connection:
             for waiting in self._waiting.values():
                 waiting.done.set()
 
-    def notify(self, verb: str, **arguments: Any) -> None:
+    def notify(self, verb: Verb[Arguments, Reply], arguments: Arguments) -> None:
         """Like `request`, for optional work: does not wait, and ignores the reply."""
         self._sequence += 1
         memory = -1
         try:
-            data, fds, memory = wire.pack((self._sequence, verb, arguments))
+            data, fds, memory = wire.pack((self._sequence, verb.name, arguments))
             if self._sock is not None and not self._sending.locked():
                 self._sent_at_once(data, fds)
         except OSError:
@@ -257,11 +326,17 @@ class Connection:
         return True
 
     async def request(
-        self, verb: str, fds: tuple[int, ...] = (), *, sent: Callable[[], object] = lambda: None, **arguments: Any
-    ) -> Any:
+        self,
+        verb: Verb[Arguments, Reply],
+        arguments: Arguments,
+        fds: tuple[int, ...] = (),
+        *,
+        sent: Callable[[], object] = lambda: None,
+    ) -> Reply:
         """Send a request and return the reply. sent: called when the supervisor has the request; it handles later
-        requests after it. Raises Refusal if the supervisor refuses, DriverError (retriable) if it is lost meanwhile."""
-        if verb not in QUESTIONS:
+        requests after it. Raises SupervisorError if the supervisor refuses, DriverError (retriable) if it is lost
+        meanwhile."""
+        if verb.name not in QUESTIONS:
             self._used_at = trio.current_time()
         if self._sock is None:
             self._wanted.set()
@@ -269,13 +344,13 @@ class Connection:
                 await self._up.wait()
         sock = self._sock
         if sock is None:
-            raise lost(verb)
+            raise lost(verb.name)
         self._sequence += 1
         sequence, waiting = self._sequence, _Waiting()
         try:
-            data, fds, memory = wire.pack((sequence, verb, arguments), fds)
+            data, fds, memory = wire.pack((sequence, verb.name, arguments), fds)
         except OSError as error:  # a large request needs a descriptor
-            raise DriverError(verb, str(error), errno=error.errno or 0, kind=ErrorKind.UNAVAILABLE) from error
+            raise DriverError(verb.name, str(error), errno=error.errno or 0, kind=ErrorKind.UNAVAILABLE) from error
         self._waiting[sequence] = waiting
         try:
             if self._sending.locked() or not self._sent_at_once(data, fds):
@@ -284,14 +359,15 @@ class Connection:
             sent()
             await waiting.done.wait()
         except OSError as error:
-            raise lost(verb) from error
+            raise lost(verb.name) from error
         finally:
             del self._waiting[sequence]
             if memory >= 0:
                 os.close(memory)
         if waiting.answer is None:
-            raise lost(verb)
+            raise lost(verb.name)
         ok, value = waiting.answer
         if not ok:
-            raise Refusal(value["message"], value["errno"], value["exit_code"])
-        return value
+            raise SupervisorError(value)
+        reply: Reply = value
+        return reply

@@ -17,7 +17,7 @@ import shlex
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import trio
@@ -41,7 +41,7 @@ from engine.drivers.linux.logging.connect import NoLogServer, connect_to_log
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.table import LOG_DRIVERS
 from engine.drivers.linux.runtime import cgroup_plan, gate, plan, scope_plan, systemd
-from engine.drivers.linux.runtime.connection import Connection, Refusal
+from engine.drivers.linux.runtime.connection import Connection, SupervisorError
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.start_errors import (
     EXEC_PREFIX,
@@ -51,14 +51,15 @@ from engine.drivers.linux.runtime.start_errors import (
     start_error,
 )
 from engine.drivers.linux.seccomp.compiler import Filter, filter_of
+from engine.drivers.linux.supervisor.protocol import messages
+from engine.drivers.linux.supervisor.protocol.messages import Arguments, Notification, Reply, Verb
+from engine.drivers.linux.supervisor.protocol.plans import CheckpointPlan, LogPlan
 from engine.errors import DriverError, ErrorKind
 
 _logger = logging.getLogger(__name__)
 
 Key = tuple[str, int, str]
 
-if TYPE_CHECKING:
-    from engine.drivers.linux.supervisor.protocol.plans import ContainerPlan, ForeignPlan
 
 LOST_EXIT_CODE = 255
 STARTING_DEADLINE_S = 10.0
@@ -157,7 +158,7 @@ class LinuxRuntime:
     async def _synchronise(self, first: bool) -> None:
         """After each connection: take over exits that happened meanwhile, report processes that were lost, and remove
         cgroups that an earlier supervisor did not remove. (At the engine's start, `list` reports those as orphans.)"""
-        found = await self._connection.request("list")
+        found = await self._connection.request(messages.LIST, {})
         live = {(r["container_id"], r["run"], r["exec_id"]): r["pid"] for r in found["running"]}
         for raw in found["exits"]:
             self._add_exit(Exit(**raw))
@@ -173,9 +174,11 @@ class LinuxRuntime:
                 )
             )
         self._running = live
-        for raw in found["running"]:
-            if raw["ooms"]:
-                self._add_oom(OutOfMemory(container_id=raw["container_id"], run=raw["run"], count=raw["ooms"]))
+        for process in found["running"]:
+            if process["ooms"]:
+                self._add_oom(
+                    OutOfMemory(container_id=process["container_id"], run=process["run"], count=process["ooms"])
+                )
         self._groups.learn({r["container_id"]: r["group"] for r in found["running"] if r["group"]})
         if not first:
             await self._forget_groups({container_id for container_id, _, _ in (*live, *self._exits)})
@@ -187,17 +190,18 @@ class LinuxRuntime:
             if container_id not in needed:
                 group = cgroup_plan.group_plan(self.facts, path, {})
                 with contextlib.suppress(DriverError):  # the supervisor was lost again; the next one gets the request
-                    await self._ask("forget", container_id=container_id, run=0, exec_id="", group=group)
+                    request = messages.ForgetRequest(container_id=container_id, run=0, exec_id="", group=group)
+                    await self._ask(messages.FORGET, request)
 
-    def _on_push(self, kind: str, value: Any) -> None:
-        if kind == "exit":
-            self._add_exit(Exit(**value))
-        elif kind == "oom":
-            self._add_oom(OutOfMemory(**value))
-        elif kind == "output_dropped":
-            self._dropped_at[value] = trio.current_time()
-        elif kind == "stream_end":
-            ident, reason, run = value
+    def _on_push(self, notification: Notification) -> None:
+        if notification[0] == "exit":
+            self._add_exit(Exit(**notification[1]))
+        elif notification[0] == "oom":
+            self._add_oom(OutOfMemory(**notification[1]))
+        elif notification[0] == "output_dropped":
+            self._dropped_at[ContainerID(notification[1])] = trio.current_time()
+        else:
+            _, ident, reason, run = notification
             self._ends[ident] = StreamEnd(reason=reason, run=run)
             self._attachments.setdefault(ident, trio.Event()).set()
 
@@ -235,46 +239,58 @@ class LinuxRuntime:
         return await self._start(launch)
 
     async def _start(self, launch: Launch, gate_fd: int = -1) -> int:
-        if launch.runtime == "native":
-            verb = "start" if gate_fd < 0 else "start_gated"
-            if launch.sources_fd >= 0:
-                assert gate_fd < 0, "the steps of builds have no prerequisite"
-                verb = "start_with_sources"
-            prefix = START_PREFIX + "error during container init: "
-            spec_filter = (launch.spec.get("linux") or {}).get("seccomp")
-            compiled = self._compile(spec_filter) if spec_filter else Filter()
-            native = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
-            prepared: ContainerPlan | ForeignPlan = native
-        else:
-            verb, prefix = "start_foreign", FOREIGN_PREFIX
-            # runc refuses a link in the path of a root, and /var/run is one.
-            real = os.path.realpath(self._exec_root)  # noqa: ASYNC240 - on a tmpfs
-            prepared = plan.foreign_plan(launch, self.facts, real, self._log_drivers)
-        path = (launch.spec.get("linux") or {}).get("cgroupsPath") or f"/docker/{launch.container_id}"
-        self._groups.learn({launch.container_id: plan.cgroup_path(path)})
-        fds = tuple(fd for fd in (gate_fd, launch.sources_fd, launch.netns_fd) if fd >= 0)
-        log = prepared["stdio"]["log"]
-        if log["driver"] == "shipped":
-            log["server"]["folder"] = self._exec_root
+        is_native = launch.runtime == "native"
         try:
-            log_fd = await connect_to_log(log)
-        except NoLogServer as error:
-            raise plan.no_log(str(error)) from error
-        try:
-            log["handed"] = log_fd >= 0
-            if launch.runtime == "native":  # last, because only the supervisor's answer releases the scope
-                native["placeholder"] = await self._scope(launch)
-            pid: int = await self._connection.request(verb, (*fds, log_fd) if log_fd >= 0 else fds, plan=prepared)
-        except Refusal as refusal:
+            pid = await (self._start_native(launch, gate_fd) if is_native else self._start_external(launch))
+        except SupervisorError as failure:
             await self._groups.leave_scope(launch.container_id)
-            raise start_error("start", prefix, refusal) from refusal
-        finally:
-            if log_fd >= 0:
-                os.close(log_fd)
+            prefix = START_PREFIX + "error during container init: " if is_native else FOREIGN_PREFIX
+            raise start_error("start", prefix, failure) from failure
         key = (launch.container_id, launch.run, "")
         if key not in self._exits:
             self._running[key] = pid
         return pid
+
+    async def _start_native(self, launch: Launch, gate_fd: int) -> int:
+        spec_filter = (launch.spec.get("linux") or {}).get("seccomp")
+        compiled = self._compile(spec_filter) if spec_filter else Filter()
+        start_plan = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
+        self._learn_cgroup(launch)
+        async with self._log_connection(start_plan["stdio"]["log"]) as log_fd:
+            # Last, because only the supervisor's reply releases the scope.
+            start_plan["placeholder"] = await self._scope(launch)
+            request = messages.StartRequest(plan=start_plan, has_gate=gate_fd >= 0, has_sources=launch.sources_fd >= 0)
+            fds = _valid_fds(gate_fd, launch.sources_fd, launch.netns_fd, log_fd)
+            return await self._connection.request(messages.START, request, fds)
+
+    async def _start_external(self, launch: Launch) -> int:
+        # runc refuses a link in the path of a root, and /var/run is one.
+        exec_root = os.path.realpath(self._exec_root)  # noqa: ASYNC240 - on a tmpfs
+        start_plan = plan.foreign_plan(launch, self.facts, exec_root, self._log_drivers)
+        self._learn_cgroup(launch)
+        async with self._log_connection(start_plan["stdio"]["log"]) as log_fd:
+            fds = _valid_fds(launch.netns_fd, log_fd)
+            return await self._connection.request(messages.START_EXTERNAL, start_plan, fds)
+
+    def _learn_cgroup(self, launch: Launch) -> None:
+        path = (launch.spec.get("linux") or {}).get("cgroupsPath") or f"/docker/{launch.container_id}"
+        self._groups.learn({launch.container_id: plan.cgroup_path(path)})
+
+    @contextlib.asynccontextmanager
+    async def _log_connection(self, log: LogPlan) -> AsyncIterator[int]:
+        """Complete a log's plan, and yield the connection to its server, or -1."""
+        if log["driver"] == "shipped":
+            log["server"]["folder"] = self._exec_root
+        try:
+            fd = await connect_to_log(log)
+        except NoLogServer as error:
+            raise plan.no_log(str(error)) from error
+        log["handed"] = fd >= 0
+        try:
+            yield fd
+        finally:
+            if fd >= 0:
+                os.close(fd)
 
     async def _scope(self, launch: Launch) -> int:
         """If systemd manages cgroups, create the container's scope. Returns the pid of the process that keeps it until
@@ -289,13 +305,13 @@ class LinuxRuntime:
         properties = scope_plan.properties(resources, self.facts.block_weight) + (
             [] if self.facts.rootless else devices
         )
-        pid: int = await self._ask("hold")
+        pid = await self._ask(messages.FORK_PLACEHOLDER, {})
         try:
             description = f"container {launch.container_id}"
             await systemd.start_scope(scope, pid, properties, description=description)
         except BaseException as error:
             with trio.CancelScope(shield=True):
-                await self._ask("release", pid=pid)
+                await self._ask(messages.KILL_PLACEHOLDER, pid)
             if isinstance(error, DriverError):
                 words = START_PREFIX + f"unable to apply cgroup configuration: {error.message}"
                 raise DriverError("start", words, errno=error.errno, exit_code=128) from error
@@ -306,9 +322,9 @@ class LinuxRuntime:
         plan.check_user(launch.process, self.facts)
         prepared = plan.exec_plan(launch)
         try:
-            pid: int = await self._connection.request("execute", plan=prepared)
-        except Refusal as refusal:
-            raise start_error("execute", EXEC_PREFIX, refusal) from refusal
+            pid = await self._connection.request(messages.EXECUTE, prepared)
+        except SupervisorError as failure:
+            raise start_error("execute", EXEC_PREFIX, failure) from failure
         runs = [run for container_id, run, exec_id in self._running if container_id == launch.container_id]
         key = (launch.container_id, max(runs, default=0), launch.exec_id)
         if key not in self._exits:
@@ -316,7 +332,7 @@ class LinuxRuntime:
         return pid
 
     def prepare_exec(self, launch: ExecLaunch) -> None:
-        self._connection.notify("expect", plan=plan.exec_plan(launch))
+        self._connection.notify(messages.PREPARE_EXEC, plan.exec_plan(launch))
 
     def _compile(self, spec_filter: Mapping[str, Any]) -> Filter:
         """Compile a seccomp filter. The results are cached, with a limit."""
@@ -331,14 +347,22 @@ class LinuxRuntime:
         return self._filters[key]
 
     async def signal(self, container_id: str, signal_number: int, *, exec_id: str = "") -> None:
-        await self._ask("signal", container_id=container_id, exec_id=exec_id, number=int(signal_number))
+        request = messages.SignalRequest(container_id=container_id, exec_id=exec_id, number=int(signal_number))
+        await self._ask(messages.SIGNAL, request)
 
-    async def _ask(self, verb: str, fds: tuple[int, ...] = (), **arguments: Any) -> Any:
+    async def _ask(
+        self,
+        verb: Verb[Arguments, Reply],
+        arguments: Arguments,
+        fds: tuple[int, ...] = (),
+        *,
+        sent: Callable[[], object] = lambda: None,
+    ) -> Reply:
         try:
-            return await self._connection.request(verb, fds, **arguments)
-        except Refusal as refusal:
-            fault = ErrorKind.NOT_FOUND if refusal.number == errno.ESRCH else ErrorKind.SYSTEM
-            raise DriverError(verb, refusal.message, errno=refusal.number, kind=fault) from refusal
+            return await self._connection.request(verb, arguments, fds, sent=sent)
+        except SupervisorError as failure:
+            fault = ErrorKind.NOT_FOUND if failure.errno == errno.ESRCH else ErrorKind.SYSTEM
+            raise DriverError(verb.name, failure.message, errno=failure.errno, kind=fault) from failure
 
     def cgroup_of(self, container_id: str) -> str:
         """Return the path of a container's cgroup below every root."""
@@ -351,7 +375,7 @@ class LinuxRuntime:
         Raises:
             DriverError: The container's process has ended.
         """
-        await self._ask("confirm", container_id=container_id, pid=pid)
+        await self._ask(messages.CONFIRM, messages.ConfirmRequest(container_id=container_id, pid=pid))
 
     async def is_responsive(self, timeout_s: float) -> bool:
         if self._connection.dismissed or self._read_only:
@@ -359,7 +383,7 @@ class LinuxRuntime:
         with trio.move_on_after(timeout_s):
             while True:
                 with contextlib.suppress(DriverError):
-                    await self._connection.request("hello")
+                    await self._connection.request(messages.HELLO, {})
                     return True
                 await trio.sleep(timeout_s / 4)  # It has ended, and the next one may still be in time.
         return False
@@ -375,8 +399,8 @@ class LinuxRuntime:
 
     async def checkpoint(self, container_id: str, run: int, draft: str, path: str, *, exits: bool) -> None:
         """See `Checkpoints.save`. draft: the folder until it is complete."""
-        plan_ = {"container_id": container_id, "run": run, "draft": draft, "path": path, "exits": exits}
-        if (log := await self._ask("checkpoint", plan=plan_)) is not None:
+        request = CheckpointPlan(container_id=container_id, run=run, draft=draft, path=path, exits=exits)
+        if (log := await self._ask(messages.CHECKPOINT, request)) is not None:
             raise DriverError("checkpoint", last_complaint(log))
 
     async def freeze(self, container_id: str) -> None:
@@ -390,7 +414,7 @@ class LinuxRuntime:
 
     async def list(self) -> Inventory:
         alone = self._has_no_supervisor or self._connection.dismissed
-        found = {"running": (), "exits": ()} if alone else await self._settled_list()
+        found = messages.ListReply(running=[], exits=[], starting=0) if alone else await self._settled_list()
         running = tuple(
             Running(
                 container_id=raw["container_id"],
@@ -409,14 +433,14 @@ class LinuxRuntime:
             orphans=tuple(sorted(set(claims) - known)),
         )
 
-    async def _settled_list(self) -> Any:
+    async def _settled_list(self) -> messages.ListReply:
         """Return the supervisor's list when no start is in progress. An earlier engine may have begun a start, whose
         container is neither running nor ended for some milliseconds. Starting it again would create a second
         sandbox."""
         deadline = trio.current_time() + STARTING_DEADLINE_S
         while True:
-            found = await self._ask("list")
-            if not found.get("starting") or trio.current_time() > deadline:
+            found = await self._ask(messages.LIST, {})
+            if not found["starting"] or trio.current_time() > deadline:
                 return found
             await trio.sleep(0.005)
 
@@ -425,7 +449,8 @@ class LinuxRuntime:
         if not exec_id:
             self._ooms.pop((container_id, run), None)
         group = None if exec_id else cgroup_plan.group_plan(self.facts, self.cgroup_of(container_id), {})
-        await self._ask("forget", container_id=container_id, run=run, exec_id=exec_id, group=group)
+        request = messages.ForgetRequest(container_id=container_id, run=run, exec_id=exec_id, group=group)
+        await self._ask(messages.FORGET, request)
         if exec_id:
             return
         await self._groups.leave_scope(container_id)
@@ -460,7 +485,7 @@ class LinuxRuntime:
 
     async def shutdown(self) -> None:
         """Kill all containers and end the supervisor. For `ishmaeld teardown`, never used when an engine stops."""
-        await self._ask("shutdown")
+        await self._ask(messages.SHUTDOWN, {})
 
     # ---- Streams
 
@@ -479,17 +504,18 @@ class LinuxRuntime:
         run: int = 0,
         registered: Callable[[], object] = lambda: None,
     ) -> StreamEnd:
-        want = {"stdin": stdin, "stdout": stdout, "stderr": stderr, "multiplexed": multiplexed, "run": run}
-        ident: int = await self._ask(
-            "attach",
-            (client_fd,),
+        request = messages.AttachRequest(
             container_id=container_id,
             exec_id=exec_id,
-            want=want,
+            run=run,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            multiplexed=multiplexed,
             detach_keys=detach_keys,
             early_input=early_input,
-            sent=registered,
         )
+        ident = await self._ask(messages.ATTACH, request, (client_fd,), sent=registered)
         ended = self._attachments.setdefault(ident, trio.Event())
         try:
             await ended.wait()
@@ -499,7 +525,7 @@ class LinuxRuntime:
             with trio.move_on_after(1) as scope:
                 scope.shield = True
                 with contextlib.suppress(DriverError):
-                    await self._ask("cancel", ident=ident)
+                    await self._ask(messages.CANCEL_ATTACHMENT, ident)
             raise
         finally:
             self._attachments.pop(ident, None)
@@ -507,10 +533,15 @@ class LinuxRuntime:
         return end
 
     async def resize(self, container_id: str, height: int, width: int, *, exec_id: str = "") -> None:
-        await self._ask("resize", container_id=container_id, exec_id=exec_id, height=height, width=width)
+        request = messages.ResizeRequest(container_id=container_id, exec_id=exec_id, height=height, width=width)
+        await self._ask(messages.RESIZE, request)
 
     async def drained(self, container_id: str, run: int, *, exec_id: str = "") -> None:
-        await self._ask("drained", container_id=container_id, run=run, exec_id=exec_id)
+        await self._ask(messages.WAIT_DRAINED, messages.RunRef(container_id=container_id, run=run, exec_id=exec_id))
+
+
+def _valid_fds(*fds: int) -> tuple[int, ...]:
+    return tuple(fd for fd in fds if fd >= 0)
 
 
 def _runtime_for_hooks() -> str:

@@ -6,7 +6,7 @@ import contextlib
 
 import msgspec
 
-from engine.drivers.linux.runtime.connection import Refusal
+from engine.drivers.linux.runtime.connection import SupervisorError
 from engine.errors import DriverError, ErrorKind
 
 FOREIGN_PREFIX = "failed to create task for container: OCI runtime create failed: "
@@ -15,10 +15,10 @@ START_PREFIX = FOREIGN_PREFIX + "unable to start container process: "
 EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
 
 
-def start_error(operation: str, prefix: str, refusal: Refusal) -> DriverError:
+def start_error(operation: str, prefix: str, failure: SupervisorError) -> DriverError:
     """Convert a failed start to DriverError. The exit code and the fault are derived from the runtime's message, as in
     moby (daemon/errors.go)."""
-    text, code = refusal.message, refusal.exit_code
+    text, code = failure.message, failure.exit_code
     if text.startswith("runtime log: "):
         text = last_complaint(text.removeprefix("runtime log: "))
     lower = text.lower()
@@ -34,7 +34,7 @@ def start_error(operation: str, prefix: str, refusal: Refusal) -> DriverError:
         )
     code = code or 128
     fault = ErrorKind.INVALID if code in (126, 127) else ErrorKind.SYSTEM
-    return DriverError(operation, prefix + text, kind=fault, errno=refusal.number, exit_code=code)
+    return DriverError(operation, prefix + text, kind=fault, errno=failure.errno, exit_code=code)
 
 
 def last_complaint(log: str) -> str:

@@ -12,6 +12,10 @@ import struct
 import termios
 import time
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from ..protocol.messages import AttachRequest
+
 BACKLOG_MAX = 1 << 20
 HEAD_S = 1.0
 """How long output waits for a client that does not read the headers of the response."""
@@ -21,21 +25,23 @@ class Client:
     __slots__ = ("_keys", "_listening", "_matched", "_patient_until", "_waiting", "backlog", "fileno", "gone", "ident",
                  "multiplexed", "sock", "stderr", "stdin", "stdout", "to_process")  # fmt: skip
 
-    def __init__(self, ident: int, fd: int, want: dict[str, bool], detach_keys: bytes, early_input: bytes) -> None:
+    def __init__(self, ident: int, fd: int, request: AttachRequest) -> None:
         self.ident = ident
         self.sock = socket.socket(fileno=fd)
         self.sock.setblocking(False)
         self.fileno = fd
-        self.stdin, self.stdout, self.stderr = want["stdin"], want["stdout"], want["stderr"]
-        self.multiplexed = want["multiplexed"]
-        self.to_process = bytearray(early_input)
+        self.stdin = request["stdin"]
+        self.stdout = request["stdout"]
+        self.stderr = request["stderr"]
+        self.multiplexed = request["multiplexed"]
+        self.to_process = bytearray(request["early_input"])
         """Input from the client that the process has not read yet."""
         self.backlog = 0
         self.gone = False
         self._waiting: list[bytes] = []
         self._listening = False
         self._patient_until = time.monotonic() + HEAD_S
-        self._keys = detach_keys
+        self._keys = request["detach_keys"]
         self._matched = 0
 
     @property

@@ -30,9 +30,11 @@ from .pipes import READ_SIZE, Pipes, behind_a_thread
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import NoReturn
 
     from ..logs.writers import Writer
+    from ..protocol.messages import AttachRequest, FromCopier
     from ..protocol.plans import StreamPlan
 
 NAMES = {1: "stdout", 2: "stderr"}
@@ -82,10 +84,21 @@ class Copier:
         self._early: dict[tuple[str, str], list[Client]] = {}
         self._clients: dict[int, tuple[Client, tuple[str, str]]] = {}
         self._parting: dict[int, Client] = {}
-        """Clients whose stream has ended. Their connection is closed when the supervisor sends `part`."""
+        """Clients whose stream has ended. Their connection is closed when the supervisor sends `disconnect`."""
         self._hung: dict[int, tuple[Stream, float]] = {}
         self._supervised = True
         self._received = 0
+        self._handlers: dict[str, Callable[..., None]] = {
+            "abort": self._on_abort,
+            "attach": self._on_attach,
+            "cancel": self._on_cancel,
+            "disconnect": self._on_disconnect,
+            "exited": self._on_exited,
+            "hold": self._on_hold,
+            "open": self._on_open,
+            "release": self._on_release,
+        }
+        """By the verbs of `ToCopier`. Each takes the message's descriptors, and then its fields."""
 
     def run(self) -> NoReturn:
         kernel.keep_memory(16 << 20)
@@ -103,11 +116,11 @@ class Copier:
     def _offer_to_exit(self) -> None:
         """A log that is being compressed has no stream any more, but a descriptor in the loop."""
         if not (self._streams or self._clients or self._parting) and self._loop.handlers == 1:
-            self._tell("idle", self._received)
+            self._tell(("idle", self._received))
 
     # ---- the loop's plumbing
 
-    def _tell(self, *message: object) -> None:
+    def _tell(self, message: FromCopier) -> None:
         if self._supervised:
             try:
                 wire.send(self._control, message)
@@ -140,15 +153,15 @@ class Copier:
             self._supervised = False
             self._loop.unwatch(self._control.fileno())
             for ident in list(self._parting):
-                self._heard_part([], ident)
+                self._on_disconnect([], ident)
             for stream in list(self._streams.values()):
                 self._finish(stream)
             return
         self._received += 1
         (verb, *arguments), fds = message
-        getattr(self, "_heard_" + verb)(fds, *arguments)
+        self._handlers[verb](fds, *arguments)
 
-    def _heard_open(self, fds: list[int], container: str, exec_id: str, run: int, shape: StreamPlan) -> None:
+    def _on_open(self, fds: list[int], container: str, exec_id: str, run: int, shape: StreamPlan) -> None:
         """The descriptors come in the order stdout, stderr, stdin, log, spool, as far as `shape` has them."""
         stream = Stream((container, exec_id), run, shape)
         for number, there in ((1, shape["stdout"]), (2, shape["stderr"])):
@@ -177,28 +190,26 @@ class Copier:
             self._pass_input(stream, client, b"")
             self._watch_client(stream, client)
 
-    def _heard_attach(
-        self, fds: list[int], ident: int, container: str, exec_id: str, want: dict[str, bool], keys: bytes, early: bytes
-    ) -> None:
-        client = Client(ident, fds[0], want, keys, early)
-        key = (container, exec_id)
+    def _on_attach(self, fds: list[int], ident: int, request: AttachRequest) -> None:
+        client = Client(ident, fds[0], request)
+        key = (request["container_id"], request["exec_id"])
         self._clients[ident] = (client, key)
         stream = self._streams.get(key)
         if stream is not None:
             stream.clients.append(client)
             self._pass_input(stream, client, b"")
             self._watch_client(stream, client)
-        elif want.get("run"):
+        elif request["run"]:
             self._leave(None, client, "eof")  # it requested a run that has ended meanwhile, not the next one
         else:
             self._early.setdefault(key, []).append(client)
             # Input stays in the socket until there is a process. Only a disconnect is handled.
             self._loop.watch(client.fileno, lambda events: self._leave(None, client, "gone"), 0)
 
-    def _heard_exited(self, fds: list[int], container: str, exec_id: str, run: int) -> None:
+    def _on_exited(self, fds: list[int], container: str, exec_id: str, run: int) -> None:
         stream = self._streams.get((container, exec_id))
         if stream is None or stream.run != run:
-            self._tell("drained", container, exec_id, run)
+            self._tell(("drained", container, exec_id, run))
             return
         stream.exited = True
         if stream.log is not None:
@@ -211,25 +222,25 @@ class Copier:
             del self._hung[fd]
             self._end_output(stream, fd)
 
-    def _heard_abort(self, fds: list[int], container: str, exec_id: str) -> None:
+    def _on_abort(self, fds: list[int], container: str, exec_id: str) -> None:
         """The start failed or was never requested: disconnect the clients that waited for output."""
         for client in self._early.pop((container, exec_id), []):
             self._leave(None, client, "aborted")
 
-    def _heard_hold(self, fds: list[int]) -> None:
+    def _on_hold(self, fds: list[int]) -> None:
         self._held += fds
 
-    def _heard_release(self, fds: list[int]) -> None:
+    def _on_release(self, fds: list[int]) -> None:
         """The supervisor has closed what it sent with `hold`, so these may be the last descriptors of their pipes."""
         while self._held:
             self._loop.after(0, object(), partial(self._pipes.close, self._held.pop()))
 
-    def _heard_part(self, fds: list[int], ident: int) -> None:
+    def _on_disconnect(self, fds: list[int], ident: int) -> None:
         client = self._parting.pop(ident, None)
         if client is not None:
             client.close()
 
-    def _heard_cancel(self, fds: list[int], ident: int) -> None:
+    def _on_cancel(self, fds: list[int], ident: int) -> None:
         client, key = self._clients.get(ident, (None, ("", "")))
         if client is not None:
             self._leave(self._streams.get(key), client, "gone")
@@ -278,7 +289,7 @@ class Copier:
             and time.monotonic() >= stream.loss_reported_at + 1
         ):
             stream.lost, stream.loss_reported_at = stream.log.lost, time.monotonic()
-            self._tell("output_dropped", stream.key[0])
+            self._tell(("output_dropped", stream.key[0]))
 
     def _after_send(self, stream: Stream, client: Client) -> None:
         if client.gone:
@@ -370,7 +381,7 @@ class Copier:
             stream.retired = True
             if self._streams.get(stream.key) is stream:
                 del self._streams[stream.key]
-            self._tell("drained", stream.key[0], stream.key[1], stream.run)
+            self._tell(("drained", stream.key[0], stream.key[1], stream.run))
 
     # ---- clients and input
 
@@ -479,7 +490,7 @@ class Copier:
             stream.stdin, stream.stdin_waits = -1, False
             for client in stream.clients:
                 client.to_process.clear()
-            self._tell("stdin_closed", stream.key[0], stream.key[1], stream.run)
+            self._tell(("stdin_closed", stream.key[0], stream.key[1], stream.run))
 
     def _leave(self, stream: Stream | None, client: Client, reason: str) -> None:
         if client.ident not in self._clients:
@@ -502,7 +513,7 @@ class Copier:
             self._parting[client.ident] = client
         else:
             client.close()
-        self._tell("end", client.ident, reason, stream.run if stream is not None else 0)
+        self._tell(("end", client.ident, reason, stream.run if stream is not None else 0))
         if stream is not None:
             self._retire(stream)
 

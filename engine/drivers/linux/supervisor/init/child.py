@@ -316,7 +316,7 @@ def _build_tree(plan: ContainerPlan, mountpoint: bytes, owner: int = -1) -> None
     root_fd = os.open(mountpoint, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     for entry in plan["mounts"]:
         is_borrowed = entry["type"] == "mqueue" and not plan["clone_flags"] & k.CLONE_NEWIPC
-        rootfs.mount_one(root_fd, entry, owner, "" if is_borrowed else layers.get("label", ""), sources)
+        rootfs.mount_one(root_fd, entry, owner, "" if is_borrowed else layers["label"], sources)
     if sources >= 0:
         os.close(sources)
     if plan["devices"] is not None:

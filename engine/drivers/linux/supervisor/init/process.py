@@ -181,7 +181,7 @@ def _set_capabilities(process: ProcessPlan) -> None:
 
 def set_selinux_label(process: Confinement) -> None:
     """Label the keyring and the next program, while /proc is still the host's."""
-    label = process.get("selinux", "")
+    label = process["selinux"]
     for name in ("keycreate", "exec") if label else ():
         try:
             with open(f"/proc/self/attr/{name}", "wb", buffering=0) as file:

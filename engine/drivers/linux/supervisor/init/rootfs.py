@@ -101,9 +101,9 @@ def _upper_options(layer: RootfsPlan) -> list[tuple[bytes, bytes]]:
     # Set explicitly, whatever the host's defaults are: with either of them on, the upper directory alone does not show
     # what changed. userxattr, which a user namespace needs, implies both.
     options += [(b"userxattr", b"")] if k.UNPRIVILEGED else [(b"redirect_dir", b"off"), (b"metacopy", b"off")]
-    if layer.get("volatile"):
+    if layer["volatile"]:
         options.append((b"volatile", b""))
-    if label := layer.get("label"):
+    if label := layer["label"]:
         options.append((b"context", label.encode()))
     return options
 
@@ -212,8 +212,8 @@ def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: s
     destination = os.fsencode(entry["destination"])
     try:
         if entry["type"] == "bind":
-            is_shifted = user_namespace >= 0 and entry.get("shifted")
-            if entry.get("from_sources"):
+            is_shifted = user_namespace >= 0 and entry["shifted"]
+            if entry["from_sources"]:
                 tree = _clone_beneath(sources, os.fsencode(entry["subpath"]), recursive=False)
                 if is_shifted:
                     k.shift_owners(tree, user_namespace, recursive=False)

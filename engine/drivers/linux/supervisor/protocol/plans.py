@@ -47,7 +47,7 @@ class RootfsPlan(TypedDict):
     upper: str
     work: str
     volatile: bool
-    label: NotRequired[str]
+    label: str
 
 
 class MountPlan(TypedDict):
@@ -66,8 +66,8 @@ class MountPlan(TypedDict):
     lowers: list[str]
     upper: str
     work: str
-    from_sources: NotRequired[bool]
-    shifted: NotRequired[bool]
+    from_sources: bool
+    shifted: bool
     unified: NotRequired[bool]
     namespaced: NotRequired[bool]
     hierarchies: NotRequired[list[tuple[str, str, str]]]
@@ -86,7 +86,7 @@ class UserNamespace(TypedDict):
 
 class Confinement(TypedDict):
     apparmor: str
-    selinux: NotRequired[str]
+    selinux: str
 
 
 class FilterPlan(TypedDict):
@@ -187,7 +187,7 @@ class ForeignPlan(TypedDict):
     config: bytes
     own_pid_namespace: bool
     cgroup: GroupPlan
-    checkpoint: NotRequired[str]
+    checkpoint: str
     hidden_cgroup: str
     rootfs: RootfsPlan
     stdio: StdioPlan

@@ -17,15 +17,17 @@ TYPE_CHECKING = False  # importing typing would double the size of the process; 
 if TYPE_CHECKING:
     from typing import Any
 
+PROTOCOL_VERSION = 1
+"""Of messages.py and plans.py. A supervisor outlives its engine, so an upgraded engine may meet another version."""
 INLINE_MAX = 96 * 1024
 FDS_MAX = 16
 # Version 2 of marshal has no references, and every Python 3 can read it, so engine and supervisor may differ
-_VERSION = 2
+_MARSHAL_VERSION = 2
 _ANCILLARY = socket.CMSG_SPACE(FDS_MAX * 4)
 
 
 def encode(value: Any) -> bytes:
-    return marshal.dumps(value, _VERSION)
+    return marshal.dumps(value, _MARSHAL_VERSION)
 
 
 def decode(data: bytes) -> Any:
@@ -34,7 +36,7 @@ def decode(data: bytes) -> Any:
 
 def pack(value: Any, fds: tuple[int, ...] = ()) -> tuple[bytes, tuple[int, ...], int]:
     """Return the packet, its descriptors, and a memory file to close after sending (or -1). Raises OSError."""
-    data = marshal.dumps(value, _VERSION)
+    data = marshal.dumps(value, _MARSHAL_VERSION)
     if len(data) <= INLINE_MAX:
         return b"I" + data, fds, -1
     memory = os.memfd_create("message", os.MFD_CLOEXEC)

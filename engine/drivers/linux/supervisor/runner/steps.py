@@ -59,7 +59,7 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
     their descriptors. Raises UnsupportedError."""
     if plan["user_namespace"] is not None:
         raise UnsupportedError("a user namespace")
-    if plan["rootfs"].get("label"):
+    if plan["rootfs"]["label"]:
         raise UnsupportedError("SELinux labels")
     steps = [_BEGIN, *(call("setns", Register(at), flag) for at, flag in enumerate(namespaces, FIRST_NAMESPACE))]
     steps.append(_open_label(plan["process"]))
@@ -89,7 +89,7 @@ def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
     its socket before it touches the container's files. Raises UnsupportedError."""
     if plan["user_namespace"] is not None:
         raise UnsupportedError("a user namespace")
-    if plan["process"].get("selinux"):
+    if plan["process"]["selinux"]:
         raise UnsupportedError("SELinux labels")
     steps = [_BEGIN, _open_label(plan["process"]), _apparmor_profile(plan["process"])]
     steps.append(_enter(len(plan["cgroup"]["join"]), plan["oom_score_adj"], plan["namespaces"], plan["keyring"]))

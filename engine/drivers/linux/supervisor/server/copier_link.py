@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import NoReturn
 
-    from .engine_connections import Connection, EngineConnections
+    from ..protocol.messages import AttachRequest, ToCopier
+    from .engine_connections import Call, Connection, EngineConnections
     from .tracked_process import Process
 
 
@@ -50,15 +51,23 @@ class CopierLink:
         self._sent = 0
         """The number of messages that this copier got."""
         self._sock: socket.socket | None = None
-        self._outbox: list[tuple[object, tuple[int, ...]]] = []
+        self._outbox: list[tuple[ToCopier, tuple[int, ...]]] = []
         self._attachments: dict[int, tuple[Connection, str, str]] = {}
         """The engine that requested the attachment, the container and the exec."""
         self._parting: dict[tuple[str, str, int], list[int]] = {}
         self._undrained: dict[tuple[str, str, int], Process] = {}
         self._unopened: set[tuple[str, str, int]] = set()
         """Those of them whose streams wait for descriptors."""
-        self._drain_waits: list[tuple[tuple[str, str, int], Connection, int]] = []
+        self._drain_waits: list[tuple[tuple[str, str, int], Call]] = []
         self._next_ident = 1
+        self._handlers: dict[str, Callable[..., None]] = {
+            "drained": self._on_drained,
+            "end": self._on_end,
+            "idle": self._on_idle,
+            "output_dropped": self._on_output_dropped,
+            "stdin_closed": self._on_stdin_closed,
+        }
+        """By the verbs of `FromCopier`."""
 
     def _start(self) -> socket.socket:
         """Raises OSError if processes or descriptors are short, or if it is too early."""
@@ -93,7 +102,7 @@ class CopierLink:
                 os.close(fd)
         self._outbox.clear()
         for ident in list(self._attachments):
-            self._heard_end(ident, "gone", 0)
+            self._on_end(ident, "gone", 0)
         for process in list(self._undrained.values()):
             self._open_again(process)
 
@@ -143,26 +152,26 @@ class CopierLink:
         if self._attachments:
             self._say(("abort", container, exec_id))
         if (container, exec_id, run) not in self._undrained:
-            self._heard_drained(container, exec_id, run)
+            self._on_drained(container, exec_id, run)
 
-    def attach(self, connection: Connection, client_fd: int, container: str, exec_id: str, *details: object) -> int:
+    def attach(self, connection: Connection, client_fd: int, request: AttachRequest) -> int:
         """Return the attachment's number. Its end is pushed as `stream_end` to the engine that requested it."""
         ident, self._next_ident = self._next_ident, self._next_ident + 1
-        self._attachments[ident] = connection, container, exec_id
-        self._say(("attach", ident, container, exec_id, *details), (os.dup(client_fd),))
+        self._attachments[ident] = connection, request["container_id"], request["exec_id"]
+        self._say(("attach", ident, request), (os.dup(client_fd),))
         return ident
 
     def cancel(self, ident: int) -> None:
         if ident in self._attachments:
             self._say(("cancel", ident))
 
-    def when_drained(self, key: tuple[str, str, int], connection: Connection, sequence: int) -> None:
-        self._drain_waits.append((key, connection, sequence))
+    def when_drained(self, key: tuple[str, str, int], call: Call) -> None:
+        self._drain_waits.append((key, call))
 
     def is_undrained(self, key: tuple[str, str, int]) -> bool:
         return key in self._undrained
 
-    def _say(self, message: tuple[object, ...], fds: tuple[int, ...] = ()) -> None:
+    def _say(self, message: ToCopier, fds: tuple[int, ...] = ()) -> None:
         """Send a message. Descriptors are closed after sending. Never blocks, because the copier may be waiting for
         this loop."""
         self._outbox.append((message, fds))
@@ -206,24 +215,24 @@ class CopierLink:
             self._loop.unwatch(self._sock.fileno())
             return
         (verb, *arguments), _ = message
-        getattr(self, "_heard_" + verb)(*arguments)
+        self._handlers[verb](*arguments)
 
-    def _heard_idle(self, received: int) -> None:
+    def _on_idle(self, received: int) -> None:
         """The copier has nothing to do. Let it exit, unless a message is on its way to it."""
         if received == self._sent and not self._outbox:
             self._disconnect()
             gc.collect()
             kernel.return_memory()
 
-    def _heard_end(self, ident: int, reason: str, run: int) -> None:
+    def _on_end(self, ident: int, reason: str, run: int) -> None:
         connection, container, exec_id = self._attachments.pop(ident, (None, "", ""))
         key = (container, exec_id, run)
         if connection is not None:
-            self._engines.answer(connection, 0, True, ("stream_end", (ident, reason, run)))
+            self._engines.notify(connection, ("stream_end", ident, reason, run))
         if reason != "eof":
             return
         if connection is None or not connection.closed or not self._engines or not self._is_kept(key):
-            self._say(("part", ident))
+            self._say(("disconnect", ident))
             return
         # The engine that also held this client's connection has stopped. The next engine writes the exit to the log,
         # and the client must not see the end of its stream before that.
@@ -233,22 +242,22 @@ class CopierLink:
     def known(self, key: tuple[str, str, int]) -> None:
         """The exit is in the log."""
         for ident in self._parting.pop(key, ()):
-            self._say(("part", ident))
+            self._say(("disconnect", ident))
 
-    def _heard_output_dropped(self, container: str) -> None:
-        self._engines.push("output_dropped", container)
+    def _on_output_dropped(self, container: str) -> None:
+        self._engines.broadcast(("output_dropped", container))
 
-    def _heard_stdin_closed(self, container: str, exec_id: str, run: int) -> None:
+    def _on_stdin_closed(self, container: str, exec_id: str, run: int) -> None:
         process = self._undrained.get((container, exec_id, run))
         if process is not None:
             self.close_pipes(process.take_stdin())
 
-    def _heard_drained(self, container: str, exec_id: str, run: int) -> None:
+    def _on_drained(self, container: str, exec_id: str, run: int) -> None:
         key = (container, exec_id, run)
         process = self._undrained.pop(key, None)
         for entry in [entry for entry in self._drain_waits if entry[0] == key]:
             self._drain_waits.remove(entry)
-            self._engines.answer(entry[1], entry[2], True, None)
+            self._engines.reply(entry[1], None)
         if process is not None:
             self.close_pipes(process.take_pipes())
             process.close()

@@ -1,8 +1,4 @@
-"""The connected engines: receives requests, sends replies and pushed messages.
-
-`dispatch` executes the requests. A request is `(sequence, verb, arguments)`, its reply `(sequence, ok, value)`. Pushed
-messages have sequence 0.
-"""
+"""The connected engines: receives their requests, and sends replies and notifications (protocol/messages.py)."""
 
 from __future__ import annotations
 
@@ -14,12 +10,17 @@ from ..protocol import wire
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from typing import Any
+
+    from ..protocol.messages import ErrorReply, Notification
+
+    Handler = Callable[[Any, "Call"], object]
+    """Takes a request's arguments, and returns the reply or LATER."""
 
 OUTBOX_MAX = 100_000
 LATER = object()
-"""Returned by a request whose reply comes later."""
+"""Returned by a handler whose reply comes later."""
 
 
 class Connection:
@@ -34,11 +35,24 @@ class Connection:
         self.closed = False
 
 
+class Call:
+    """A request that awaits its reply. Its descriptors are closed when the handler returns."""
+
+    __slots__ = ("connection", "fds", "sequence")
+
+    def __init__(self, connection: Connection, sequence: int, fds: list[int]) -> None:
+        self.connection = connection
+        self.sequence = sequence
+        self.fds = fds
+
+
 class EngineConnections:
-    def __init__(
-        self, loop: Loop, listener: socket.socket, dispatch: Callable[[Connection, int, str, Any, list[int]], object]
-    ) -> None:
-        self._loop, self._listener, self._dispatch = loop, listener, dispatch
+    """Accepts engines, and passes each request to the handler of its verb. True while an engine is connected."""
+
+    def __init__(self, loop: Loop, listener: socket.socket, handlers: Mapping[str, Handler]) -> None:
+        self._loop = loop
+        self._listener = listener
+        self._handlers = handlers
         self._connections: list[Connection] = []
 
     def listen(self) -> None:
@@ -47,11 +61,20 @@ class EngineConnections:
     def __bool__(self) -> bool:
         return bool(self._connections)
 
-    def push(self, kind: str, value: object) -> None:
+    def broadcast(self, notification: Notification) -> None:
         for connection in list(self._connections):
-            self.answer(connection, 0, True, (kind, value))
+            self.notify(connection, notification)
 
-    def answer(self, connection: Connection, sequence: int, ok: bool, value: object) -> None:
+    def notify(self, connection: Connection, notification: Notification) -> None:
+        self._send(connection, 0, True, notification)
+
+    def reply(self, call: Call, value: object) -> None:
+        self._send(call.connection, call.sequence, True, value)
+
+    def reply_error(self, call: Call, error: ErrorReply) -> None:
+        self._send(call.connection, call.sequence, False, error)
+
+    def _send(self, connection: Connection, sequence: int, ok: bool, value: object) -> None:
         if connection.closed:
             return
         connection.outbox.append((sequence, ok, value))
@@ -82,18 +105,17 @@ class EngineConnections:
             self.drop(connection)
             return
         (sequence, verb, arguments), fds = message
+        call = Call(connection, sequence, fds)
         try:
-            value = self._dispatch(connection, sequence, verb, arguments, fds)
+            value = self._handlers[verb](arguments, call)
         except OSError as error:
-            text = error.strerror or str(error)
-            self.answer(connection, sequence, False, {"message": text, "errno": error.errno or 0, "exit_code": 0})
+            self.reply_error(call, {"message": error.strerror or str(error), "errno": error.errno or 0, "exit_code": 0})
         except Exception as error:
             # An invalid request must not end the parent of all containers.
-            words = f"{type(error).__name__}: {error}"
-            self.answer(connection, sequence, False, {"message": words, "errno": 0, "exit_code": 128})
+            self.reply_error(call, {"message": f"{type(error).__name__}: {error}", "errno": 0, "exit_code": 128})
         else:
             if value is not LATER:
-                self.answer(connection, sequence, True, value)
+                self.reply(call, value)
         finally:
             for fd in fds:
                 os.close(fd)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ..init.child import Settings
     from ..protocol.plans import CheckpointPlan, ExecPlan, ForeignPlan
     from .container_cgroups import Groups
-    from .engine_connections import Connection
+    from .engine_connections import Call
     from .process_table import ProcessTable
 
 
@@ -34,7 +34,7 @@ class ForeignRuns:
         self._saving: dict[str, list[Callable[[str | None], None]]] = {}
         """Containers whose checkpoint is in progress, each with the functions that wait for its end."""
 
-    def start(self, caller: tuple[Connection, int], fds: list[int], plan: ForeignPlan) -> None:
+    def start(self, caller: Call, plan: ForeignPlan) -> None:
         """Start a container's first process. `caller` gets the reply."""
         container = plan["container_id"]
         process = Process(container, "", plan["run"], plan["stdio"])
@@ -43,10 +43,10 @@ class ForeignRuns:
             self._exec_root, container, plan["runtime"], plan["runtime_flags"]
         )
         process.callers.append(caller)
-        netns = process.take_descriptors(fds)
+        netns = process.take_descriptors(caller.fds)
 
         verb, options = "run", ["--bundle", bundle.path]
-        if folder := plan.get("checkpoint"):
+        if folder := plan["checkpoint"]:
             verb, options = "restore", options + bundle.criu_options(folder)
 
         def begin() -> None:
@@ -63,7 +63,7 @@ class ForeignRuns:
         else:
             begin()
 
-    def execute(self, caller: tuple[Connection, int], target: Process, plan: ExecPlan) -> None:
+    def execute(self, caller: Call, target: Process, plan: ExecPlan) -> None:
         """Start an additional process."""
         assert target.bundle is not None
         process = Process(target.id, plan["exec_id"], target.run, plan["stdio"])

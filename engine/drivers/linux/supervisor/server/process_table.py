@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from ..loop import Loop
+    from ..protocol.messages import ErrorReply, OomRecord
     from ..protocol.plans import ExitRecord
     from .container_cgroups import Groups
     from .copier_link import CopierLink
@@ -136,8 +137,9 @@ class ProcessTable:
             self.fail(process, note.words, note.exit_code, note.number, reaped=reaped)
         elif note.kind == "withdrawn" and not process.helpers:  # in a shared PID namespace a tracer could forge it
             self._undo(process, reaped=reaped)
-            refusal = {"message": "the start was withdrawn", "errno": errno.ECANCELED, "exit_code": 128}
-            self._reply(process, False, refusal)
+            self._reply_error(
+                process, {"message": "the start was withdrawn", "errno": errno.ECANCELED, "exit_code": 128}
+            )
         elif note.kind == "declined" and process.second_way is not None:
             step = f"system call {note.words[:8]!r}, errno {note.number}"
             self._log_once(f"a list of steps ended ({step}), so the interpreter starts such processes, more slowly")
@@ -197,14 +199,15 @@ class ProcessTable:
         self._copier.open(process)
         if not process.exec_id and not process.group["trees"]:
             self._groups.claim_process(process.id, process.pid)
-        self._reply(process, True, process.pid)
+        while process.callers:
+            self._engines.reply(process.callers.pop(), process.pid)
         self._ooms.watch(process)
 
     def fail(self, process: Process, message: str, exit_code: int, number: int, *, reaped: bool) -> None:
         """The child failed before it executed its program: clean up, then reply."""
         self._undo(process, reaped=reaped)
         self._copier.abort(*process.run_key)
-        self._reply(process, False, {"message": message, "errno": number, "exit_code": exit_code})
+        self._reply_error(process, {"message": message, "errno": number, "exit_code": exit_code})
 
     def _undo(self, process: Process, *, reaped: bool) -> None:
         self._end_helpers(process)
@@ -229,9 +232,9 @@ class ProcessTable:
         os.kill(pid, signal.SIGKILL)
         self.helpers[pid] = lambda status: None
 
-    def _reply(self, process: Process, ok: bool, value: object) -> None:
+    def _reply_error(self, process: Process, error: ErrorReply) -> None:
         while process.callers:
-            self._engines.answer(*process.callers.pop(), ok, value)
+            self._engines.reply_error(process.callers.pop(), error)
 
     def _remove(self, process: Process) -> None:
         self.by_pid.pop(process.pid, None)
@@ -307,14 +310,15 @@ class ProcessTable:
         self.exits[process.id, process.exec_id, process.run] = exit_
         durable = not self._engines
         # Sent before the write to disk, because a client waits for it, and a disk error cannot prevent it
-        self._engines.push("exit", exit_)
+        self._engines.broadcast(("exit", exit_))
         self._journal.record(exit_, durable=durable)
         self._copier.exited(process)
         if process.bundle is not None and not process.exec_id:
             self._clean(process.bundle)
 
     def _tell_oom(self, process: Process, count: int) -> None:
-        self._engines.push("oom", {"container_id": process.id, "run": process.run, "count": count})
+        oom: OomRecord = {"container_id": process.id, "run": process.run, "count": count}
+        self._engines.broadcast(("oom", oom))
 
 
 def _is_stopped(pid: int) -> bool:

@@ -3,12 +3,11 @@
 Owns the requests that an engine can send. Plans come ready to execute. Other modules track processes
 (process_table.py), start them (native_runs.py, external_runs.py), copy streams (copier_link.py) and talk to engines
 (engine_connections.py). Single-threaded, so that forking is safe and nothing needs a lock.
-
-Each `_do_` method handles one request; its keyword parameters are the request's arguments.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 import signal
@@ -19,10 +18,11 @@ from .. import kernel as k
 from ..init import process as p
 from ..init.child import Settings
 from ..loop import Loop
+from ..protocol.wire import PROTOCOL_VERSION
 from . import launch
 from .container_cgroups import Groups
 from .copier_link import CopierLink
-from .engine_connections import LATER, Connection, EngineConnections
+from .engine_connections import LATER, Call, EngineConnections
 from .external_runs import ForeignRuns
 from .journal import Journal
 from .native_runs import NativeRuns
@@ -30,10 +30,11 @@ from .process_table import ProcessTable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any
-
-    from ..protocol.plans import CheckpointPlan, ContainerPlan, ExecPlan, ForeignPlan, GroupPlan
+    from ..protocol import messages
+    from ..protocol.plans import CheckpointPlan, ContainerPlan, ExecPlan, ForeignPlan
+    from .engine_connections import Handler
     from .external_runtime import Bundle
+    from .tracked_process import Process
 
 IDLE_S = 60.0
 SWEEP_S = 0.2
@@ -48,7 +49,7 @@ class Supervisor:
         self._journal = Journal(data_root + "/supervisor/exits")
         self._groups = Groups(exec_root + "/groups")
         self._loop = Loop()
-        self._engines = EngineConnections(self._loop, listener, self._dispatch)
+        self._engines = EngineConnections(self._loop, listener, self._request_handlers())
         self._copier = CopierLink(
             self._loop,
             self._engines,
@@ -126,127 +127,59 @@ class Supervisor:
             return False
         return time.monotonic() - self._idle_since >= IDLE_S
 
-    def _dispatch(self, connection: Connection, sequence: int, verb: str, arguments: Any, fds: list[int]) -> object:
-        return getattr(self, "_do_" + verb)((connection, sequence), fds, **arguments)
-
-    # ---- requests
-
-    def _do_hello(self, caller: tuple[Connection, int], fds: list[int]) -> object:
-        return {"pid": os.getpid(), "copier": self._copier.pid, "spare": self._is_spare()}
-
-    def _do_start(self, caller: tuple[Connection, int], fds: list[int], *, plan: ContainerPlan) -> object:
-        """Start a container's first process. Idempotent by (id, run): a second request returns the same pid."""
-        try:
-            return self._start(caller, fds, plan)
-        finally:
-            process, placeholder = self._table.find(plan["container_id"]), plan["placeholder"]
-            if process is not None and process.second_way is not None:  # the cgroup must outlive its first child
-                process.releases.append(lambda: self._release(placeholder))
-            else:
-                self._release(placeholder)
-
-    def _do_start_gated(self, caller: tuple[Connection, int], fds: list[int], *, plan: ContainerPlan) -> object:
-        """Like `start`, but the process waits at the gate (../gate.py), which is the first descriptor."""
-        plan["gate"] = fds[0]
-        return self._do_start(caller, fds[1:], plan=plan)
-
-    def _do_start_with_sources(self, caller: tuple[Connection, int], fds: list[int], *, plan: ContainerPlan) -> object:
-        """Like `start`, but the first descriptor is a detached mount with the sources of some bind mounts."""
-        plan["sources"] = fds[0]
-        return self._do_start(caller, fds[1:], plan=plan)
-
-    def _start(self, caller: tuple[Connection, int], fds: list[int], plan: ContainerPlan) -> object:
-        container, run = plan["container_id"], plan["run"]
-        known = self._table.find(container)
-        if known is not None:
-            if known.run != run:
-                raise FileExistsError(17, f"container {container} runs already")
-            if not known.started:
-                known.callers.append(caller)
-            return known.pid if known.started else LATER
-        if (container, "", run) in self._table.exits:
-            return 0
-        self._table.require_first_processes(plan["namespace_owners"])
-        self._native.start(fds, plan).callers.append(caller)
-        return LATER
-
-    def _do_confirm(self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, pid: int) -> None:
-        self._table.require_first_processes({pid: container_id})
-
-    def _do_hold(self, caller: tuple[Connection, int], fds: list[int]) -> int:
-        """Fork a process that does nothing, around which a service manager can create a cgroup. The container's start
-        replaces it; otherwise it ends by itself."""
-        pid = launch.fork_placeholder()
-        self._placeholders.add(pid)
-        self._table.helpers[pid] = lambda status: self._placeholders.discard(pid)
-        return pid
-
-    def _do_release(self, caller: tuple[Connection, int], fds: list[int], *, pid: int) -> None:
-        self._release(pid)
-
-    def _release(self, pid: int) -> None:
-        if pid in self._placeholders:  # it is not reaped yet, so the pid still belongs to it
-            os.kill(pid, signal.SIGKILL)
-
-    def _do_execute(self, caller: tuple[Connection, int], fds: list[int], *, plan: ExecPlan) -> object:
-        container, exec_id = plan["container_id"], plan["exec_id"]
-        target = self._table.find(container)
-        if target is None or not target.started:
-            raise ProcessLookupError(3, f"container {container} is not running")
-        known = self._table.find(container, exec_id)
-        if known is not None:
-            if not known.started:
-                known.callers.append(caller)
-            return known.pid if known.started else LATER
-        if (container, exec_id, target.run) in self._table.exits:
-            return 0
-        self._table.require_first_processes({plan["container_pid"] or target.pid: container})
-        if target.bundle is not None:
-            self._foreign.execute(caller, target, plan)
-        else:
-            self._native.execute(target, plan).callers.append(caller)
-        return LATER
-
-    def _do_expect(self, caller: tuple[Connection, int], fds: list[int], *, plan: ExecPlan) -> None:
-        """Prepare for an `execute` with the same plan."""
-        target = self._table.find(plan["container_id"])
-        if target is not None and target.can_be_entered and self._table.find(target.id, plan["exec_id"]) is None:
-            self._native.prepare_exec(target, plan)
-
-    def _do_start_foreign(self, caller: tuple[Connection, int], fds: list[int], *, plan: ForeignPlan) -> object:
-        """Like `start`, with another OCI runtime. `plan["config"]` is its config.json."""
-        container, run = plan["container_id"], plan["run"]
-        known = self._table.find(container)
-        if known is not None and known.run == run and known.started:
-            return known.pid
-        if known is not None:
-            raise FileExistsError(17, f"container {container} runs already")
-        if (container, "", run) in self._table.exits:
-            return 0
-        self._table.require_first_processes(plan["namespace_owners"])
-        self._foreign.start(caller, fds, plan)
-        return LATER
-
-    def _do_checkpoint(self, caller: tuple[Connection, int], fds: list[int], *, plan: CheckpointPlan) -> object:
-        """The reply is None, or the runtime's log after a failure."""
-        self._foreign.checkpoint(plan, lambda log: self._engines.answer(*caller, True, log))
-        return LATER
-
     def _clean(self, bundle: Bundle) -> None:
         self._foreign.clean(bundle)
 
-    def _do_signal(
-        self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, exec_id: str, number: int
-    ) -> object:
-        process = self._table.find(container_id, exec_id)
-        if process is None or not process.pid:  # pid 0 would mean the supervisor's own process group
-            return False
-        # The pid cannot be in use by another process: a dead child keeps it until this process has reaped it.
-        os.kill(process.pid, number)
-        return True
+    # ---- requests
 
-    def _do_list(self, caller: tuple[Connection, int], fds: list[int]) -> object:
-        running = [
+    def _request_handlers(self) -> dict[str, Handler]:
+        """Return the handlers by verb. protocol/messages.py has the types of their arguments and replies."""
+        return {
+            "hello": self._on_hello,
+            "leave": self._on_leave,
+            "shutdown": self._on_shutdown,
+            "list": self._on_list,
+            "start": self._on_start,
+            "start_external": self._on_start_external,
+            "execute": self._on_execute,
+            "prepare_exec": self._on_prepare_exec,
+            "checkpoint": self._on_checkpoint,
+            "fork_placeholder": self._on_fork_placeholder,
+            "kill_placeholder": self._on_kill_placeholder,
+            "confirm": self._on_confirm,
+            "signal": self._on_signal,
+            "forget": self._on_forget,
+            "attach": self._on_attach,
+            "cancel_attachment": self._on_cancel_attachment,
+            "resize": self._on_resize,
+            "wait_drained": self._on_wait_drained,
+        }
+
+    def _on_hello(self, request: messages.NoArguments, call: Call) -> messages.HelloReply:
+        return {"protocol": PROTOCOL_VERSION, "pid": os.getpid(), "copier": self._copier.pid, "spare": self._is_spare()}
+
+    def _on_leave(self, request: messages.NoArguments, call: Call) -> None:
+        """End if nothing is lost by that. In any case the engine's connection ends."""
+        self._stopping = self._is_spare()
+        if self._stopping:
+            self._native.end()
+        else:
+            self._engines.drop(call.connection)
+
+    def _on_shutdown(self, request: messages.NoArguments, call: Call) -> None:
+        """Kill everything and end the supervisor. For `teardown` and tests; an engine that stops never does it."""
+        self._native.end()
+        for pid in list(self._placeholders):
+            self._kill_placeholder(pid)
+        self._table.kill()
+        self._groups.discard_all()
+        deadline = time.monotonic() + SHUTDOWN_S
+        while not self._groups.sweep() and time.monotonic() < deadline:
+            time.sleep(0.01)
+        self._stopping = True
+
+    def _on_list(self, request: messages.NoArguments, call: Call) -> messages.ListReply:
+        running: list[messages.RunningProcess] = [
             {
                 "container_id": process.id,
                 "run": process.run,
@@ -261,72 +194,154 @@ class Supervisor:
         exits = list(self._table.exits.values())
         return {"running": running, "exits": exits, "starting": self._table.starting}
 
-    def _do_forget(
-        self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, run: int, exec_id: str,
-        group: GroupPlan | None,
-    ) -> None:  # fmt: skip
-        """`group`: for a container that an earlier supervisor started; its leftovers are killed and removed too.
-        Clients that wait for an exec which will not run are disconnected."""
-        self._table.exits.pop((container_id, exec_id, run), None)
+    def _on_start(self, request: messages.StartRequest, call: Call) -> object:
+        """Start a container's first process, and reply with its pid, or 0 if that run has ended.
+
+        Idempotent by container and run: a second request gets the same pid.
+        """
+        plan = request["plan"]
+        fds = list(call.fds)
+        if request["has_gate"]:
+            plan["gate"] = fds.pop(0)
+        if request["has_sources"]:
+            plan["sources"] = fds.pop(0)
+        try:
+            return self._start(plan, fds, call)
+        finally:
+            process = self._table.find(plan["container_id"])
+            placeholder = plan["placeholder"]
+            if process is not None and process.second_way is not None:  # the cgroup must outlive its first child
+                process.releases.append(lambda: self._kill_placeholder(placeholder))
+            else:
+                self._kill_placeholder(placeholder)
+
+    def _start(self, plan: ContainerPlan, fds: list[int], call: Call) -> object:
+        container_id = plan["container_id"]
+        existing = self._table.find(container_id)
+        if existing is not None:
+            if existing.run != plan["run"]:
+                raise FileExistsError(errno.EEXIST, f"container {container_id} runs already")
+            return _pid_when_started(existing, call)
+        if (container_id, "", plan["run"]) in self._table.exits:
+            return 0
+        self._table.require_first_processes(plan["namespace_owners"])
+        self._native.start(fds, plan).callers.append(call)
+        return LATER
+
+    def _on_start_external(self, plan: ForeignPlan, call: Call) -> object:
+        """Like `start`, with an external OCI runtime."""
+        container_id = plan["container_id"]
+        existing = self._table.find(container_id)
+        if existing is not None and existing.run == plan["run"] and existing.started:
+            return existing.pid
+        if existing is not None:
+            raise FileExistsError(errno.EEXIST, f"container {container_id} runs already")
+        if (container_id, "", plan["run"]) in self._table.exits:
+            return 0
+        self._table.require_first_processes(plan["namespace_owners"])
+        self._foreign.start(call, plan)
+        return LATER
+
+    def _on_execute(self, plan: ExecPlan, call: Call) -> object:
+        """Like `start`, for an additional process in a running container."""
+        container_id = plan["container_id"]
+        target = self._table.find(container_id)
+        if target is None or not target.started:
+            raise ProcessLookupError(errno.ESRCH, f"container {container_id} is not running")
+        existing = self._table.find(container_id, plan["exec_id"])
+        if existing is not None:
+            return _pid_when_started(existing, call)
+        if (container_id, plan["exec_id"], target.run) in self._table.exits:
+            return 0
+        self._table.require_first_processes({plan["container_pid"] or target.pid: container_id})
+        if target.bundle is not None:
+            self._foreign.execute(call, target, plan)
+        else:
+            self._native.execute(target, plan).callers.append(call)
+        return LATER
+
+    def _on_prepare_exec(self, plan: ExecPlan, call: Call) -> None:
+        """Prepare for an `execute` with the same plan."""
+        target = self._table.find(plan["container_id"])
+        if target is not None and target.can_be_entered and self._table.find(target.id, plan["exec_id"]) is None:
+            self._native.prepare_exec(target, plan)
+
+    def _on_checkpoint(self, plan: CheckpointPlan, call: Call) -> object:
+        """Save a container's processes. The reply is None, or the runtime's log after a failure."""
+        self._foreign.checkpoint(plan, lambda log: self._engines.reply(call, log))
+        return LATER
+
+    def _on_fork_placeholder(self, request: messages.NoArguments, call: Call) -> int:
+        """Fork a process that does nothing, around which a service manager can create a cgroup.
+
+        The container's start replaces it; otherwise it ends by itself.
+        """
+        pid = launch.fork_placeholder()
+        self._placeholders.add(pid)
+        self._table.helpers[pid] = lambda status: self._placeholders.discard(pid)
+        return pid
+
+    def _on_kill_placeholder(self, pid: int, call: Call) -> None:
+        self._kill_placeholder(pid)
+
+    def _kill_placeholder(self, pid: int) -> None:
+        if pid in self._placeholders:  # it is not reaped yet, so the pid still belongs to it
+            os.kill(pid, signal.SIGKILL)
+
+    def _on_confirm(self, request: messages.ConfirmRequest, call: Call) -> None:
+        self._table.require_first_processes({request["pid"]: request["container_id"]})
+
+    def _on_signal(self, request: messages.SignalRequest, call: Call) -> bool:
+        """Send a signal, and reply whether there was a process."""
+        process = self._table.find(request["container_id"], request["exec_id"])
+        if process is None or not process.pid:  # pid 0 would mean the supervisor's own process group
+            return False
+        # The pid cannot be in use by another process: a dead child keeps it until this process has reaped it.
+        os.kill(process.pid, request["number"])
+        return True
+
+    def _on_forget(self, request: messages.ForgetRequest, call: Call) -> None:
+        """Drop an exit and the container's cgroup, or disconnect the clients of an exec that will not run."""
+        container_id, exec_id, run = key = _run_key(request)
+        self._table.exits.pop(key, None)
         self._journal.forget(container_id, run, exec_id)
-        self._copier.known((container_id, exec_id, run))
+        self._copier.known(key)
         if self._table.find(container_id, exec_id) is not None:
             return
         if exec_id:
             self._copier.abort(container_id, exec_id, run)
         else:
-            self._groups.discard(container_id, group)
+            self._groups.discard(container_id, request["group"])
 
-    def _do_attach(
-        self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, exec_id: str,
-        want: dict[str, bool], detach_keys: bytes, early_input: bytes,
-    ) -> object:  # fmt: skip
-        return self._copier.attach(caller[0], fds[0], container_id, exec_id, want, detach_keys, early_input)
+    def _on_attach(self, request: messages.AttachRequest, call: Call) -> int:
+        return self._copier.attach(call.connection, call.fds[0], request)
 
-    def _do_cancel(self, caller: tuple[Connection, int], fds: list[int], *, ident: int) -> None:
-        self._copier.cancel(ident)
+    def _on_cancel_attachment(self, attachment_id: int, call: Call) -> None:
+        self._copier.cancel(attachment_id)
 
-    def _do_resize(
-        self,
-        caller: tuple[Connection, int],
-        fds: list[int],
-        *,
-        container_id: str,
-        exec_id: str,
-        height: int,
-        width: int,
-    ) -> None:
-        process = self._table.find(container_id, exec_id)
+    def _on_resize(self, request: messages.ResizeRequest, call: Call) -> None:
+        process = self._table.find(request["container_id"], request["exec_id"])
         if process is None:
-            raise ProcessLookupError(3, "no such process")
-        process.resize(height, width)
+            raise ProcessLookupError(errno.ESRCH, "no such process")
+        process.resize(request["height"], request["width"])
 
-    def _do_drained(
-        self, caller: tuple[Connection, int], fds: list[int], *, container_id: str, run: int, exec_id: str
-    ) -> object:
-        key = (container_id, exec_id, run)
-        process = self._table.find(container_id, exec_id)
-        if not self._copier.is_undrained(key) and (process is None or process.run != run):
+    def _on_wait_drained(self, request: messages.RunRef, call: Call) -> object:
+        """Reply when the process has ended and all its output is written."""
+        key = _run_key(request)
+        process = self._table.find(request["container_id"], request["exec_id"])
+        if not self._copier.is_undrained(key) and (process is None or process.run != request["run"]):
             return None
-        self._copier.when_drained(key, *caller)
+        self._copier.when_drained(key, call)
         return LATER
 
-    def _do_leave(self, caller: tuple[Connection, int], fds: list[int]) -> None:
-        """End if nothing is lost by that. In any case the engine's connection ends."""
-        self._stopping = self._is_spare()
-        if self._stopping:
-            self._native.end()
-        else:
-            self._engines.drop(caller[0])
 
-    def _do_shutdown(self, caller: tuple[Connection, int], fds: list[int]) -> None:
-        """Kill everything and end the supervisor. For `teardown` and tests; an engine that stops never does it."""
-        self._native.end()
-        for pid in list(self._placeholders):
-            self._release(pid)
-        self._table.kill()
-        self._groups.discard_all()
-        deadline = time.monotonic() + SHUTDOWN_S
-        while not self._groups.sweep() and time.monotonic() < deadline:
-            time.sleep(0.01)
-        self._stopping = True
+def _run_key(request: messages.RunRef) -> tuple[str, str, int]:
+    return request["container_id"], request["exec_id"], request["run"]
+
+
+def _pid_when_started(process: Process, call: Call) -> object:
+    """Return the reply to a repeated request for a process."""
+    if process.started:
+        return process.pid
+    process.callers.append(call)
+    return LATER

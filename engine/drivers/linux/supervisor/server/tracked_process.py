@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from ..protocol.plans import FilterPlan, GroupPlan, StdioPlan, StreamPlan, UserNamespace
-    from .engine_connections import Connection
+    from .engine_connections import Call
     from .external_runtime import Bundle
 
 Forked = tuple[int, Report, tuple[int, ...]]
@@ -50,7 +50,7 @@ class Process:
         self.bundle: Bundle | None = None
         """Set if a foreign runtime runs the process."""
         self.report: Report | None = None
-        self.callers: list[tuple[Connection, int]] = []
+        self.callers: list[Call] = []
         self.started = False
         self.master = self.log_fd = self.spool_fd = -1
         self.fds: dict[str, int] = {}

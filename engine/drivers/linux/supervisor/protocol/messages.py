@@ -1,0 +1,189 @@
+"""The messages between the engine, the supervisor and the copier.
+
+The engine sends `(sequence, verb, arguments)`, and the supervisor replies `(sequence, ok, value)`, where the value is
+an `ErrorReply` if `ok` is false. A `Notification` is sent as the value of a reply with the sequence 0.
+
+Any change here or in plans.py needs a new `wire.PROTOCOL_VERSION`. The frames above and the requests `hello`, `leave`
+and `shutdown` never change, so that an engine can recognize a supervisor of any version.
+
+The supervisor imports this module only under TYPE_CHECKING, because it does not load `typing`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Generic, Literal, TypedDict, TypeVar
+
+from .plans import CheckpointPlan, ContainerPlan, ExecPlan, ExitRecord, ForeignPlan, GroupPlan, StreamPlan
+
+Arguments = TypeVar("Arguments")
+Reply = TypeVar("Reply")
+
+NoArguments = dict[str, object]
+
+
+class ErrorReply(TypedDict):
+    """Why a request failed. `errno` and `exit_code` are 0 if they are unknown."""
+
+    message: str
+    errno: int
+    exit_code: int
+
+
+class HelloReply(TypedDict):
+    """The supervisor's identity.
+
+    Attributes:
+        protocol: Its `wire.PROTOCOL_VERSION`.
+        copier: The copier's pid; 0 while there is none.
+        spare: Nothing would be lost if it ended now.
+    """
+
+    protocol: int
+    pid: int
+    copier: int
+    spare: bool
+
+
+class StartRequest(TypedDict):
+    """The start of a container by the native runtime.
+
+    The descriptors come in this order, each only if there is one: the gate (runtime/gate.py), a detached mount with
+    the sources of bind mounts, the network namespace, and the connection to the log server.
+    """
+
+    plan: ContainerPlan
+    has_gate: bool
+    has_sources: bool
+
+
+class ConfirmRequest(TypedDict):
+    """The question whether a pid still belongs to a container's first process."""
+
+    container_id: str
+    pid: int
+
+
+class ProcessRef(TypedDict):
+    """A process. `exec_id` is "" for a container's first one."""
+
+    container_id: str
+    exec_id: str
+
+
+class SignalRequest(ProcessRef):
+    """A signal for a process."""
+
+    number: int
+
+
+class ResizeRequest(ProcessRef):
+    """The new size of a process's terminal, in characters."""
+
+    height: int
+    width: int
+
+
+class RunRef(ProcessRef):
+    """A process in one run of its container."""
+
+    run: int
+
+
+class ForgetRequest(RunRef):
+    """An exit that is in the log. `group` is the container's cgroup, in case an earlier supervisor created it."""
+
+    group: GroupPlan | None
+
+
+class AttachRequest(RunRef):
+    """A client to attach, whose socket is the only descriptor. See `Streams.attach` for the fields."""
+
+    stdin: bool
+    stdout: bool
+    stderr: bool
+    multiplexed: bool
+    detach_keys: bytes
+    early_input: bytes
+
+
+class RunningProcess(RunRef):
+    """A process whose program runs.
+
+    Attributes:
+        ooms: The number of OOM kills in this run.
+        group: The path of its cgroup below every root; "" if it has none of its own.
+    """
+
+    pid: int
+    ooms: int
+    group: str
+
+
+class ListReply(TypedDict):
+    """All that the supervisor holds. `starting` counts the containers whose program does not run yet."""
+
+    running: list[RunningProcess]
+    exits: list[ExitRecord]
+    starting: int
+
+
+class OomRecord(TypedDict):
+    """The number of OOM kills in a container's run so far."""
+
+    container_id: str
+    run: int
+    count: int
+
+
+@dataclass(frozen=True)
+class Verb(Generic[Arguments, Reply]):
+    """The name of a request, with the types of its arguments and its reply. server/server.py has the handlers."""
+
+    name: str
+
+
+HELLO = Verb[NoArguments, HelloReply]("hello")
+LEAVE = Verb[NoArguments, None]("leave")
+SHUTDOWN = Verb[NoArguments, None]("shutdown")
+LIST = Verb[NoArguments, ListReply]("list")
+START = Verb[StartRequest, int]("start")
+START_EXTERNAL = Verb[ForeignPlan, int]("start_external")
+EXECUTE = Verb[ExecPlan, int]("execute")
+PREPARE_EXEC = Verb[ExecPlan, None]("prepare_exec")
+CHECKPOINT = Verb[CheckpointPlan, str | None]("checkpoint")
+FORK_PLACEHOLDER = Verb[NoArguments, int]("fork_placeholder")
+KILL_PLACEHOLDER = Verb[int, None]("kill_placeholder")
+CONFIRM = Verb[ConfirmRequest, None]("confirm")
+SIGNAL = Verb[SignalRequest, bool]("signal")
+FORGET = Verb[ForgetRequest, None]("forget")
+ATTACH = Verb[AttachRequest, int]("attach")
+CANCEL_ATTACHMENT = Verb[int, None]("cancel_attachment")
+RESIZE = Verb[ResizeRequest, None]("resize")
+WAIT_DRAINED = Verb[RunRef, None]("wait_drained")
+
+Notification = (
+    tuple[Literal["exit"], ExitRecord]
+    | tuple[Literal["oom"], OomRecord]
+    | tuple[Literal["output_dropped"], str]  # container id
+    | tuple[Literal["stream_end"], int, str, int]  # attachment id, reason, run
+)
+"""What the supervisor sends to an engine unasked."""
+
+ToCopier = (
+    tuple[Literal["open"], str, str, int, StreamPlan]  # container id, exec id, run
+    | tuple[Literal["exited"], str, str, int]  # container id, exec id, run
+    | tuple[Literal["abort"], str, str]  # container id, exec id
+    | tuple[Literal["attach"], int, AttachRequest]  # attachment id
+    | tuple[Literal["cancel", "disconnect"], int]  # attachment id
+    | tuple[Literal["hold", "release"]]
+)
+"""What the supervisor sends to its copier. The copier is a fork of it, so the two always have the same version."""
+
+FromCopier = (
+    tuple[Literal["drained", "stdin_closed"], str, str, int]  # container id, exec id, run
+    | tuple[Literal["output_dropped"], str]  # container id
+    | tuple[Literal["end"], int, str, int]  # attachment id, reason, run
+    | tuple[Literal["idle"], int]  # the number of messages received
+)
+"""What the copier sends to its supervisor."""

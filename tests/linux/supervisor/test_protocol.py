@@ -1,0 +1,57 @@
+"""The supervisor's requests, and engines that meet a supervisor of another protocol version."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+import pytest
+
+from engine.drivers.linux.runtime.connection import Connection
+from engine.drivers.linux.supervisor.protocol import messages, wire
+from engine.drivers.linux.supervisor.server.server import Supervisor
+from engine.errors import DriverError
+from tests.linux.supervisor.test_prefork import sleeper
+from tests.support.containers import RuntimeFixture
+
+pytestmark = pytest.mark.root
+
+
+def test_every_verb_has_a_handler(tmp_path: Path) -> None:
+    verbs = {verb.name for verb in vars(messages).values() if isinstance(verb, messages.Verb)}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        assert Supervisor(listener, str(tmp_path), str(tmp_path))._request_handlers().keys() == verbs
+
+
+async def test_a_supervisor_of_another_version_is_reported_and_keeps_its_containers(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await sleeper(port)
+    before = await port.runtime.list()
+    upgraded = Connection(port.runtime._connection._exec_root, port.runtime._connection._data_root)
+    monkeypatch.setattr(wire, "PROTOCOL_VERSION", wire.PROTOCOL_VERSION + 1)
+    with pytest.raises(DriverError, match=r"has protocol version \d+, and this engine needs .* keep running"):
+        await upgraded.open()
+    assert before.running
+    assert await port.runtime.list() == before
+
+
+async def test_a_spare_supervisor_of_another_version_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class ReplacedError(Exception):
+        pass
+
+    async def start() -> None:
+        raise ReplacedError
+
+    connection = Connection(str(tmp_path / "exec"), str(tmp_path / "data"))
+    await connection._start()
+    monkeypatch.setattr(wire, "PROTOCOL_VERSION", wire.PROTOCOL_VERSION + 1)
+    monkeypatch.setattr(connection, "_start", start)
+    assert not await connection.is_there()
+    assert os.path.exists(connection.path), "an engine that only reads leaves it alone"
+    with pytest.raises(ReplacedError):
+        await connection.open()
+    assert not os.path.exists(connection.path)
