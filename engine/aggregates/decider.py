@@ -117,3 +117,13 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     def key(self) -> str:
         """The id within the aggregate: `4f5e...` of `container:4f5e...`."""
         return self.stream.partition(":")[2]
+
+    @property
+    def originator_id(self) -> str:
+        """The stream, under the name that `eventsourcing` expects of a domain event."""
+        return self.stream
+
+    @property
+    def originator_version(self) -> int:
+        """The version, under the name that `eventsourcing` expects of a domain event."""
+        return self.version

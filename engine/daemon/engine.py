@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import trio
 from msgspec.structs import replace
@@ -48,6 +48,7 @@ from engine.entropy import Entropy
 from engine.errors import LogDamaged
 from engine.eventlog.archive.keeper import Keeper, Policy
 from engine.eventlog.disk_space import require_room
+from engine.eventlog.interfaces import EventLog
 from engine.eventlog.salvage import ReadOnlyLog, salvage
 from engine.eventlog.vault import Vault
 from engine.eventlog.write.application import Application
@@ -166,7 +167,8 @@ class Engine:
         )
         salvaged = await trio.to_thread.run_sync(salvage, root, views.all(), why)
         logger.error("read only: %s", salvaged.statement)
-        log = cast(Application, ReadOnlyLog(root, salvaged))
+        log = ReadOnlyLog(root, salvaged)
+        stack.callback(log.close)
         vault = await stack.enter_async_context(Vault(root / "keys.db", self._entropy).running())
         nursery = await stack.enter_async_context(_cancelled_at_exit())
         self._assemble(log, views, vault)
@@ -198,7 +200,7 @@ class Engine:
         await self._reactors.plugins.collects.wait()
         return self._drivers.plugin_files.metrics_listener()
 
-    def _assemble(self, log: Application, views: Views, vault: Vault) -> None:
+    def _assemble(self, log: EventLog, views: Views, vault: Vault) -> None:
         self.reactor_context = EngineContext(
             application=log,
             views=views,
@@ -249,10 +251,10 @@ class Engine:
             stack.callback(feed.close)
             views = Views.empty(EventsFeed(feed))
             vault = await stack.enter_async_context(Vault(root / "keys.db", self._entropy).running())
-            application = await stack.enter_async_context(
+            self._application = await stack.enter_async_context(
                 Application(root, deciders=ALL_DECIDERS, clock=self._clock, projections=views.all()).running()
             )
-            self._assemble(application, views, vault)
+            self._assemble(self._application, views, vault)
             nursery = await stack.enter_async_context(_cancelled_at_exit())
             run_forever(nursery, "events feed", views.events.keep)
             await self._drivers.begin(nursery)
@@ -280,7 +282,7 @@ class Engine:
             kept_events=config.history_events, low_days=config.history_low_days, bytes_max=config.history_bytes_max
         )
         log = Path(config.data_root) / "events.db"
-        await Keeper(self.reactor_context.application, log, policy, self._clock).run()
+        await Keeper(self._application, log, policy, self._clock).run()
 
     async def _create_container(self, container_id: ContainerID, name: str, request: Request, cause: Cause) -> None:
         async with erased_on_failure(self._context, container_id):

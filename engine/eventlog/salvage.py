@@ -11,21 +11,23 @@ import contextlib
 import sqlite3
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 from urllib.parse import quote
 
 import msgspec
 import trio
 
 from engine.aggregates.catalog import ALL_DECIDERS
-from engine.aggregates.decider import Command, Decider, Recorded
+from engine.aggregates.decider import Cause, Command, Decider, Recorded
 from engine.errors import DriverError, ErrorKind
 from engine.eventlog import chain
-from engine.eventlog.archive.segment import Commit, Row, SegmentError, leaf_of
+from engine.eventlog.archive.segment import Commit, SegmentError, leaf_of
 from engine.eventlog.archive.store import FOLDER, Archive
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from engine.eventlog.derived.folds import Fold, key_of, kind_of
 from engine.eventlog.derived.snapshots import LiveStreams
+from engine.eventlog.mapper import EventMapper, to_notifications
+from engine.eventlog.notifications import ReadOnlyRecorder
 from engine.eventlog.pump import Pump, position_before
 from engine.eventlog.write.writer import Commits
 from engine.projections.base import Projection
@@ -50,13 +52,13 @@ def salvage(
     folder: Path, projections: Sequence[Projection], why: str, deciders: Sequence[Decider[Any]] = ALL_DECIDERS
 ) -> Salvaged:
     """Fold the undamaged events. why: the error with which the log was refused. Blocking; never raises for damage."""
-    codec = EventCodec(event for decider in deciders for event in decider.events)
+    mapper = EventMapper(EventCodec(event for decider in deciders for event in decider.events))
     views = (*projections, LiveStreams({decider.name: decider for decider in deciders}))
     position, how = 0, why
     try:
         for commit in _commits(folder):
-            for row in commit.rows:
-                recorded = _recorded(codec, row)
+            for notification in to_notifications(commit.rows):
+                recorded = mapper.to_domain_event(notification)
                 for view in views:
                     view.apply(recorded)
             position = commit.last
@@ -74,12 +76,6 @@ def salvage(
         statement=f"the log in {folder} is damaged behind position {position}: {how}. Nothing can be changed until it "
         "is restored or mended; `replay verify` tells more, containers run on",
     )
-
-
-def _recorded(codec: EventCodec, row: Row) -> Recorded:
-    position, stream, version, topic, state = row
-    time_ns, cause, event = codec.decode(topic, state)
-    return Recorded(position=position, stream=stream, version=version, time_ns=time_ns, cause=cause, event=event)
 
 
 def _readable(folder: Path) -> contextlib.closing[sqlite3.Connection]:
@@ -123,37 +119,42 @@ def _sealed(archive: Archive) -> Iterator[Commit]:
 
 
 class ReadOnlyLog:
-    """Replaces the application: reads the undamaged events and writes nothing."""
+    """The `EventLog` of an engine whose log is damaged: reads the undamaged events by position, and refuses commands.
+
+    It has no folds, so every stream looks empty; the API answers from the projections that `salvage` has filled.
+    """
 
     def __init__(self, folder: Path, salvaged: Salvaged) -> None:
-        self._folder = folder
         self._statement = salvaged.statement
         self._deciders = {decider.name: decider for decider in ALL_DECIDERS}
-        self._codec = EventCodec(event for decider in ALL_DECIDERS for event in decider.events)
+        self._mapper = EventMapper(EventCodec(event for decider in ALL_DECIDERS for event in decider.events))
         self.commits = Commits()
         self.position = salvaged.position
-        self.archive = Archive(folder / FOLDER)
-        with contextlib.suppress(sqlite3.Error, SegmentError), _readable(folder) as connection:
-            self.archive.read_manifest(connection)
+        self._recorder = ReadOnlyRecorder(folder / "events.db")
+        self.archive = self._recorder.archive
+        with contextlib.suppress(DriverError):
+            self._recorder.load_manifest()
         self.pump = Pump(
             read=lambda after, limit: (), fold=self._fold, ended=lambda stream, state: False,
             limiter=trio.CapacityLimiter(1),
         )  # fmt: skip
 
-    async def execute(self, *commands: Command, cause: Any) -> Any:
+    def close(self) -> None:
+        self._recorder.close()
+
+    async def execute(self, *commands: Command, cause: Cause) -> NoReturn:
         raise self._refusal()
 
     def read(self, after: int, limit: int) -> list[Recorded]:
         """Like Application.read, up to the last undamaged event. Blocks."""
-        last = min(after + limit, self.position)
-        floor = min(self.archive.floor, last)
         try:
-            rows = list(self.archive.rows(after + 1, floor)) if after < floor else []
-            with _readable(self._folder) as connection:
-                rows += connection.execute(_ROWS, (max(after, floor) + 1, last)).fetchall()
-        except (sqlite3.Error, SegmentError) as error:
+            notifications = self._recorder.select_notifications(after + 1, limit, stop=self.position)
+        except DriverError as error:
             raise self._refusal() from error
-        return [_recorded(self._codec, row) for row in rows]
+        return [self._mapper.to_domain_event(notification) for notification in notifications]
+
+    def history(self, stream: str, after_version: int = 0) -> list[Recorded]:
+        return []
 
     def position_before(self, time_ns: int) -> int:
         return position_before(self.read, self.position, time_ns)
@@ -161,7 +162,8 @@ class ReadOnlyLog:
     def state(self, decider: Decider[S], key: str) -> S:
         return decider.initial(key)
 
-    newest = state
+    def newest(self, decider: Decider[S], key: str) -> S:
+        return decider.initial(key)
 
     def live(self, decider: Decider[Any]) -> tuple[str, ...]:
         return ()

@@ -25,9 +25,10 @@ from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.interfaces.runtime import Exit
 from engine.entropy import Entropy
+from engine.eventlog.interfaces import EventLog
 from engine.eventlog.pump import Pump
 from engine.eventlog.vault import Vault, open_strings
-from engine.eventlog.write.application import Application, Committed
+from engine.eventlog.write.application import Committed
 from engine.operations.host_profile import HostProfile
 from engine.projections.views import Views
 
@@ -38,7 +39,7 @@ class EngineContext(msgspec.Struct, frozen=True, kw_only=True):
     """The components for a reactor. config: as of the engine's start; reactors that support a reload get the new one
     separately."""
 
-    application: Application
+    application: EventLog
     views: Views
     vault: Vault
     clock: Clock

@@ -21,8 +21,10 @@ import msgspec
 
 from engine.errors import DriverError, LogDamaged
 from engine.eventlog import chain
-from engine.eventlog.archive.segment import Row, SegmentError
+from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.store import SegmentEntry
+from engine.eventlog.mapper import Stored
+from engine.eventlog.notifications import ArchiveAwareRecorder
 from engine.eventlog.sqlite import translated
 from engine.eventlog.write.recorder import LogRecorder
 from engine.raft import snapshot_rows
@@ -58,8 +60,6 @@ _SAVE_STATE = (
     " SET term=excluded.term, vote=excluded.vote, committed=MAX(committed, excluded.committed)"
 )
 _SELECT_ENTRIES = "SELECT entry, term, last, changes FROM entries WHERE entry BETWEEN ? AND ? ORDER BY entry LIMIT ?"
-_INSERT = "INSERT INTO stored_events (rowid, originator_id, originator_version, topic, state) VALUES (?,?,?,?,?)"
-_SELECT_VERSION = "SELECT MAX(originator_version) FROM stored_events WHERE originator_id=? AND rowid>? AND rowid<=?"
 
 
 def encode_rows(rows: Sequence[EventRow]) -> bytes:
@@ -198,16 +198,9 @@ class ClusterRecorder(LogRecorder):
         self.tail, self.hard_state = tail, hard_state
 
     def _append(self, cursor: sqlite3.Cursor, entry: Entry, tail: _End) -> _End:
-        rows = [(position, *row) for position, row in enumerate(decode_rows(entry.data), tail.position + 1)]
-        end = _End(entry.index, entry.term, tail.position, tail.seal)
-        if rows:
-            cursor.executemany(_INSERT, rows)
-            leaves = b"".join(
-                chain.leaf(stream.encode(), version, topic.encode(), state) for _, stream, version, topic, state in rows
-            )
-            first, last = rows[0][0], rows[-1][0]
-            end = _End(entry.index, entry.term, last, chain.seal(tail.seal, first, last, leaves))
-            cursor.execute("INSERT INTO chain VALUES (?,?,?,?)", (first, last, leaves, end.seal))
+        events = [Stored(*row) for row in decode_rows(entry.data)]
+        chain_hash = self._insert_commit(cursor, events, tail.position + 1, tail.seal) if events else tail.seal
+        end = _End(entry.index, entry.term, tail.position + len(events), chain_hash)
         changes = msgspec.msgpack.encode(entry.changes) if entry.changes else None
         cursor.execute("INSERT INTO entries VALUES (?,?,?,?)", (entry.index, entry.term, end.position, changes))
         return end
@@ -305,9 +298,7 @@ class ClusterRecorder(LogRecorder):
         size, position = 0, self._position_of(first - 1)
         rows = self._rows(_SELECT_ENTRIES, first, last, MANY_ENTRIES if bytes_max else -1)
         for entry, term, end, changes in rows:
-            events = [
-                (stream, version, topic, state) for _, stream, version, topic, state in self._between(position, end)
-            ]
+            events = self._appended_between(position, end)
             data = encode_rows(events) if events else b""
             size += len(data)
             if found and bytes_max and size > bytes_max:
@@ -316,13 +307,13 @@ class ClusterRecorder(LogRecorder):
             position = end
         return tuple(found)
 
-    def _between(self, after: int, last: int) -> list[Row]:
-        """Return the rows after a position up to another one, wherever they are stored."""
-        found: list[Row] = []
-        while after < last:
-            found += super().rows_after(after, last - after)
-            after = found[-1][0]
-        return found
+    def _appended_between(self, after: int, last: int) -> list[EventRow]:
+        """Return the events after a position up to another one, whether they are committed or not."""
+        notifications = ArchiveAwareRecorder.select_notifications(self, after + 1, last - after, stop=last)
+        assert len(notifications) == last - after, f"events are missing between positions {after} and {last}"
+        return [
+            (str(event.originator_id), event.originator_version, event.topic, event.state) for event in notifications
+        ]
 
     def seal_of(self, entry: int, term: int) -> bytes:
         """Return the seal of all events up to an entry of a term; empty if another entry, or none, is on disk."""
@@ -335,16 +326,3 @@ class ClusterRecorder(LogRecorder):
         else:
             end = self._end_of(entry)
         return end.seal if (end.entry, end.term) == (entry, term) else b""
-
-    def rows_after(self, after: int, limit: int) -> list[Row]:
-        return [row for row in super().rows_after(after, limit) if row[0] <= self.position]
-
-    def rows_of(self, stream: str, after_version: int) -> list[Row]:
-        return [row for row in super().rows_of(stream, after_version) if row[0] <= self.position]
-
-    def last_version(self, stream: str) -> int:
-        floor = self.archive.floor
-        if self.position < floor:  # a snapshot is being applied
-            return max((row[2] for row in self.archive.rows_of(stream, 0, self.position)), default=0)
-        newest = self._looked_up(_SELECT_VERSION, stream, floor, self.position)[0][0]
-        return int(newest) if newest is not None else self.archive.last_version(stream)

@@ -24,6 +24,7 @@ from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from engine.eventlog.derived.catch_up import catch_up
 from engine.eventlog.derived.fingerprint import fingerprint_of
+from engine.eventlog.mapper import EventMapper, to_notifications
 from engine.projections.base import Projection
 from engine.projections.events.feed import EventsFeed
 from engine.projections.states import States
@@ -179,7 +180,7 @@ class _Comparison:
         followers: list[tuple[Projection, int]] = [(self._engine_state, 0)]
         if self._feed is not None:
             followers.append((self._feed, 0))
-        catch_up(followers, self._codec, batches)
+        catch_up(followers, EventMapper(self._codec), lambda after: map(to_notifications, batches(after)))
         self._position = position
 
     def _compare_snapshot(self, segment: SegmentEntry) -> None:

@@ -201,14 +201,11 @@ class Archive:
         for rows in reversed(found):
             yield from rows
 
-    def last_version(self, stream: str) -> int:
-        """Return the version of a stream's newest sealed event; 0 if there is none."""
-        for file, place in reversed(list(self.places(1, self.floor))):
+    def stream_backwards(self, stream: str, last: int) -> Iterator[Row]:
+        """Yield the rows of a stream up to a position, the newest first."""
+        for file, place in reversed(list(self.places(1, min(last, self.floor)))):
             if has_stream(place, stream):
-                newest = next((row[2] for row in reversed(self._rows(file, place)) if row[1] == stream), 0)
-                if newest:
-                    return newest
-        return 0
+                yield from (row for row in reversed(self._rows(file, place)) if row[1] == stream and row[0] <= last)
 
     def seal_at(self, position: int) -> bytes | None:
         """Return the seal of the commit that ended at a sealed position; None if there is no such commit."""

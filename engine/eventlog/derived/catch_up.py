@@ -1,10 +1,10 @@
 """Brings projections to the end of the log, with one pass over the log for all of them.
 
-Most events of a long log belong to streams that have ended. Therefore the rows of streams whose states a projection
-keeps are collected without decoding them, and dropped when their stream ends; only those of living streams are decoded
-and folded. Events that no projection follows are not decoded either. All other events are applied one by one.
+Most events of a long log belong to streams that have ended. For projections of states, notifications are therefore
+buffered without decoding them, and dropped when their stream ends; only those of live streams are decoded and folded.
+Events that no projection follows are not decoded either. All other events are applied one by one.
 
-Does not know: what a projection means, where rows are stored.
+Does not know: what a projection means, where events are stored.
 """
 
 from __future__ import annotations
@@ -12,18 +12,19 @@ from __future__ import annotations
 import contextlib
 import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
+
+from eventsourcing.persistence import Notification
 
 from engine.aggregates.decider import Decider, Recorded
-from engine.eventlog.archive.segment import Row
-from engine.eventlog.codec import EventCodec
+from engine.eventlog.mapper import EventMapper
 from engine.projections.base import Projection, SpillingProjection, follows
 
-UNREAD_ROWS = 64
-"""After this many rows a stream is folded, so that long-lived streams do not fill the memory."""
+BUFFERED_MAX = 64
+"""A stream is folded when this many of its events are buffered, so that long-lived streams do not fill the memory."""
 
-Batches = Callable[[int], Iterator[Sequence[Row]]]
-"""Yields all rows after a position, in order, in batches. Blocking."""
+Batches = Callable[[int], Iterator[Sequence[Notification]]]
+"""Yields all notifications after a position, in order, in batches. Blocking."""
 
 
 @runtime_checkable
@@ -36,8 +37,7 @@ class StateProjection(Protocol):
         ...
 
     def before(self, stream: str, version: int) -> Any:
-        """Return the state of a stream before its first unread event; None if the projection computes the state
-        itself."""
+        """Return a stream's state before its event `version`; None if the projection computes the state itself."""
         ...
 
     def settle(self, stream: str, state: Any) -> None:
@@ -45,125 +45,127 @@ class StateProjection(Protocol):
         ...
 
 
-def catch_up(projections: Sequence[tuple[Projection, int]], codec: EventCodec, batches: Batches) -> None:
-    """Bring each projection from its position to the end of the log. Raises LogError for unreadable events."""
-    reading = _Reading(projections, codec)
+def catch_up(projections: Sequence[tuple[Projection, int]], mapper: EventMapper, batches: Batches) -> None:
+    """Bring each projection from its position to the end of the log.
+
+    Raises:
+        LogError: An event cannot be decoded.
+    """
+    log_pass = _LogPass(projections, mapper)
     spilling = [projection for projection, _ in projections if isinstance(projection, SpillingProjection)]
-    with _uncollected():
-        for rows in batches(min((start for _, start in projections), default=0)):
-            reading.take(rows)
+    with _gc_disabled():
+        for notifications in batches(min((start for _, start in projections), default=0)):
+            log_pass.process(notifications)
             for projection in spilling:
                 projection.spill()
-        reading.settle()
+        log_pass.finish()
 
 
-Take = Callable[[Row], None]
-Route = tuple[tuple[tuple[Take, int], ...], tuple[tuple[Callable[[Recorded], None], int], ...]]
-"""The receivers of events with one name, each with the position after which it needs them: collections of unread rows,
-and projections that take single events."""
+class _Route(NamedTuple):
+    """The receivers of one topic, each with the position after which it needs the events."""
+
+    buffers: Sequence[tuple[Callable[[str, Notification], None], int]]
+    projections: Sequence[tuple[Callable[[Recorded], None], int]]
 
 
-class _Reading:
+class _LogPass:
     """One pass over the log."""
 
-    def __init__(self, projections: Sequence[tuple[Projection, int]], codec: EventCodec) -> None:
+    def __init__(self, projections: Sequence[tuple[Projection, int]], mapper: EventMapper) -> None:
         self._projections = projections
-        self._codec = codec
-        self._streams = [
-            (projection, start, _Streams(projection, codec))
+        self._mapper = mapper
+        self._buffers = [
+            (projection, start, _StreamBuffer(projection, mapper))
             for projection, start in projections
             if isinstance(projection, StateProjection)
         ]
-        self._routes: dict[str, Route] = {}
+        self._routes: dict[str, _Route] = {}
 
-    def take(self, rows: Sequence[Row]) -> None:
-        decode = self._codec.decode
-        for row in rows:
-            position, stream, version, topic, data = row
-            unread, receivers = self._routes.get(topic) or self._route(stream, topic)
-            for take, start in unread:
-                if position > start:
-                    take(row)
-            if receivers:
-                time_ns, cause, event = decode(topic, data)
-                recorded = Recorded(
-                    position=position, stream=stream, version=version, time_ns=time_ns, cause=cause, event=event
-                )
-                for apply, start in receivers:
-                    if position > start:
+    def process(self, notifications: Sequence[Notification]) -> None:
+        for notification in notifications:
+            stream = str(notification.originator_id)
+            buffers, projections = self._routes.get(notification.topic) or self._route(stream, notification.topic)
+            for receive, start in buffers:
+                if notification.id > start:
+                    receive(stream, notification)
+            if projections:
+                recorded = self._mapper.to_domain_event(notification)
+                for apply, start in projections:
+                    if notification.id > start:
                         apply(recorded)
 
-    def settle(self) -> None:
-        for _, _, streams in self._streams:
-            streams.settle()
+    def finish(self) -> None:
+        for _, _, buffer in self._buffers:
+            buffer.flush()
 
-    def _route(self, stream: str, topic: str) -> Route:
-        """Find the receivers. All events with this name belong to one aggregate, which the stream's name starts
-        with."""
-        kind, event_type = stream.partition(":")[0], self._codec.type_of(topic)
-        unread = [
-            (streams.end if event_type in view.deciders[kind].endings else streams.take, start)
-            for view, start, streams in self._streams
-            if kind in view.deciders
+    def _route(self, stream: str, topic: str) -> _Route:
+        """Find the receivers of a topic. All its events belong to the aggregate that the stream's name starts with."""
+        kind = stream.partition(":")[0]
+        event_type = self._mapper.codec.type_of(topic)
+        buffers = [
+            (buffer.drop if event_type in projection.deciders[kind].endings else buffer.add, start)
+            for projection, start, buffer in self._buffers
+            if kind in projection.deciders
         ]
-        receivers = [
-            (each.apply, start)
-            for each, start in self._projections
-            if not isinstance(each, StateProjection) and follows(each, kind, event_type)
+        projections = [
+            (projection.apply, start)
+            for projection, start in self._projections
+            if not isinstance(projection, StateProjection) and follows(projection, kind, event_type)
         ]
-        route = self._routes[topic] = (tuple(unread), tuple(receivers))
+        route = self._routes[topic] = _Route(buffers, projections)
         return route
 
 
-class _Streams:
-    """The unread rows of one projection's streams, in the order in which the streams began."""
+class _StreamBuffer:
+    """The undecoded events of one projection's streams, in the order in which the streams began."""
 
-    def __init__(self, view: StateProjection, codec: EventCodec) -> None:
-        self._view = view
-        self._codec = codec
-        self._rows: dict[str, list[Row]] = {}
+    def __init__(self, projection: StateProjection, mapper: EventMapper) -> None:
+        self._projection = projection
+        self._mapper = mapper
+        self._buffered: dict[str, list[Notification]] = {}
         self._folded: dict[str, Any] = {}
 
-    def take(self, row: Row) -> None:
-        rows = self._rows.get(row[1])
-        if rows is None:
-            self._rows[row[1]] = [row]
+    def add(self, stream: str, notification: Notification) -> None:
+        buffered = self._buffered.get(stream)
+        if buffered is None:
+            self._buffered[stream] = [notification]
         else:
-            rows.append(row)
-            if len(rows) >= UNREAD_ROWS:
-                self._fold(row[1], rows)
+            buffered.append(notification)
+            if len(buffered) >= BUFFERED_MAX:
+                self._fold(stream, buffered)
 
-    def end(self, row: Row) -> None:
-        """Drop a stream: this row ends it."""
-        self._rows.pop(row[1], None)
-        self._folded.pop(row[1], None)
-        self._view.settle(row[1], None)
+    def drop(self, stream: str, _ending: Notification) -> None:
+        self._buffered.pop(stream, None)
+        self._folded.pop(stream, None)
+        self._projection.settle(stream, None)
 
-    def settle(self) -> None:
-        """Pass the states of all living streams to the projection."""
-        for stream, rows in self._rows.items():
-            if rows:
-                self._fold(stream, rows)
+    def flush(self) -> None:
+        """Pass the states of all live streams to the projection."""
+        for stream, buffered in self._buffered.items():
+            if buffered:
+                self._fold(stream, buffered)
             if stream in self._folded:
-                self._view.settle(stream, self._folded.pop(stream))
+                self._projection.settle(stream, self._folded.pop(stream))
 
-    def _fold(self, stream: str, rows: list[Row]) -> None:
+    def _fold(self, stream: str, buffered: list[Notification]) -> None:
         kind, _, key = stream.partition(":")
-        decider = self._view.deciders[kind]
-        state = self._folded[stream] if stream in self._folded else self._view.before(stream, rows[0][2])
+        decider = self._projection.deciders[kind]
+        if stream in self._folded:
+            state = self._folded[stream]
+        else:
+            state = self._projection.before(stream, buffered[0].originator_version)
         if state is not None or stream in self._folded:
-            for _, _, _, topic, data in rows:
-                event = self._codec.decode(topic, data)[2]
+            for notification in buffered:
+                event = self._mapper.to_domain_event(notification).event
                 after = decider.evolve(decider.initial(key) if state is None else state, event)
                 state = None if decider.terminal(after) else after
             self._folded[stream] = state
-        rows.clear()
+        buffered.clear()
 
 
 @contextlib.contextmanager
-def _uncollected() -> Iterator[None]:
-    """Disable the garbage collector: a fold makes millions of values without cycles, and the search for cycles would
-    take half of the time."""
+def _gc_disabled() -> Iterator[None]:
+    """A fold creates millions of values without cycles, and the search for cycles would take half of the time."""
     enabled = gc.isenabled()
     gc.disable()
     try:

@@ -20,11 +20,12 @@ from engine.aggregates.system import segment
 from engine.eventlog.archive.retention import MORTAL
 from engine.eventlog.archive.states import kept_before
 from engine.eventlog.archive.store import Archive
-from engine.eventlog.codec import EventCodec, LogError
+from engine.eventlog.codec import LogError
 from engine.eventlog.derived.catch_up import Batches, catch_up
 from engine.eventlog.derived.fingerprint import fingerprint_of
 from engine.eventlog.derived.folds import Fold, Folds, key_of, kind_of
 from engine.eventlog.derived.view_store import Checkpoint, Head, SavedState, SealAt, ViewStore, restore
+from engine.eventlog.mapper import EventMapper
 from engine.projections.base import Projection
 from engine.projections.states import States
 
@@ -61,7 +62,7 @@ class Checkpoints:
         """The position at which each projection was restored at this start; 0 if it was folded from the beginning."""
 
     def open(
-        self, folds: Folds, archive: Archive, *, head: int, codec: EventCodec, batches: Batches, seal_at: SealAt
+        self, folds: Folds, archive: Archive, *, head: int, mapper: EventMapper, batches: Batches, seal_at: SealAt
     ) -> None:
         """Bring all projections to the end of the log."""
         self._views.open()
@@ -82,7 +83,7 @@ class Checkpoints:
             self._views.clear()
         self.restored = restore(self._projections, self._views, fingerprints=self._views_fingerprints, seal_at=seal_at)
         self._restore_from(archive)
-        catch_up([(each, self.restored[each.name]) for each in self._projections], codec, batches)
+        catch_up([(each, self.restored[each.name]) for each in self._projections], mapper, batches)
         self._live.ask(lambda stream: folds.ended(stream, folds.get(stream).state))
         self.position = min(self.restored.values())
 

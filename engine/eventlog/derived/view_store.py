@@ -19,11 +19,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+from sqlite_utils import Database
+from sqlite_utils.utils import chunks
 
-from engine.eventlog.sqlite import SMALL_CACHE
 from engine.projections.base import Projection
+from engine.projections.database import open_derived, remove_derived
 
 KEY_BYTES = 32
+_DELETE_BATCH = 500
 
 
 class ProjectionCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,8 +77,8 @@ class ViewStore:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._key = b""
-        self._database: sqlite3.Connection | None = None
-        self._reader: sqlite3.Connection | None = None
+        self._database: Database | None = None
+        self._reader: Database | None = None
         self._snapshotted: set[str] = set()
         """Streams that have a snapshot. Most have none, and this set avoids a query for each new stream."""
 
@@ -95,7 +98,7 @@ class ViewStore:
 
     def views(self) -> dict[str, ProjectionCheckpoint]:
         """Return all undamaged checkpoints by name."""
-        rows = self._query("SELECT name, position, seal, fingerprint, data, digest FROM views")
+        rows = self._select("views")
         return {
             row["name"]: ProjectionCheckpoint(**{key: row[key] for key in ProjectionCheckpoint.__struct_fields__})
             for row in rows
@@ -106,14 +109,14 @@ class ViewStore:
         """Return (version, state bytes) of a stream's snapshot, or None if there is none from the same code."""
         if stream not in self._snapshotted:
             return None
-        rows = self._query("SELECT * FROM state_snapshots WHERE stream=? AND fingerprint=?", stream, fingerprint)
+        rows = self._select("state_snapshots", "stream = ? AND fingerprint = ?", stream, fingerprint)
         for row in rows:
             if _is_whole(row, _SNAPSHOTS) and self._digest(stream, row["version"], row["data"]) == row["digest"]:
                 return row["version"], row["data"]
         return None
 
     def head(self) -> Head | None:
-        for row in self._query("SELECT * FROM head"):
+        for row in self._select("head"):
             if _is_whole(row, _HEAD):
                 return Head(position=row["position"], seal=row["seal"])
         return None
@@ -131,13 +134,19 @@ class ViewStore:
         for stream, fold in checkpoint.snapshots.items():
             data = encode(fold.state)
             snapshots.append((stream, fold.version, fold.fingerprint, data, self._digest(stream, fold.version, data)))
-        ended = [(stream,) for stream in checkpoint.ended]
         self._snapshotted.update(checkpoint.snapshots)
-        with self._opened as transaction:
-            transaction.executemany("INSERT OR REPLACE INTO views VALUES (?,?,?,?,?,?)", views)
-            transaction.executemany("INSERT OR REPLACE INTO state_snapshots VALUES (?,?,?,?,?)", snapshots)
-            transaction.executemany("DELETE FROM state_snapshots WHERE stream=?", ended)
-            transaction.execute("INSERT OR REPLACE INTO head VALUES (1,?,?)", (head.position, head.seal))
+        with self._opened.atomic():
+            self._replace("views", views)
+            self._replace("state_snapshots", snapshots)
+            for batch in chunks(checkpoint.ended, _DELETE_BATCH):
+                streams = list(batch)
+                placeholders = ", ".join("?" * len(streams))
+                self._opened.table("state_snapshots").delete_where(f"stream IN ({placeholders})", streams)
+            self._replace("head", [(1, head.position, head.seal)])
+
+    def _replace(self, table: str, rows: Sequence[tuple[object, ...]]) -> None:
+        records = (dict(zip(_TABLES[table], row, strict=True)) for row in rows)
+        self._opened.table(table).insert_all(records, replace=True)
 
     def clear(self) -> None:
         """Delete everything, because the log is not the one that these checkpoints belong to."""
@@ -146,7 +155,7 @@ class ViewStore:
         self._open()
 
     @property
-    def _opened(self) -> sqlite3.Connection:
+    def _opened(self) -> Database:
         assert self._database is not None, "the view store is not open"
         return self._database
 
@@ -154,55 +163,36 @@ class ViewStore:
         if self._database is not None:
             return
         self._key = _load_key(self._path.with_suffix(".key"))
-        database = self._connect()
+        database = open_derived(self._path)
         try:
-            _create_tables(database)
+            for name, columns in _TABLES.items():
+                database.table(name).create(columns, pk=next(iter(columns)), if_not_exists=True)
             # The event loop reads snapshots while a thread writes. Each has its own connection, so neither waits.
-            self._reader = self._connect()
+            self._reader = open_derived(self._path)
         except BaseException:
             database.close()
             raise
         self._database = database
-        self._snapshotted = {row["stream"] for row in self._query("SELECT stream FROM state_snapshots")}
+        self._snapshotted = {row["stream"] for row in self._select("state_snapshots", columns="stream")}
 
     def _digest(self, name: str, position: int, data: bytes) -> bytes:
         return hmac.digest(self._key, b"%s\0%d\0" % (name.encode(), position) + data, "sha256")
 
-    def _connect(self) -> sqlite3.Connection:
-        connection = sqlite3.connect(self._path, check_same_thread=False)
-        try:
-            # views.db can be rebuilt from the log, so commits need not wait for the disk.
-            connection.execute("PRAGMA journal_mode=WAL")
-            connection.execute("PRAGMA synchronous=OFF")
-            connection.execute(SMALL_CACHE)
-        except BaseException:
-            connection.close()
-            raise
-        connection.row_factory = sqlite3.Row
-        return connection
-
     def _discard(self) -> None:
         self.close()
-        for suffix in ("", "-wal", "-shm"):
-            Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+        remove_derived(self._path)
 
-    def _query(self, statement: str, *parameters: object) -> list[dict[str, Any]]:
+    def _select(
+        self, table: str, where: str | None = None, *parameters: object, columns: str = ""
+    ) -> list[dict[str, Any]]:
+        """Return the matching rows. A damaged file is replaced by an empty one."""
+        assert self._reader is not None, "the view store is not open"
+        select = columns or ", ".join(_TABLES[table])
         try:
-            reader = self._reader
-            assert reader is not None, "the view store is not open"
-            return [dict(row) for row in reader.execute(statement, parameters)]
+            return list(self._reader.table(table).rows_where(where, parameters, select=select))
         except sqlite3.DatabaseError:
             self.clear()
             return []
-
-
-def _create_tables(connection: sqlite3.Connection) -> None:
-    present = {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
-    for name, columns in _TABLES.items():
-        if name not in present:
-            import sqlite_utils  # here, because it would add 50 ms and 2 MiB to every start
-
-            sqlite_utils.Database(connection).table(name).create(columns, pk=next(iter(columns)))
 
 
 def _is_whole(row: Mapping[str, object], columns: Mapping[str, type]) -> bool:

@@ -27,14 +27,13 @@ from engine.clock import Clock
 from engine.concurrency.bulkhead import run_forever
 from engine.errors import DriverError, Rejected
 from engine.eventlog.archive import records
-from engine.eventlog.archive.segment import Row
 from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.codec import EventCodec
 from engine.eventlog.derived.folds import Fold, Folds, kind_of
 from engine.eventlog.derived.snapshots import Checkpoints
 from engine.eventlog.derived.view_store import Checkpoint, Head
 from engine.eventlog.disk_space import require_room
-from engine.eventlog.mapper import EventMapper
+from engine.eventlog.mapper import EventMapper, to_notifications
 from engine.eventlog.pump import Pump, position_before
 from engine.eventlog.sqlite import create_private
 from engine.eventlog.upcasters import UPCASTERS, Upcasters
@@ -118,9 +117,10 @@ class Application:
             projections=projections,
             snapshot_from=options.snapshot_from,
         )
-        self._store: LogStore | None = None
+        self._cleanup = contextlib.ExitStack()
         self._storage = storage
-        self._recorder: LogRecorder  # set by _open, like the next four
+        self._store: LogStore  # set by _open, like the next five
+        self._recorder: LogRecorder
         self._file: LogFile
         self._committer: Committer
         self._writer: GroupWriter
@@ -173,17 +173,20 @@ class Application:
         create_private(self._path)
         with damage_reported():
             self._store = LogStore(self._path, self._mapper, self._storage.recorder)
+            self._cleanup.callback(self._store.close)
             self._recorder = self._store.log_recorder
+            self._cleanup.callback(self._recorder.close)
             self._recorder.open()
+            head = self._recorder.max_notification_id() or 0
             self._checkpoints.open(
                 self._folds,
                 self._recorder.archive,
-                head=self._recorder.position,
-                codec=self._mapper.codec,
-                batches=self._recorder.batches,
+                head=head,
+                mapper=self._mapper,
+                batches=self._store.batches,
                 seal_at=self._recorder.seal_at,
             )
-        self.pump.position = self._decided = self._recorder.position
+        self.pump.position = self._decided = head
         options = self._options
         self._file = LogFile(self._recorder, inline_events=options.inline_events, inline_s=options.inline_s)
         self._committer = self._storage.make_committer(self._recorder, self._file)
@@ -213,9 +216,7 @@ class Application:
                 self._save(self._derived_state())
         finally:
             self._checkpoints.close()
-            if self._store is not None:
-                self._store.log_recorder.close()
-                self._store.close()
+            self._cleanup.close()
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
@@ -329,11 +330,11 @@ class Application:
 
     def read(self, after: int, limit: int) -> list[Recorded]:
         """Return up to `limit` committed events after a position, in order. Blocks (about 6 us per event)."""
-        return [self._recorded(row) for row in self._recorder.rows_after(after, limit)]
+        return self._store.read(after, limit)
 
     def history(self, stream: str, after_version: int = 0) -> list[Recorded]:
-        """Return all committed events of a stream after a version, in order. Blocks."""
-        return [self._recorded(row) for row in self._recorder.rows_of(stream, after_version)]
+        """Return all committed events of a stream after a version, in order and without positions. Blocks."""
+        return self._store.history(stream, after_version)
 
     @property
     def archive(self) -> Archive:
@@ -362,22 +363,17 @@ class Application:
         """Return the fold of a stream that a projection keeps: only the version is read from the log, not all
         events."""
         state = self._checkpoints.known_state(stream)
-        return Fold(state, self._recorder.last_version(stream)) if state is not None else None
-
-    def _recorded(self, row: Row) -> Recorded:
-        position, stream, version, topic, state = row
-        time_ns, cause, event = self._mapper.codec.decode(topic, state)
-        return Recorded(position=position, stream=stream, version=version, time_ns=time_ns, cause=cause, event=event)
+        return Fold(state, self._store.last_version(stream)) if state is not None else None
 
     # -- after a commit ------------------------------------------------------------------------------------------------
 
     def follow(self, rows: Sequence[tuple[str, int, str, bytes]], show: Callable[[], None]) -> None:
         """Take committed events that another node decided: (stream, version, name, data) of each, in order. `show`
         makes them visible to readers of the log. It is called after the folds that they change are loaded."""
-        call, position = Call(), self.position
-        for stream, version, topic, state in rows:
-            position += 1
-            recorded = self._recorded((position, stream, version, topic, state))
+        call = Call()
+        for notification in to_notifications((position, *row) for position, row in enumerate(rows, self.position + 1)):
+            recorded = self._mapper.to_domain_event(notification)
+            stream, version = recorded.stream, recorded.version
             fold = call.written.get(stream) or self._folds.get(stream, begins=version == 1)
             assert version == fold.version + 1, f"{stream} has version {fold.version}, and its next event {version}"
             decider = self._deciders[recorded.kind]

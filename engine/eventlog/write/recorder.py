@@ -1,37 +1,37 @@
-"""Stores the log in SQLite: one transaction per group of events, with its row of the hash chain.
+"""The engine's recorder for `eventsourcing`: one SQLite transaction per group of events, with its row of the chain.
 
-Owns: positions, the end of the chain, the writer's connection and durability. The base class is `eventsourcing`'s
-recorder. Its methods `insert_events`, `select_events` and `select_notifications` keep their meaning, so another
-recorder can replace this one.
+Owns: positions, the end of the chain, the writer's connection and durability.
 Does not know: what an event means, who waits for it.
 
-Positions are explicit rowids from the end of the log on, so a transaction that was rolled back leaves no gap. There is
-one writer per file. Reads of old positions continue in the archive (engine/eventlog/archive) without the caller's
-notice.
+Positions are explicit rowids from the end of the log on, so a transaction that was rolled back leaves no gap. Only one
+process writes to a file. Selections include the archive (engine/eventlog/archive).
 
-Commits and lookups of streams, which commands wait for, use two connections of their own. The connections of
-`eventsourcing`'s pool cache one compiled statement each, so every commit would compile its four statements again.
+Commits and selections of one stream, which commands wait for, use two dedicated connections. The connections of the
+library's pool cache one compiled statement each, so every commit would compile its four statements again.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import logging
 import sqlite3
+import sys
+import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
-from eventsourcing.persistence import PersistenceError, StoredEvent
-from eventsourcing.sqlite import SQLiteApplicationRecorder, SQLiteDatastore, SQLiteFactory
+from eventsourcing.persistence import IntegrityError, Notification, StoredEvent
+from eventsourcing.sqlite import SQLiteDatastore, SQLiteFactory
 
 from engine.errors import DriverError
 from engine.eventlog import chain
 from engine.eventlog.archive import records, store
-from engine.eventlog.archive.segment import Row, SegmentError
+from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.store import Archive, SegmentEntry
-from engine.eventlog.sqlite import SMALL_CACHE, make_room, translated
+from engine.eventlog.notifications import ArchiveAwareRecorder, DamageDetectedError, log_errors
+from engine.eventlog.sqlite import SMALL_CACHE, make_room
 
 _LOGGER = logging.getLogger("ishmael.log")
 BUSY_TIMEOUT_MS = 5000
@@ -39,29 +39,38 @@ WAL_BYTES, WAL_KEPT_BYTES = 8 << 20, 32 << 20
 """Sizes of the write-ahead log: WAL_BYTES when it is opened, WAL_KEPT_BYTES after a restart (about one round of
 commits)."""
 
-BATCH_ROWS = 2048
 FORGET_ROWS = 256
 """Rows deleted at once; takes about as long as one large group of commands."""
 
-_SELECT = "SELECT rowid, originator_id, originator_version, topic, state FROM stored_events"
-_SELECT_STREAM = f"{_SELECT} WHERE originator_id=? AND originator_version>? AND rowid>? ORDER BY originator_version"
-_SELECT_VERSION = "SELECT MAX(originator_version) FROM stored_events WHERE originator_id=? AND rowid>?"
+# "+rowid" makes SQLite use the index of streams instead of the range of positions.
+_SELECT_STREAM = (
+    "SELECT originator_version, topic, state FROM stored_events"
+    " WHERE originator_id=? AND originator_version BETWEEN ? AND ? AND +rowid BETWEEN ? AND ?"
+    " ORDER BY originator_version DESC LIMIT ?"
+)
 _SELECT_BYTES = (
     "SELECT CAST(originator_id AS BLOB), originator_version, CAST(topic AS BLOB), CAST(state AS BLOB)"
     " FROM stored_events"
 )
 _INSERT = "INSERT INTO stored_events (rowid, originator_id, originator_version, topic, state) VALUES (?,?,?,?,?)"
-_INSERT_SEAL = "INSERT INTO chain VALUES (?,?,?,?)"
+_INSERT_CHAIN = "INSERT INTO chain VALUES (?,?,?,?)"
 
 
-class LogRecorder(SQLiteApplicationRecorder):
-    """Appends groups of events and reads rows. Call `open` before use and `close` afterwards; both block."""
+class VersionConflictError(DriverError, IntegrityError):
+    """A stream already has an event with this version."""
+
+
+class LogRecorder(ArchiveAwareRecorder):
+    """Appends groups of events, and selects committed events by stream or by position.
+
+    Call `open` before use and `close` afterwards. All methods block.
+    """
 
     def __init__(self, datastore: SQLiteDatastore, events_table_name: str = "stored_events") -> None:
-        super().__init__(datastore, events_table_name)
+        assert events_table_name == "stored_events", "the name of the table is part of the file format"
         self._path = datastore.pool.db_name
-        self.archive = Archive(Path(self._path).parent / store.FOLDER)
-        """The archive. Positions up to its floor are read only from there."""
+        super().__init__(datastore, Archive(Path(self._path).parent / store.FOLDER))
+        self._append_lock = threading.Lock()
         self._stack = contextlib.ExitStack()
         self._writer: sqlite3.Cursor | None = None
         self._reader: sqlite3.Cursor | None = None
@@ -76,7 +85,7 @@ class LogRecorder(SQLiteApplicationRecorder):
 
     def open(self) -> None:
         """Open the writer's connection and find the end of the log. Raises DriverError if the file cannot be used."""
-        with _translated("open the log"):
+        with log_errors("open the log"):
             self._writer = self._connected()
             self._reader = self._connected()
             for pragma in ("synchronous=FULL", "wal_autocheckpoint=0", f"journal_size_limit={WAL_KEPT_BYTES}"):
@@ -109,51 +118,73 @@ class LogRecorder(SQLiteApplicationRecorder):
     def insert_events(
         self, stored_events: Sequence[StoredEvent], *, segments: Sequence[SegmentEntry] = (), **kwargs: Any
     ) -> Sequence[int]:
-        """Commit all events as one transaction and return their positions. They are on disk when it returns. Blocking.
+        """Commit the events as one transaction. They are on disk when this returns.
 
-        segments: new entries of the archive's manifest, written in the same transaction as the events that record them.
-        They follow the existing ones, or replace one with the same first position.
+        Args:
+            stored_events: The events, in order.
+            segments: Entries for the archive's manifest, written in the same transaction as the events that record
+                them. Each follows the existing ones, or replaces the one with the same first position.
+            **kwargs: Ignored, as by the library's recorders.
 
-        Raises DriverError DISK_FULL or SYSTEM. Then nothing was appended, and the next call may succeed.
+        Returns:
+            The positions of the events.
+
+        Raises:
+            VersionConflictError: An event's version is taken in the table. The archive is not searched.
+            DriverError: DISK_FULL or SYSTEM. Nothing was appended, and the next call may succeed.
         """
         writer = self._writer
         assert writer is not None, "the recorder is not open"
-        first = self.position + 1
-        last = self.position + len(stored_events)
-        rows, hashes = [], []
+        if not stored_events:
+            return []
+        with self._append_lock:
+            first = self.position + 1
+            try:
+                writer.execute("BEGIN")
+                chain_hash = self._insert_commit(writer, stored_events, first, self.seal)
+                for segment in segments:
+                    writer.execute(store.INSERT, segment.row())
+                    writer.execute(store.INSERT_STATES, (segment.first, segment.states))
+                writer.execute("COMMIT")
+            except BaseException as error:
+                # A failed COMMIT may leave the transaction open. The position in memory must match the file again.
+                with contextlib.suppress(sqlite3.Error):
+                    writer.execute("ROLLBACK")
+                with contextlib.suppress(DriverError), log_errors("append to the log"):
+                    self._load_head()
+                if isinstance(error, sqlite3.IntegrityError):
+                    raise VersionConflictError("append to the log", f"append to the log: {error}") from error
+                with log_errors("append to the log"):
+                    raise
+            self.position += len(stored_events)
+            self.seal = chain_hash
+            if segments:
+                self._take_up_manifest()
+            return list(range(first, self.position + 1))
+
+    def _insert_commit(
+        self, cursor: sqlite3.Cursor, stored_events: Sequence[StoredEvent], first: int, previous_hash: bytes
+    ) -> bytes:
+        """Insert events from position `first` on, with their row of the chain, and return the new chain hash."""
+        rows = []
+        leaf_hashes = []
         for position, event in enumerate(stored_events, first):
-            stream, version = str(event.originator_id), event.originator_version
-            rows.append((position, stream, version, event.topic, event.state))
-            hashes.append(chain.leaf(stream.encode(), version, event.topic.encode(), event.state))
-        leaves = b"".join(hashes)
-        seal = chain.seal(self.seal, first, last, leaves)
-        try:
-            writer.execute("BEGIN")
-            writer.executemany(_INSERT, rows)
-            writer.execute(_INSERT_SEAL, (first, last, leaves, seal))
-            for segment in segments:
-                writer.execute(store.INSERT, segment.row())
-                writer.execute(store.INSERT_STATES, (segment.first, segment.states))
-            writer.execute("COMMIT")
-        except BaseException:
-            # A failed COMMIT may leave the transaction open. The position in memory must match the file again.
-            with contextlib.suppress(sqlite3.Error):
-                writer.execute("ROLLBACK")
-            with contextlib.suppress(DriverError), _translated("append to the log"):
-                self._load_head()
-            with _translated("append to the log"):
-                raise
-        self.position, self.seal = last, seal
-        if segments:
-            self._take_up_manifest()
-        return range(first, last + 1)
+            stream = str(event.originator_id)
+            rows.append((position, stream, event.originator_version, event.topic, event.state))
+            leaf_hashes.append(chain.leaf(stream.encode(), event.originator_version, event.topic.encode(), event.state))
+        last = first + len(rows) - 1
+        leaves = b"".join(leaf_hashes)
+        chain_hash = chain.seal(previous_hash, first, last, leaves)
+        cursor.executemany(_INSERT, rows)
+        cursor.execute(_INSERT_CHAIN, (first, last, leaves, chain_hash))
+        return chain_hash
 
     @contextlib.contextmanager
     def _transaction(self, operation: str) -> Iterator[sqlite3.Cursor]:
         """A transaction on the writer's connection that appends no events. Raises DriverError; then nothing was
         changed."""
         assert self._writer is not None, "the recorder is not open"
-        with _translated(operation):
+        with log_errors(operation):
             self._writer.execute("BEGIN")
             try:
                 yield self._writer
@@ -163,51 +194,55 @@ class LogRecorder(SQLiteApplicationRecorder):
                     self._writer.execute("ROLLBACK")
                 raise
 
-    def rows_after(self, after: int, limit: int) -> list[Row]:
-        """Return up to `limit` rows after a position, in order. Empty only at the end of the log."""
+    def max_notification_id(self) -> int | None:  # type: ignore[override]  # None for an empty log, as in the library
+        return self.position or None
+
+    def select_notifications(
+        self,
+        start: int | None,
+        limit: int,
+        stop: int | None = None,
+        topics: Sequence[str] = (),
+        *,
+        inclusive_of_start: bool = True,
+    ) -> Sequence[Notification]:
+        """Select committed events only. The table of a cluster's log also has events that are not committed yet."""
+        last = self.position if stop is None else min(stop, self.position)
+        return super().select_notifications(start, limit, last, topics, inclusive_of_start=inclusive_of_start)
+
+    def select_events(
+        self,
+        originator_id: UUID | str,
+        *,
+        gt: int | None = None,
+        lte: int | None = None,
+        desc: bool = False,
+        limit: int | None = None,
+    ) -> Sequence[StoredEvent]:
+        """Select committed events of a stream. The archive is searched only for versions that the table lacks."""
+        stream = str(originator_id)
+        lowest = 0 if gt is None else gt + 1
+        highest = sys.maxsize if lte is None else lte
+        count_max = limit if desc and limit is not None else sys.maxsize
         floor = self.archive.floor
-        if after < floor:
-            with _translated("read the log"):
-                rows = list(itertools.islice(self.archive.rows(after + 1, floor), limit))
-            if rows:
-                return rows
-        return self._rows(f"{_SELECT} WHERE rowid>? ORDER BY rowid LIMIT ?", max(after, floor), limit)
-
-    def batches(self, after: int) -> Iterator[Sequence[Row]]:
-        """Yield all rows after a position, in order, some thousands at a time. Blocking."""
-        with _translated("read the log"):
-            for rows in self.archive.batches(after + 1, self.archive.floor):
-                yield rows
-                after = rows[-1][0]
-        while rows := self.rows_after(after, BATCH_ROWS):
-            yield rows
-            after = rows[-1][0]
-
-    def rows_of(self, stream: str, after_version: int) -> list[Row]:
-        """Return all rows of a stream after a version, in order."""
-        floor = self.archive.floor
-        # With the row of that version, which shows that the archive has no later one.
-        found = self._looked_up(_SELECT_STREAM, stream, after_version - 1, floor)
-        rows = [row for row in found if row[2] > after_version]
-        if not floor or (found and found[0][2] <= after_version + 1):
-            return rows
-        with _translated("read the log"):
-            return [*self.archive.rows_of(stream, after_version, floor), *rows]
-
-    def last_version(self, stream: str) -> int:
-        """Return the version of a stream's newest event; 0 if there is none."""
-        newest = self._looked_up(_SELECT_VERSION, stream, self.archive.floor)[0][0]
-        if newest is None:
-            with _translated("read the log"):
-                newest = self.archive.last_version(stream)
-        return int(newest)
+        # With the version before the range: if the table has it, the archive has no later one.
+        rows = self._looked_up(_SELECT_STREAM, stream, lowest - 1, highest, floor + 1, self.position, count_max)
+        if floor and len(rows) < count_max and not (rows and rows[-1][0] <= lowest):
+            with log_errors("read the log"):
+                for _, _, version, topic, state in self.archive.stream_backwards(stream, min(floor, self.position)):
+                    if version <= highest:
+                        rows.append((version, topic, state))
+                    if version <= lowest or len(rows) == count_max:
+                        break
+        events = [StoredEvent(stream, version, topic, state) for version, topic, state in rows if version >= lowest]
+        return events if desc else events[::-1][:limit]
 
     def seal_at(self, position: int) -> bytes | None:
         """Return the seal of the commit that ended at a position; None if there is no such commit."""
         if position == 0:
             return chain.GENESIS
         if position <= self.archive.floor:
-            with _translated("read the log"):
+            with log_errors("read the log"):
                 return self.archive.seal_at(position)
         statement = "SELECT seal FROM chain WHERE first<=? AND last=? ORDER BY first DESC LIMIT 1"
         rows = self._rows(statement, position, position)
@@ -236,7 +271,7 @@ class LogRecorder(SQLiteApplicationRecorder):
     def checkpoint(self) -> None:
         """Copy committed pages from the write-ahead log to the main file, concurrent with the writer. Blocking, any
         thread."""
-        with _translated("checkpoint the log"):
+        with log_errors("checkpoint the log"):
             with self.datastore.get_connection(commit=False) as connection:
                 connection.cursor().execute("PRAGMA wal_checkpoint(PASSIVE)")
 
@@ -248,7 +283,7 @@ class LogRecorder(SQLiteApplicationRecorder):
         grow without limit.
         """
         assert self._writer is not None, "the recorder is not open"
-        with _translated("checkpoint the log"):
+        with log_errors("checkpoint the log"):
             cursor = self._writer
             # Do not wait: a slow reader must not block the writer.
             cursor.execute("PRAGMA busy_timeout=0")
@@ -266,11 +301,11 @@ class LogRecorder(SQLiteApplicationRecorder):
         try:
             return reader.execute(statement, parameters).fetchall()
         except sqlite3.Error:
-            with _translated("read the log"):
+            with log_errors("read the log"):
                 raise
 
     def _rows(self, statement: str, *parameters: Any) -> list[Any]:
-        with _translated("read the log"):
+        with log_errors("read the log"):
             with self.datastore.get_connection(commit=False) as connection:
                 cursor = connection.cursor().sqlite_cursor
                 cursor.row_factory = None
@@ -290,7 +325,7 @@ class LogRecorder(SQLiteApplicationRecorder):
 
     def _check_manifest(self, connection: sqlite3.Connection) -> None:
         """If the manifest is not the recorded one, report that and use it: its segments can still be verified, but some
-        may have been removed. A log of release 0.1.0 has no record."""
+        may have been removed."""
         if not self.archive.recorded and records.newest(connection) is not None:
             _LOGGER.error("the list of segments is not the one that the log recorded: see `replay verify`")
 
@@ -302,7 +337,9 @@ class LogRecorder(SQLiteApplicationRecorder):
         cursor.execute("SELECT last, seal FROM chain ORDER BY first DESC LIMIT 1")
         last, self.seal = cursor.fetchone() or (self.archive.floor, self.archive.seal)
         if last != self.position:
-            raise _damaged(f"events end at {self.position}, their chain at {last}")
+            raise DamageDetectedError.describing(
+                "open the log", f"events end at {self.position}, their chain at {last}"
+            )
 
     def _check_tail(self) -> None:
         """Check the last commit against its seal, because appending to a damaged log would hide the damage."""
@@ -315,27 +352,12 @@ class LogRecorder(SQLiteApplicationRecorder):
         stored = self._rows(f"{_SELECT_BYTES} WHERE rowid>=? ORDER BY rowid", first)
         actual = b"".join(chain.leaf(stream, version, topic, state) for stream, version, topic, state in stored)
         if actual != leaves or chain.seal(previous, first, last, leaves) != seal:
-            raise _damaged(f"the last commit, {first} to {last}, does not match its seal")
+            raise DamageDetectedError.describing(
+                "open the log", f"the last commit, {first} to {last}, does not match its seal"
+            )
 
 
 class LogFactory(SQLiteFactory):
     """Creates LogRecorders for `eventsourcing`'s Application."""
 
     application_recorder_class = LogRecorder
-
-
-def _damaged(how: str) -> DriverError:
-    return DriverError("open the log", f"the log is damaged: {how} (see `replay verify`)")
-
-
-@contextlib.contextmanager
-def _translated(operation: str) -> Iterator[None]:
-    """Like `translated`, also for errors that the library wraps in its own, and for damaged segments."""
-    with translated(operation):
-        try:
-            yield
-        except SegmentError as error:
-            raise DriverError(operation, f"the log is damaged: {error} (see `replay verify`)") from error
-        except PersistenceError as error:
-            cause = error.args[0] if error.args else error
-            raise cause if isinstance(cause, sqlite3.Error) else sqlite3.OperationalError(str(error)) from error

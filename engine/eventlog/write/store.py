@@ -1,4 +1,4 @@
-"""Opens the log's file through `eventsourcing`, and detects whether an error means that the log is damaged.
+"""The log as an application of `eventsourcing`, and the errors that mean that it is damaged.
 
 Owns: the components that the library uses, and the distinction between damage, problems of the disk, and bugs.
 """
@@ -7,31 +7,41 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import cast
 
 import msgspec
 from eventsourcing.application import Application
-from eventsourcing.persistence import InfrastructureFactory, PersistenceError
+from eventsourcing.persistence import InfrastructureFactory, Notification, PersistenceError
+from eventsourcing.system import NotificationLogReader
 from eventsourcing.utils import Environment, EnvType
 
+from engine.aggregates.decider import Recorded
 from engine.errors import DriverError, LogDamaged
 from engine.eventlog.codec import LogError
 from engine.eventlog.mapper import EventMapper
+from engine.eventlog.notifications import DamageDetectedError
 from engine.eventlog.write.recorder import LogFactory, LogRecorder
+
+BATCH_EVENTS = 2048
 
 _DAMAGE_CODES = frozenset({sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 """SQLite's codes for a file that is not a database, inconsistent pages, and unexpected tables."""
 
 
 class LogStore(Application[str]):
-    """`eventsourcing`'s application with one file, our recorder and our mapper. Reads nothing from the environment."""
+    """The library's application on one file, with the engine's recorder and mapper.
+
+    It reads nothing from the environment. Its repository is not used, because aggregates are deciders (decision 35).
+    """
 
     name = "ishmael"
+    log_section_size = sys.maxsize  # callers choose the size of their pages
 
     def __init__(self, path: Path, mapper: EventMapper, recorder: type[LogRecorder] = LogRecorder) -> None:
-        self._given_mapper = mapper
+        self._event_mapper = mapper
         self._recorder_type = recorder
         super().__init__({"SQLITE_DBNAME": str(path), "ORIGINATOR_ID_TYPE": "text"})
 
@@ -39,6 +49,25 @@ class LogStore(Application[str]):
     def log_recorder(self) -> LogRecorder:
         assert isinstance(self.recorder, LogRecorder)
         return self.recorder
+
+    def read(self, after: int, limit: int) -> list[Recorded]:
+        """Return up to `limit` events after a position, from the notification log."""
+        notifications = self.notification_log.select(after, limit, inclusive_of_start=False)
+        return [self._event_mapper.to_domain_event(notification) for notification in notifications]
+
+    def batches(self, after: int) -> Iterator[Sequence[Notification]]:
+        """Yield all notifications after a position, in batches and not decoded."""
+        reader = NotificationLogReader(self.notification_log, section_size=BATCH_EVENTS)
+        return reader.select(start=after, inclusive_of_start=False)
+
+    def history(self, stream: str, after_version: int) -> list[Recorded]:
+        """Return the events of a stream after a version, from the event store. They have no positions."""
+        return cast("list[Recorded]", list(self.events.get(stream, gt=after_version)))
+
+    def last_version(self, stream: str) -> int:
+        """Return the version of a stream's newest event; 0 if there is none."""
+        newest = self.recorder.select_events(stream, desc=True, limit=1)
+        return newest[0].originator_version if newest else 0
 
     def construct_env(self, name: str, env: EnvType | None = None) -> Environment:
         return Environment(name, dict(env or {}))
@@ -49,21 +78,21 @@ class LogStore(Application[str]):
         return cast("InfrastructureFactory", factory)
 
     def construct_mapper(self) -> EventMapper:
-        return self._given_mapper
+        return self._event_mapper
 
 
 @contextlib.contextmanager
 def damage_reported() -> Iterator[None]:
-    """Wraps the opening of a log. Raises LogDamaged if the error is caused by damage."""
+    """Surround the opening of a log, and convert the errors that are caused by damage to LogDamaged."""
     try:
         yield
+    except (DamageDetectedError, LogDamaged) as error:
+        raise LogDamaged("open the log", error.message) from error
     except Exception as error:
         if not _is_damage(error):
             raise
-        words = str(error)
-        if "the log is damaged" not in words:
-            words = f"the log is damaged: {words or type(error).__name__} (see `replay verify`)"
-        raise LogDamaged("open the log", words) from error
+        detected = DamageDetectedError.describing("open the log", str(error) or type(error).__name__)
+        raise LogDamaged("open the log", detected.message) from error
 
 
 def _is_damage(error: BaseException | None) -> bool:
@@ -74,9 +103,11 @@ def _is_damage(error: BaseException | None) -> bool:
         case sqlite3.Error():
             return getattr(error, "sqlite_errorcode", 0) & 0xFF in _DAMAGE_CODES
         case DriverError():
-            return "the log is damaged" in error.message or _is_damage(error.__cause__)
+            return _is_damage(error.__cause__)
         case PersistenceError():
-            return any(_is_damage(each) for each in (error.__cause__, *error.args) if isinstance(each, BaseException))
+            return any(
+                _is_damage(cause) for cause in (error.__cause__, *error.args) if isinstance(cause, BaseException)
+            )
         case LogError() | AssertionError() | LookupError() | ValueError() | TypeError() | msgspec.MsgspecError():
             return True  # Events that cannot be read, or that cannot have followed each other.
         case _:

@@ -31,7 +31,7 @@ from engine.concurrency.keyed_tasks import Turns, retry_until_done
 from engine.drivers.interfaces.network_plugins import NetworkPlugins
 from engine.drivers.interfaces.plugins import PluginRefused
 from engine.errors import DriverError, Rejected
-from engine.eventlog.write.application import Application
+from engine.eventlog.interfaces import EventReader
 
 logger = logging.getLogger("ishmael.plugins")
 ANSWER_S = 2.0
@@ -49,7 +49,7 @@ class Execute(Protocol):
 class GrantLedger:
     """Methods wait while the log cannot be written, and raise the DriverError of a plugin."""
 
-    def __init__(self, plugins: NetworkPlugins, log: Application, execute: Execute) -> None:
+    def __init__(self, plugins: NetworkPlugins, log: EventReader, execute: Execute) -> None:
         self.plugins = plugins
         self._log = log
         self._execute = execute

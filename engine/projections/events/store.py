@@ -1,5 +1,7 @@
-"""views-events.db: stored messages of `/events`. Newer messages have one row each and an index by time. Older ones are
-compressed in packs of PACK_MESSAGES, which takes a tenth of the space.
+"""views-events.db: the stored messages of `/events`.
+
+Newer messages have one row each and an index by time. Older ones are compressed in packs of PACK_MESSAGES, which takes
+a tenth of the space.
 
 If the file is lost, the messages are rebuilt from the log, as with views.db. It is a separate file because views.db is
 rewritten as a whole, while this one only grows. All methods block.
@@ -14,52 +16,65 @@ from pathlib import Path
 
 import msgspec
 import zstandard
+from sqlite_utils import Database
 
+from engine.projections.database import open_derived, remove_derived
 from engine.projections.events.messages import FeedMessage
 
-_SCHEMA = """
-CREATE TABLE IF NOT EXISTS messages (cursor INTEGER PRIMARY KEY, time_ns INTEGER NOT NULL, message BLOB NOT NULL);
-CREATE INDEX IF NOT EXISTS messages_by_time ON messages (time_ns, cursor);
-CREATE TABLE IF NOT EXISTS packed (last INTEGER PRIMARY KEY, last_ns INTEGER NOT NULL, messages BLOB NOT NULL);
-"""
-PACK_MESSAGES, LOOSE_MESSAGES = 1024, 8192
-"""PACK_MESSAGES are compressed together; the newest LOOSE_MESSAGES are never packed."""
+PACK_MESSAGES = 1024
+"""This many messages are compressed together."""
+LOOSE_MESSAGES = 8192
+"""This many of the newest messages are never packed."""
 PACK_LEVEL = 3
 """zstd's level. Level 9 takes several times as long, which slows down a rebuild from a long log."""
-_INSERT_PACK = "INSERT OR REPLACE INTO packed VALUES (?, ?, ?)"
+
+_TABLES = {
+    "messages": {"cursor": int, "time_ns": int, "message": bytes},
+    "packed": {"last": int, "last_ns": int, "messages": bytes},
+}
+"""The first column of each is its key. A pack has the cursor of its last message and the time of its latest one."""
+
+_MESSAGE_DECODER = msgspec.msgpack.Decoder(FeedMessage)
+_PACK_DECODER = msgspec.msgpack.Decoder(list[FeedMessage])
 
 
 def stored_messages(connection: sqlite3.Connection) -> Iterator[FeedMessage]:
-    """Yield all messages of a file in order, for a read-only caller. Raises sqlite3.Error if a message is unreadable or
-    stored under a wrong key. After a crash some messages are stored twice, packed and loose; they are returned once."""
+    """Yield all messages of a file in order, for a read-only caller.
+
+    After a crash some messages are stored twice, packed and loose. They are yielded once.
+
+    Raises:
+        sqlite3.Error: A table is missing, or a message is unreadable or stored under a wrong key.
+    """
+    database = Database(connection, execute_plugins=False)
     after = 0
-    packs, decoder = msgspec.msgpack.Decoder(list[FeedMessage]), msgspec.msgpack.Decoder(FeedMessage)
     try:
-        for last, last_ns, data in connection.execute("SELECT last, last_ns, messages FROM packed ORDER BY last"):
-            messages = packs.decode(zstandard.ZstdDecompressor().decompress(data))
-            if (messages[-1].cursor, max(message.time_ns for message in messages)) != (last, last_ns):
-                raise sqlite3.DatabaseError(f"the messages up to {last} are not where they are looked for")
+        for row in database.query("SELECT last, last_ns, messages FROM packed ORDER BY last"):
+            messages = _PACK_DECODER.decode(zstandard.ZstdDecompressor().decompress(row["messages"]))
+            if messages[-1].cursor != row["last"] or max(message.time_ns for message in messages) != row["last_ns"]:
+                raise sqlite3.DatabaseError(f"the messages up to {row['last']} are not where they are looked for")
             yield from (message for message in messages if message.cursor > after)
-            after = last
-        statement = "SELECT * FROM messages WHERE cursor>? ORDER BY cursor"
-        for cursor, time_ns, data in connection.execute(statement, (after,)):
-            message = decoder.decode(data)
-            if (message.cursor, message.time_ns) != (cursor, time_ns):
-                raise sqlite3.DatabaseError(f"the message at {cursor} is not where it is looked for")
+            after = row["last"]
+        for row in database.query(
+            "SELECT cursor, time_ns, message FROM messages WHERE cursor > ? ORDER BY cursor", [after]
+        ):
+            message = _MESSAGE_DECODER.decode(row["message"])
+            if message.cursor != row["cursor"] or message.time_ns != row["time_ns"]:
+                raise sqlite3.DatabaseError(f"the message at {row['cursor']} is not where it is looked for")
             yield message
     except (zstandard.ZstdError, msgspec.MsgspecError, IndexError) as error:
         raise sqlite3.DatabaseError(str(error)) from error
 
 
 class FeedStore:
-    """Call `open` before use. Messages are written in order and never change; writing them again is harmless."""
+    """The file of messages. Call `open` before use.
+
+    Messages are written in order and never change; writing them again is harmless.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._connection: sqlite3.Connection | None = None
-        self._decoder = msgspec.msgpack.Decoder(FeedMessage)
-        self._pack_decoder = msgspec.msgpack.Decoder(list[FeedMessage])
-        self._encoder = msgspec.msgpack.Encoder()
+        self._database: Database | None = None
 
     def open(self) -> None:
         """Open the file, or create it if it is missing or damaged. Idempotent."""
@@ -69,96 +84,110 @@ class FeedStore:
             self.clear()
 
     def close(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
-            self._connection = None
+        if self._database is not None:
+            self._database.close()
+            self._database = None
 
     def clear(self) -> None:
         """Delete all messages."""
         self.close()
-        for suffix in ("", "-wal", "-shm"):
-            Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+        remove_derived(self._path)
         self._connect()
 
     def append(self, messages: Sequence[FeedMessage]) -> None:
-        connection = self._opened()
-        rows = [(message.cursor, message.time_ns, self._encoder.encode(message)) for message in messages]
-        with connection:
-            connection.executemany("INSERT OR REPLACE INTO messages VALUES (?, ?, ?)", rows)
-        loose = connection.execute("SELECT COUNT(*) FROM messages").fetchone()[0]
-        for _ in range((loose - LOOSE_MESSAGES) // PACK_MESSAGES):
-            self._pack(connection)
+        """Store messages in one transaction, then pack the oldest ones if there are too many."""
+        rows = (
+            {"cursor": message.cursor, "time_ns": message.time_ns, "message": msgspec.msgpack.encode(message)}
+            for message in messages
+        )
+        with self._opened.atomic():
+            self._loose.insert_all(rows, replace=True)
+        for _ in range((self._loose.count - LOOSE_MESSAGES) // PACK_MESSAGES):
+            self._pack_oldest()
 
     def append_packed(self, messages: Sequence[FeedMessage]) -> int:
-        """Append old messages in full packs. Returns how many were stored. Used when a long log is folded again: one
-        row per message, packed right afterwards, would take longer than the fold."""
-        connection = self._opened()
-        if connection.execute("SELECT COUNT(*) FROM messages").fetchone()[0]:
+        """Store old messages in full packs, and return how many were stored.
+
+        Used when a long log is folded again: one row per message, packed right afterwards, would take longer than the
+        fold.
+        """
+        if self._loose.count:
             self.append(messages)
             return len(messages)
-        whole = len(messages) - len(messages) % PACK_MESSAGES
-        packs = [self._packed(messages[at : at + PACK_MESSAGES]) for at in range(0, whole, PACK_MESSAGES)]
-        with connection:
-            connection.executemany(_INSERT_PACK, packs)
-        return whole
-
-    def _pack(self, connection: sqlite3.Connection) -> None:
-        """Pack the oldest loose messages."""
-        query = "SELECT message FROM messages ORDER BY cursor LIMIT ?"
-        messages = [self._decoder.decode(row[0]) for row in connection.execute(query, (PACK_MESSAGES,))]
-        with connection:
-            connection.execute(_INSERT_PACK, self._packed(messages))
-            connection.execute("DELETE FROM messages WHERE cursor<=?", (messages[-1].cursor,))
-
-    def _packed(self, messages: Sequence[FeedMessage]) -> tuple[int, int, bytes]:
-        data = zstandard.ZstdCompressor(level=PACK_LEVEL).compress(self._encoder.encode(messages))
-        return messages[-1].cursor, max(message.time_ns for message in messages), data
-
-    def _unpacked(self, data: bytes) -> list[FeedMessage]:
-        try:
-            return self._pack_decoder.decode(zstandard.ZstdDecompressor().decompress(data))
-        except (zstandard.ZstdError, msgspec.MsgspecError) as error:
-            raise sqlite3.DatabaseError(f"packed messages can not be read: {error}") from error
+        count = len(messages) - len(messages) % PACK_MESSAGES
+        packs = [_pack(messages[start : start + PACK_MESSAGES]) for start in range(0, count, PACK_MESSAGES)]
+        with self._opened.atomic():
+            self._packs.insert_all(packs, replace=True)
+        return count
 
     def head(self) -> int:
         """Return the last cursor, 0 if there is none."""
-        query = "SELECT max(ifnull((SELECT max(last) FROM packed), 0), ifnull((SELECT max(cursor) FROM messages), 0))"
-        row = self._opened().execute(query).fetchone()
-        return int(row[0])
+        [packed] = self._packs.rows_where(select="max(last) AS cursor")
+        [loose] = self._loose.rows_where(select="max(cursor) AS cursor")
+        return int(max(packed["cursor"] or 0, loose["cursor"] or 0))
 
     def first_since(self, time_ns: int) -> int:
         """Return the lowest cursor of a message at or after a time; the next free cursor if there is none."""
-        query = "SELECT messages FROM packed WHERE last_ns >= ? ORDER BY last LIMIT 1"
-        for (data,) in self._opened().execute(query, (time_ns,)):
-            return min(message.cursor for message in self._unpacked(data) if message.time_ns >= time_ns)
-        query = "SELECT min(cursor) FROM messages WHERE time_ns >= ?"
-        row = self._opened().execute(query, (time_ns,)).fetchone()
-        return int(row[0]) if row[0] is not None else self.head() + 1
+        packed = self._first_pack("last_ns >= ?", time_ns)
+        if packed:
+            return min(message.cursor for message in packed if message.time_ns >= time_ns)
+        [row] = self._loose.rows_where("time_ns >= ?", [time_ns], select="min(cursor) AS cursor")
+        return int(row["cursor"]) if row["cursor"] is not None else self.head() + 1
 
     def read(self, after: int, limit: int) -> list[FeedMessage]:
         """Return at most `limit` messages after a cursor, in order; an empty list only if there are no more."""
-        query = "SELECT messages FROM packed WHERE last > ? ORDER BY last LIMIT 1"
-        for (data,) in self._opened().execute(query, (after,)):
-            return [message for message in self._unpacked(data) if message.cursor > after][:limit]
-        query = "SELECT message FROM messages WHERE cursor > ? ORDER BY cursor LIMIT ?"
-        return [self._decoder.decode(row[0]) for row in self._opened().execute(query, (after, limit))]
+        packed = self._first_pack("last > ?", after)
+        if packed:
+            return [message for message in packed if message.cursor > after][:limit]
+        return self._read_loose(after, limit)
+
+    def _read_loose(self, after: int, limit: int) -> list[FeedMessage]:
+        rows = self._loose.rows_where("cursor > ?", [after], order_by="cursor", select="message", limit=limit)
+        return [_MESSAGE_DECODER.decode(row["message"]) for row in rows]
+
+    def _first_pack(self, where: str, value: int) -> list[FeedMessage]:
+        """Return the messages of the oldest matching pack; none if no pack matches."""
+        rows = list(self._packs.rows_where(where, [value], order_by="last", select="messages", limit=1))
+        return _unpack(rows[0]["messages"]) if rows else []
+
+    def _pack_oldest(self) -> None:
+        messages = self._read_loose(-1, PACK_MESSAGES)
+        with self._opened.atomic():
+            self._packs.insert(_pack(messages), replace=True)
+            self._loose.delete_where("cursor <= ?", [messages[-1].cursor])
 
     def _connect(self) -> None:
-        if self._connection is not None:
+        if self._database is not None:
             return
-        connection = sqlite3.connect(self._path, check_same_thread=False)
+        database = open_derived(self._path)
         try:
-            # The file can be rebuilt from the log, so writes need not wait for the disk.
-            connection.execute("PRAGMA journal_mode=WAL")
-            connection.execute("PRAGMA synchronous=OFF")
-            connection.execute("PRAGMA cache_size=-96")  # KiB; the kernel has the pages as well
-            connection.executescript(_SCHEMA)
+            for name, columns in _TABLES.items():
+                database.table(name).create(columns, pk=next(iter(columns)), not_null=columns, if_not_exists=True)
+            self._loose = database.table("messages")
+            self._packs = database.table("packed")
+            self._loose.create_index(["time_ns", "cursor"], "messages_by_time", if_not_exists=True)
         except BaseException:
             with contextlib.suppress(sqlite3.Error):
-                connection.close()
+                database.close()
             raise
-        self._connection = connection
+        self._database = database
 
-    def _opened(self) -> sqlite3.Connection:
-        assert self._connection is not None, "the feed store is not open"
-        return self._connection
+    @property
+    def _opened(self) -> Database:
+        assert self._database is not None, "the feed store is not open"
+        return self._database
+
+
+def _pack(messages: Sequence[FeedMessage]) -> dict[str, object]:
+    return {
+        "last": messages[-1].cursor,
+        "last_ns": max(message.time_ns for message in messages),
+        "messages": zstandard.ZstdCompressor(level=PACK_LEVEL).compress(msgspec.msgpack.encode(messages)),
+    }
+
+
+def _unpack(data: bytes) -> list[FeedMessage]:
+    try:
+        return _PACK_DECODER.decode(zstandard.ZstdDecompressor().decompress(data))
+    except (zstandard.ZstdError, msgspec.MsgspecError) as error:
+        raise sqlite3.DatabaseError(f"packed messages can not be read: {error}") from error

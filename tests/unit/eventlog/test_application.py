@@ -8,6 +8,7 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -228,11 +229,10 @@ async def test_a_long_stream_is_loaded_from_its_state_snapshot(tmp_path: Path, m
         await application.execute(Add(name="long", amount=500), cause=CAUSE)
     application = counters(tmp_path)
     async with application.running():
-        asked: list[int] = []
-        rows_of = application._recorder.rows_of
-        monkeypatch.setattr(application._recorder, "rows_of", lambda s, v: asked.append(v) or rows_of(s, v))
+        select_events = Mock(wraps=application._recorder.select_events)
+        monkeypatch.setattr(application._recorder, "select_events", select_events)
         assert application.state(COUNTER, "long").total == 500
-        assert asked == [500]
+        assert [call.kwargs["gt"] for call in select_events.call_args_list] == [500]
 
 
 async def test_the_cache_of_folds_is_bounded_and_what_it_forgot_is_loaded_again(tmp_path: Path) -> None:

@@ -106,7 +106,7 @@ async def test_the_tail_of_a_stream_needs_the_archive_only_if_it_begins_there(tm
         await fill(application)
         whole = application.history("counter:c3")
         await keeper(application, tmp_path).look()
-        sealed = sum(each.position <= application.archive.floor for each in whole)
+        sealed = len(list(application.archive.stream_backwards("counter:c3", application.position)))
         assert 0 < sealed < len(whole)
         for version in reversed(range(len(whole) + 1)):
             assert application.history("counter:c3", version) == whole[version:]

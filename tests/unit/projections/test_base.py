@@ -16,6 +16,7 @@ from engine.aggregates.decider import Decider
 from engine.eventlog.codec import EventCodec
 from engine.eventlog.derived import catch_up
 from engine.eventlog.derived.view_store import Checkpoint, Head, SavedState, ViewStore
+from engine.eventlog.mapper import EventMapper
 from engine.eventlog.write.application import Application
 from engine.projections import base
 from engine.projections.containers import Containers
@@ -64,23 +65,23 @@ async def test_a_rebuilt_view_equals_one_restored_at_any_position(
         assert dumped(second) == dumped(rebuilt), cut
 
 
-@pytest.mark.parametrize("unread", [1, 3, catch_up.UNREAD_ROWS])
+@pytest.mark.parametrize("unread", [1, 3, catch_up.BUFFERED_MAX])
 async def test_views_that_read_as_little_as_they_can_equal_those_that_are_told_everything(
     story: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unread: int
 ) -> None:
     """From any starting position, and with any number of waiting rows in a stream."""
-    monkeypatch.setattr(catch_up, "UNREAD_ROWS", unread)
+    monkeypatch.setattr(catch_up, "BUFFERED_MAX", unread)
     shutil.copyfile(story / "events.db", tmp_path / "events.db")
     application = Application(tmp_path, deciders=ALL_DECIDERS, clock=SteppingClock())
     async with application.running():
-        events, rows = application.read(0, 1000), application._recorder.rows_after(0, 1000)
+        events, rows = application.read(0, 1000), application._recorder.select_notifications(1, 1000)
     told = [projection_type() for projection_type in (*PROJECTIONS, EventsFeed)]
     codec = EventCodec(event for decider in ALL_DECIDERS for event in decider.events)
     for cut in range(len(events) + 1):
         views = [projection_type() for projection_type in (*PROJECTIONS, EventsFeed)]
         for view, followed in zip(views, told, strict=True):
             view.restore(msgspec.msgpack.encode(followed.dump()))
-        catch_up.catch_up([(view, cut) for view in views], codec, lambda after: iter([rows[after:]]))
+        catch_up.catch_up([(view, cut) for view in views], EventMapper(codec), lambda after: iter([rows[after:]]))
         if cut == 0:
             whole = [dumped(view) for view in views]
         assert [dumped(view) for view in views] == whole, cut

@@ -41,14 +41,19 @@ def test_what_another_leader_replaced_leaves_no_trace(tmp_path: Path) -> None:
         recorder.write([entry(1, 2, ("a", 1)), entry(1, 3, ("a", 2), ("b", 1))], HardState(1, ONE, 1))
         recorder.show(2)
         assert (recorder.position, recorder.tail.position) == (1, 3)
-        assert recorder.rows_after(0, 9) == recorder.rows_of("a", 0)
-        assert recorder.last_version("a") == 1
+        assert [event.id for event in recorder.select_notifications(1, 9)] == [1]
+        assert [event.originator_version for event in recorder.select_events("a")] == [1]
+        assert recorder.select_events("a", desc=True, limit=1) == recorder.select_events("a")
+        assert recorder.max_notification_id() == 1
         seal = recorder.seal_of(3, 1)
         recorder.write([entry(2, 3, ("a", 2)), entry(2, 4)], HardState(2, NOBODY, 2))
         assert recorder.seal_of(3, 1) == b""
         assert recorder.seal_of(3, 2) not in (b"", seal)
         recorder.show(3)
-        assert [row[1:3] for row in recorder.rows_after(0, 9)] == [("a", 1), ("a", 2)]
+        assert [(event.originator_id, event.originator_version) for event in recorder.select_notifications(1, 9)] == [
+            ("a", 1),
+            ("a", 2),
+        ]
     assert not verify(tmp_path / "events.db").findings
 
 

@@ -1,0 +1,47 @@
+"""What the rest of the engine sees of a log. `Application` and `ReadOnlyLog` implement both protocols."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol, TypeVar
+
+from engine.aggregates.decider import Cause, Command, Decider, Recorded
+from engine.eventlog.archive.store import Archive
+from engine.eventlog.pump import Pump
+from engine.eventlog.write.application import Committed
+from engine.eventlog.write.writer import Commits
+
+S = TypeVar("S")
+
+
+class EventReader(Protocol):
+    """Reads events and the states of streams. `Application` documents the members."""
+
+    @property
+    def position(self) -> int: ...
+
+    @property
+    def pump(self) -> Pump: ...
+
+    @property
+    def archive(self) -> Archive: ...
+
+    def read(self, after: int, limit: int) -> list[Recorded]: ...
+
+    def history(self, stream: str, after_version: int = 0) -> list[Recorded]: ...
+
+    def position_before(self, time_ns: int) -> int: ...
+
+    def state(self, decider: Decider[S], key: str) -> S: ...
+
+    def newest(self, decider: Decider[S], key: str) -> S: ...
+
+    def live(self, decider: Decider[Any]) -> tuple[str, ...]: ...
+
+
+class EventLog(EventReader, Protocol):
+    """A log that also takes commands. A damaged log refuses them all with DriverError UNAVAILABLE."""
+
+    @property
+    def commits(self) -> Commits: ...
+
+    async def execute(self, *commands: Command, cause: Cause) -> Committed: ...
