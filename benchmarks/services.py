@@ -104,7 +104,7 @@ def hosts() -> None:
         }
         time.sleep(0.5)
         rounds = [[throughput(*way) for way in ways.values()] for _ in range(7)]
-        for name, rates in zip(ways, zip(*rounds)):
+        for name, rates in zip(ways, zip(*rounds, strict=False), strict=False):
             print(f"{name}: {statistics.median(rates):.1f} Gbit/s")
 
 
@@ -173,7 +173,7 @@ async def many_workers(managers: Hosts) -> None:
         before = [cpu_s(engine) for engine in managers.engines]
         await trio.sleep(seconds)
         print(f"{what} (the leader first):")
-        for engine, used in zip(managers.engines, before):
+        for engine, used in zip(managers.engines, before, strict=False):
             print(f"  {(cpu_s(engine) - used) * 100 / seconds:.2f} % of a core, {memory(engine):.1f} MiB", flush=True)
 
     async def join(token: str) -> None:

@@ -28,7 +28,7 @@ LEDGERS = {
     "refusal",
     "segment",
 }
-each_lifecycle = pytest.mark.parametrize("lifecycle", (CONTAINER, *OTHERS), ids=lambda lifecycle: lifecycle.name)
+each_lifecycle = pytest.mark.parametrize("lifecycle", [CONTAINER, *OTHERS], ids=lambda lifecycle: lifecycle.name)
 
 
 def test_every_aggregate_but_the_ledgers_has_a_table() -> None:

@@ -115,7 +115,7 @@ async def test_links_lead_nowhere_but_into_the_tree(
     assert list(outside.iterdir()) == []
     assert (where(storage, STEP) / str(outside).strip("/") / "f").read_bytes() == b"f"
     assert (where(storage, STEP) / "g").read_bytes() == b"f"
-    with pytest.raises(DriverError, match="lstat /.*: no such file or directory"):
+    with pytest.raises(DriverError, match=r"lstat /.*: no such file or directory"):
         await trees.edit(NEXT, (), [copy("secret", "/s", follow_symlink=True, wildcard=False)], [(CONTEXT,)])
     assert NEXT not in await trees.snapshots()
 
@@ -150,11 +150,14 @@ async def test_digests_tell_contents_and_not_times(trees: LinuxBuildTrees) -> No
     await trees.receive(CONTEXT, archive({"d/": None, "d/x": b"1", "f": b"2"}))
     await trees.write(BASE, {"f": b"2"}, mtime_ns=5)
     whole, file, everything, none = await trees.digests((CONTEXT,), readings)
-    assert none == "" and len({whole, file, everything}) == 3
+    assert none == ""
+    assert len({whole, file, everything}) == 3
     assert (await trees.digests((BASE,), readings))[1] == file
     await trees.write(STEP, {"f": b"3"})
     changed = await trees.digests((CONTEXT, STEP), readings)
-    assert changed[0] == whole and changed[1] != file and changed[2] != everything
+    assert changed[0] == whole
+    assert changed[1] != file
+    assert changed[2] != everything
 
 
 async def test_a_part_becomes_a_layer_and_stays(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
@@ -174,7 +177,8 @@ async def test_a_part_becomes_a_layer_and_stays(storage: LinuxStorage, trees: Li
     assert await trees.read((stored.chain_id,), ["f"]) == {"f": b"text"}
     await trees.write(STEP, {})
     empty = await trees.store(STEP, (await trees.pack([STEP], claim))[0], stored.chain_id)
-    assert empty.size == 0 and empty.diff_id == EMPTY_TAR
+    assert empty.size == 0
+    assert empty.diff_id == EMPTY_TAR
 
 
 async def test_a_process_has_a_part_to_write_in(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
@@ -187,7 +191,8 @@ async def test_a_process_has_a_part_to_write_in(storage: LinuxStorage, trees: Li
     assert (await trees.usages([STEP, NEXT]))[NEXT] == 0
     for _ in range(2):
         await trees.discard(BASE)
-    assert not await trees.has((BASE, STEP)) and await trees.has((STEP,))
+    assert not await trees.has((BASE, STEP))
+    assert await trees.has((STEP,))
     with pytest.raises(DriverError) as refused:
         await trees.begin(NEXT, (BASE,))
     assert refused.value.kind is ErrorKind.NOT_FOUND

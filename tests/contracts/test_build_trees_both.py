@@ -40,10 +40,12 @@ async def test_a_part_is_there_until_it_is_discarded(trees: BuildTrees) -> None:
     await trees.begin(STEP, (BASE,))
     await trees.commit(STEP)
     assert await trees.snapshots() == (BASE, STEP)
-    assert await trees.has((BASE, STEP)) and len(trees.directories((BASE, STEP))) == 2
+    assert await trees.has((BASE, STEP))
+    assert len(trees.directories((BASE, STEP))) == 2
     for _ in range(2):
         await trees.discard(BASE)
-    assert await trees.snapshots() == (STEP,) and not await trees.has((BASE, STEP))
+    assert await trees.snapshots() == (STEP,)
+    assert not await trees.has((BASE, STEP))
     with pytest.raises(DriverError) as refused:
         await trees.begin(NEXT, (BASE,))
     assert refused.value.kind is ErrorKind.NOT_FOUND
@@ -56,7 +58,9 @@ async def test_what_is_copied_is_read_and_digested_like_its_source(trees: BuildT
     assert await trees.read((STEP,), ["/srv/n"], length=1, offset=1) == {"/srv/n": b""}
     selections = [Selection(path="/app"), Selection(path="/none")]
     first = await trees.digests((CONTEXT,), selections)
-    assert first[0] and not first[1] and await trees.digests((CONTEXT,), selections) == first
+    assert first[0]
+    assert not first[1]
+    assert await trees.digests((CONTEXT,), selections) == first
 
 
 async def test_a_missing_source_leaves_no_part(trees: BuildTrees) -> None:
@@ -75,7 +79,8 @@ async def test_equal_parts_are_equal_layers(trees: BuildTrees) -> None:
     for part in (BASE, STEP):
         await trees.write(part, {"f": b"text"}, mtime_ns=10**18)
     first, second = await trees.pack([BASE, STEP], claim)
-    assert first == second and claimed == [first.blob.digest] * 2
+    assert first == second
+    assert claimed == [first.blob.digest] * 2
     layer = await trees.store(BASE, first, None)
     assert layer == await trees.store(STEP, second, None)
     assert (await trees.store(STEP, second, layer.chain_id)).chain_id != layer.chain_id

@@ -131,7 +131,9 @@ async def test_a_password_opens_a_private_registry(private: TestRegistry, client
 
 async def test_login_tells_good_credentials_from_bad(private: TestRegistry, client: RegistryClient) -> None:
     assert await client.login(private.address, AHAB) == ""
-    with pytest.raises(DriverError, match="login attempt to http://.* failed with status: 401 Unauthorized") as refused:
+    with pytest.raises(
+        DriverError, match=r"login attempt to http://.* failed with status: 401 Unauthorized"
+    ) as refused:
         await client.login(private.address, Credentials(username="ahab", password="shark"))
     assert refused.value.kind is ErrorKind.UNAUTHORIZED
 

@@ -283,7 +283,7 @@ async def test_a_killed_copier_is_replaced_and_output_goes_on(port: RuntimeFixtu
 async def test_the_copier_ends_without_work_and_returns_with_it(port: RuntimeFixture) -> None:
     for word in ("one", "two"):
         with trio.fail_after(DEADLINE_S):
-            while (await port.runtime._connection.request(HELLO, {}))["copier"]:  # noqa: ASYNC110 - another process
+            while (await port.runtime._connection.request(HELLO, {}))["copier"]:
                 await trio.sleep(0.1)
         launch = port.launch("echo", word)
         await port.runtime.start(launch)

@@ -67,7 +67,8 @@ def running(rootfs: RootFilesystem, place: Path) -> Iterator[int]:
     command = ["unshare", "--mount", "sh", "-c", script]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
-        assert process.stdout is not None and process.stdout.readline() == b"up\n"
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"up\n"
         yield process.pid
     finally:
         process.kill()
@@ -244,13 +245,15 @@ async def test_changes_and_their_archive_tell_what_the_container_did(storage: Li
     assert layer.diff_id == layer.blob.digest == "sha256:" + hashlib.sha256(archive.read_bytes()).hexdigest()
     with tarfile.open(archive) as found:
         names = found.getnames()
-    assert {".wh.gone", "keep/edit"} <= set(names) and "keep/same" not in names
+    assert {".wh.gone", "keep/edit"} <= set(names)
+    assert "keep/same" not in names
     assert {"again/.wh..wh..opq", "again/.wh.hidden"} & set(names)
     top = archive.read_bytes()
     second = await rootfs_of_second(storage, lower, top)
     with mounted(second, tmp_path / "merged") as place:
         assert sorted(os.listdir(place / "again")) == ["fresh"]
-        assert not (place / "gone").exists() and (place / "keep/edit").read_text() == "2"
+        assert not (place / "gone").exists()
+        assert (place / "keep/edit").read_text() == "2"
 
 
 async def rootfs_of_second(storage: LinuxStorage, *layers: bytes) -> RootFilesystem:

@@ -196,7 +196,8 @@ async def test_layers_unpack_side_by_side_and_make_one_root(
         assert (root / "etc/resolv.conf").read_bytes() == b""
     assert (await storage.layers.inventory()).layers == tuple(sorted(chain))
     layer = await storage.layers.lookup(chain[0])
-    assert layer is not None and layer.size == 3
+    assert layer is not None
+    assert layer.size == 3
 
 
 async def test_unpacking_twice_is_unpacking_once(storage: LinuxStorage) -> None:
@@ -335,7 +336,8 @@ async def test_the_sweeper_abandons_what_an_earlier_run_left_and_nothing_else(tm
     left, current = made(LinuxStorage(str(tmp_path))), made(now)
     with trio.move_on_after(0.2):
         await now.sweep()
-    assert os.path.exists(current) and not os.path.exists(left)
+    assert os.path.exists(current)
+    assert not os.path.exists(left)
 
 
 async def test_the_sweeper_says_where_on_the_disk_it_deleted(

@@ -50,7 +50,7 @@ class Thing:
     networks: set[str] = field(default_factory=set)
 
 
-class Cut(Exception):
+class EngineGoneError(Exception):
     """The engine died before it responded."""
 
 
@@ -82,7 +82,7 @@ class Client(threading.Thread):
             try:
                 while self.go.is_set():
                     self.once()
-            except Cut:
+            except EngineGoneError:
                 self.go.clear()
             except Exception as error:
                 self.failures.append(f"{self.name}: {type(error).__name__}: {error}")
@@ -108,13 +108,13 @@ class Client(threading.Thread):
         self.random.choices([verb for _, verb in verbs], [weight for weight, _ in verbs])[0]()
 
     def ask(self, method: str, path: str, body: Any = None, *, fine: tuple[int, ...]) -> int:
-        """Return the status. If it is not `fine`, the test fails. Raises Cut."""
+        """Return the status. If it is not `fine`, the test fails. Raises EngineGoneError."""
         words = f"{method} {path}"
         self.done.append(words)
         try:
             status, answer = self.engine.request(method, path, body)
         except (OSError, http.client.HTTPException) as error:
-            raise Cut(words) from error
+            raise EngineGoneError(words) from error
         if status not in fine:
             self.failures.append(f"{self.name}: {words} {body if isinstance(body, dict) else ''}: {status} {answer!r}")
         self.answer = answer

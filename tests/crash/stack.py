@@ -144,7 +144,8 @@ def main() -> None:
         print(f"{len(taken)} of {len(answers)} orders were acknowledged, and all of those are in the database")
         shop.data.cli("stack", "rm", "shop")
         remove_all(shop.data, *hosts.engines)
-        assert taken and not lost
+        assert taken
+        assert not lost
 
 
 if __name__ == "__main__":

@@ -36,7 +36,7 @@ AT_ONCE = 8
 SLEEP = ["sh", "-c", "trap 'exit 0' TERM; sleep 10000 & wait"]
 
 
-class Cut(Exception):
+class EngineGoneError(Exception):
     """The engine died before it responded."""
 
 
@@ -64,7 +64,7 @@ class Wirer(threading.Thread):
             try:
                 while self.go.is_set():
                     self._step()
-            except Cut:
+            except EngineGoneError:
                 self.go.clear()
             except AssertionError as error:
                 self.failures.append(str(error))
@@ -81,7 +81,7 @@ class Wirer(threading.Thread):
         try:
             status, answer = self.engine.request(method, path, body)
         except (OSError, http.client.HTTPException) as error:
-            raise Cut from error
+            raise EngineGoneError from error
         assert status < 500, f"{method} {path}: {status} {answer!r}"
         return status, json.loads(answer) if answer else None
 
@@ -134,7 +134,7 @@ class Wirer(threading.Thread):
             try:
                 status, answer = self.engine.request("POST", path, body)
             except (OSError, http.client.HTTPException) as error:
-                raise Cut from error
+                raise EngineGoneError from error
             # Docker returns a server error for a container that is not connected.
             assert status < 500 or b"is not connected" in answer, f"{path}: {status} {answer!r}"
 

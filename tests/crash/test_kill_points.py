@@ -81,7 +81,8 @@ def test_a_commit_has_happened_or_not_and_the_container_runs_on(engine: Engine, 
     settled_without_leaks(engine)
     engine.wait_for(lambda: state_of(engine, "victim")["Status"] == "running")
     there = engine.request("GET", "/images/cut/json")[0] == 200
-    assert answer in (0, 201) and not (answer == 201 and not there)
+    assert answer in (0, 201)
+    assert not (answer == 201 and not there)
     if there:
         assert engine.out("run", "--rm", "cut", "cat", "/file") == "kept"
     engine.cli("rm", "-f", "victim")

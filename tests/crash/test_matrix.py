@@ -199,11 +199,11 @@ def test_whoever_dies_at_whatever_point_of_an_operation(place: Place, operation:
     chance = random.Random(f"{SEED}/{operation}")
     points, before, behind = rehearse(place, operation)
     for _ in range(REHEARSALS_MAX - 1):
-        if FIRST_POINTS <= set(points):
+        if set(points) >= FIRST_POINTS:
             break
         # Programs that reach a point at the same time overwrite each other's entry
         points, before, behind = rehearse(place, operation)
-    assert FIRST_POINTS <= set(points), points
+    assert set(points) >= FIRST_POINTS, points
     if operation.startswith("buildx"):  # the supervisor does the same as in `build`
         points = [point for point in points if not point.startswith("in ")]
     victims = ("engine",) if operation == "buildx with push" else VICTIMS  # it starts no process

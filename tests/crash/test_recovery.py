@@ -248,7 +248,8 @@ def test_the_engine_outlives_that_starting_supervisors_are_killed_too(engine: En
         killed |= set(engine.supervisors())
         engine.end_supervisor()
     assert len(killed) > 3
-    assert engine.process is not None and engine.process.poll() is None
+    assert engine.process is not None
+    assert engine.process.poll() is None
     assert engine.out("run", "--rm", "busybox", "echo", "next") == "next"
     settled_without_leaks(engine)
 

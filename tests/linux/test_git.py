@@ -98,7 +98,8 @@ async def test_a_password_goes_to_the_server_and_into_no_message(served: tuple[P
     url = served[1].replace("http://", "http://me:hidden@")
     with pytest.raises(DriverError) as refused:
         await check_out(Repository(url=url), Checkout(reference="no"), str(tmp_path / "work"))
-    assert "hidden" not in str(refused.value) and "hidden" not in repr(Repository(url=url))
+    assert "hidden" not in str(refused.value)
+    assert "hidden" not in repr(Repository(url=url))
     assert Server.asked_as == "basic bWU6aGlkZGVu"
 
 

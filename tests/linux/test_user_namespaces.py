@@ -71,7 +71,7 @@ def test_a_kernel_that_is_too_old_is_told_so(tmp_path: Path) -> None:
     """SEC-10: reported when the engine starts, not with the first container."""
     id_map = IdMap(uids=(IdRange(0, 200000, 1000),), gids=(IdRange(0, 300000, 1000),))
     user_namespaces.check_host(str(tmp_path), id_map, (6, 1))
-    with pytest.raises(ConfigError, match="needs Linux 5.19"):
+    with pytest.raises(ConfigError, match=r"needs Linux 5.19"):
         user_namespaces.check_host(str(tmp_path), id_map, (5, 18))
     with pytest.raises(ConfigError, match="no id-mapped mounts"):
         user_namespaces.check_host("/proc", id_map, (6, 1))

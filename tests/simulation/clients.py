@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 import trio
 
-from tests.simulation.lives import IMAGE, Answer, Cut, Lives
+from tests.simulation.lives import IMAGE, Answer, EngineGoneError, Lives
 from tests.simulation.machine import Behaviour
 from tests.support.images import layer_of
 
@@ -48,7 +48,7 @@ class Client:
             verb = self._random.choices([verb for _, verb in verbs], [weight for weight, _ in verbs])[0]
             try:
                 await verb()
-            except Cut:
+            except EngineGoneError:
                 self.log.append("cut")
 
     async def ask(self, method: str, path: str, body: Any = None) -> Answer:
@@ -69,7 +69,7 @@ class Client:
         if "/wait" not in path:  # waiting for a container that never ends takes forever
             self.violations.append(f"no answer within {REQUEST_S_MAX:g} s: {self.waiting_for}")
         self.waiting_for = ""
-        raise Cut(path)
+        raise EngineGoneError(path)
 
     # -- containers ----------------------------------------------------------------------------------------------------
 

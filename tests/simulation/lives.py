@@ -57,7 +57,7 @@ REFUSED_STARTS_MAX = 20
 """The maximal number of successive starts that may fail."""
 
 
-class Cut(Exception):
+class EngineGoneError(Exception):
     """The engine died before it responded."""
 
 
@@ -255,7 +255,8 @@ class Lives:
     # -- requests ------------------------------------------------------------------------------------------------------
 
     async def ask(self, method: str, path: str, body: Any = None) -> Answer:
-        """Send one request to the running engine, or to the next one. Raises Cut if it dies before it has responded."""
+        """Send one request to the running engine, or to the next one. Raises EngineGoneError if it dies before it has
+        responded."""
         while self._requests is None:
             await self.up.wait()
         path, _, query = path.partition("?")
@@ -279,7 +280,7 @@ class Lives:
         self._requests.start_soon(self._handle, request, self._app, name=f"{method} {path}")
         await request.done.wait()
         if request.answer is None:
-            raise Cut(f"{method} {path}")
+            raise EngineGoneError(f"{method} {path}")
         return request.answer
 
     def _promise(self) -> None:

@@ -15,6 +15,7 @@ import tempfile
 import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -34,7 +35,7 @@ from tests.simulation import checkers
 from tests.simulation.clients import NETWORKS, VOLUMES, Client
 from tests.simulation.disk import below
 from tests.simulation.faults import Faults, SimulatedClock
-from tests.simulation.lives import Complaints, Cut, Lives
+from tests.simulation.lives import Complaints, EngineGoneError, Lives
 from tests.simulation.machine import Machine
 from tests.simulation.watchdog import free_the_stuck
 
@@ -219,7 +220,7 @@ class Simulation:
             await trio.sleep(every_s * r.random())
             what = r.random()
             if what < 0.5:
-                self._steps.action = lambda lost=r.random() < 0.2: lives.die(views_lost=lost)
+                self._steps.action = partial(lives.die, views_lost=r.random() < 0.2)
                 self._steps.at = self._steps.count + r.choice((100, 1000, 5000)) * r.random()
             elif what < 0.6:
                 lives.stop()
@@ -265,7 +266,7 @@ class Simulation:
         """Every request must succeed, because there are no more faults."""
 
         async def must(method: str, path: str) -> Any:
-            with contextlib.suppress(Cut), trio.move_on_after(REST_S_MAX):
+            with contextlib.suppress(EngineGoneError), trio.move_on_after(REST_S_MAX):
                 answer = await lives.ask(method, path)
                 if answer.status < 400 or answer.status == 404:
                     return answer.json if answer.body else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.container.health import HealthStatus
 from engine.eventlog.archive.keeper import DAY_NS, SteadyTime
 from tests.simulation.faults import SimulatedClock
-from tests.simulation.lives import IMAGE
+from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour
 from tests.simulation.test_regressions import World, play
 
@@ -82,10 +83,8 @@ def test_a_stop_kills_in_time_after_the_clock_was_set_back(tmp_path: Path, set_c
         async with trio.open_nursery() as nursery:
 
             async def stop() -> None:
-                try:
+                with contextlib.suppress(EngineGoneError):
                     await world.ask("POST", "/containers/web/stop?t=10")
-                except Exception as error:  # the engine dies before it responds
-                    assert "Cut" in type(error).__name__
 
             nursery.start_soon(stop)
             await until(lambda: world.state("web").stop is not None, 5)

@@ -17,7 +17,7 @@ from engine.errors import DriverError
 from engine.planning.builder.requests import ArchiveBuild
 from tests.simulation.checkers import settled
 from tests.simulation.faults import Faults, SimulatedClock
-from tests.simulation.lives import IMAGE, Answer, Cut, Lives
+from tests.simulation.lives import IMAGE, Answer, EngineGoneError, Lives
 from tests.simulation.machine import Behaviour, Machine
 from tests.simulation.simulation import MEMORY, determined
 from tests.support.cancelling import cancel_everywhere
@@ -267,7 +267,7 @@ def test_a_stop_that_waits_for_a_start_does_not_hold_up_the_end_of_the_engine(tm
 
 
 async def unanswered(world: World, method: str, path: str) -> None:
-    with pytest.raises(Cut):
+    with pytest.raises(EngineGoneError):
         await world.ask(method, path)
 
 
@@ -483,7 +483,7 @@ def test_a_start_drops_the_results_on_a_step_that_an_interrupted_build_ran_again
         await world.ask("POST", "/build?t=built", context, status=200)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(die_in_the_process, world)
-            with pytest.raises(Cut):
+            with pytest.raises(EngineGoneError):
                 await world.ask("POST", "/build?t=built&nocache=1", context)
         await world.wait_until_settled()
 

@@ -24,7 +24,7 @@ from tests.support.engine import Engine
 VARIABLE = "ISHMAEL_BREAKING"
 
 
-class Unexpected(Exception):
+class UnexpectedError(Exception):
     """An error that no code expects."""
 
 
@@ -101,7 +101,7 @@ def _waits(task: trio.lowlevel.Task) -> Iterator[str]:
 
 def _break(task: trio.lowlevel.Task) -> bool:
     """Cancel the wait like trio does, and raise the error in its place."""
-    error = Unexpected("raised by a test")
+    error = UnexpectedError("raised by a test")
     if task._abort_func is None:
         return False
 

@@ -168,11 +168,9 @@ async def runtime_fixture(
         finally:
             if engine_dies:
                 place.runtime.leave_clients_attached()
-                nursery.cancel_scope.cancel()
-                return
-            with trio.move_on_after(DEADLINE_S) as scope:
-                scope.shield = True
-                await place.runtime.shutdown()
+            else:
+                with trio.move_on_after(DEADLINE_S, shield=True):
+                    await place.runtime.shutdown()
             nursery.cancel_scope.cancel()
 
 

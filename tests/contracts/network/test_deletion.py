@@ -46,7 +46,7 @@ def test_deleting_what_is_not_there_is_no_error(deletions: LinkDeletions) -> Non
 
 
 def test_a_link_that_can_not_be_deleted_is_refused(deletions: LinkDeletions) -> None:
-    with pytest.raises(OSError) as refused:
+    with pytest.raises(OSError, match="Errno") as refused:
         deletions.delete("lo")
     assert refused.value.errno == errno.EOPNOTSUPP
 

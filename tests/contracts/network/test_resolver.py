@@ -15,6 +15,7 @@ from typing import Any
 import dnslib
 import pytest
 import trio
+import trio.lowlevel
 
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.network import NameRecord, NetworkSpec, Resolver
@@ -527,7 +528,7 @@ async def test_questions_changed_at_random_fail_alone(site: Site) -> None:
             end = chance.randrange(1, len(packet) + 1)
             packets.append(bytes(packet[:end]) + chance.randbytes(chance.randrange(9)))
         await tell(site, packets)
-        await trio.sleep(0)
+        await trio.lowlevel.checkpoint()
         with contextlib.suppress(trio.TooSlowError, trio.BrokenResourceError, ConnectionError):
             with trio.move_on_after(0.01):
                 await exchange_tcp(site.world, site.container.netns_fd, RESOLVER, chance.choice(packets))

@@ -59,7 +59,7 @@ async def test_a_container_has_loopback_its_own_address_and_nothing_of_ipv6_on_e
     one = await world.container(spec, 2)
     await world.serve_tcp(one.netns_fd, 80, address="127.0.0.1")
     assert await world.ask_tcp(one.netns_fd, "127.0.0.1", 80) == "80 127.0.0.1"
-    addresses = await world.inside(one.netns_fd, lambda: open("/proc/thread-self/net/if_inet6").read())
+    addresses = await world.inside(one.netns_fd, lambda: Path("/proc/thread-self/net/if_inet6").read_text())
     assert "eth0" not in addresses
 
 
@@ -115,11 +115,11 @@ async def test_several_endpoints_are_joined_at_once_and_one_carries_the_default_
 
 async def test_sysctls_are_written_in_the_sandbox_and_a_wrong_one_is_named(world: World) -> None:
     container_id = ContainerID(secrets.token_hex(32))
-    before = open("/proc/sys/net/ipv4/ip_unprivileged_port_start").read()
+    before = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").read_text()
     netns_fd = await world.networking.sandboxes.create_netns(container_id, {"net.ipv4.ip_unprivileged_port_start": "0"})
-    read = await world.inside(netns_fd, lambda: open("/proc/sys/net/ipv4/ip_unprivileged_port_start").read())
+    read = await world.inside(netns_fd, lambda: Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").read_text())
     assert read == "0\n"
-    assert open("/proc/sys/net/ipv4/ip_unprivileged_port_start").read() == before
+    assert Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").read_text() == before
     os.close(netns_fd)
     await world.networking.sandboxes.leave(container_id, [], sandbox_gone=True)
     with pytest.raises(DriverError, match=r"/proc/sys/net/no/such"):
@@ -347,7 +347,9 @@ async def test_whoever_is_not_root_in_a_container_may_bind_low_ports_and_ping(wo
     one = await world.container(await world.network(18), 2)
     read = await world.inside(
         one.netns_fd,
-        lambda: [open(f"/proc/sys/net/ipv4/{n}").read() for n in ("ip_unprivileged_port_start", "ping_group_range")],
+        lambda: [
+            Path(f"/proc/sys/net/ipv4/{n}").read_text() for n in ("ip_unprivileged_port_start", "ping_group_range")
+        ],
     )
     assert read == ["0\n", "0\t2147483647\n"]
 

@@ -66,7 +66,8 @@ class Nursery:
     def fork(self, arguments: Sequence[str], log: Path) -> Forked:
         """Start an engine with these arguments, which writes to `log`."""
         asked, told = self._process.stdin, self._process.stdout
-        assert asked is not None and told is not None
+        assert asked is not None
+        assert told is not None
         asked.write(json.dumps([list(arguments), str(log)]) + "\n")
         asked.flush()
         return Forked(int(told.readline()))

@@ -85,7 +85,7 @@ def test_who_has_read_an_attachment_to_its_end_finds_the_exit(engine: Engine, ki
             state = engine.json(f"/containers/{container}/json")["State"]
         listed = [row["Id"] for row in engine.json("/containers/json")]
         engine.request("DELETE", f"/containers/{container}?force=1")
-        return (state["Status"], state["ExitCode"]) != ("exited", 3) and state or container in listed
+        return ((state["Status"], state["ExitCode"]) != ("exited", 3) and state) or container in listed
 
     never(engine, clients, wrong)
 
@@ -212,8 +212,8 @@ def test_an_archive_is_whole_though_its_object_is_removed_meanwhile(engine: Engi
         with engine.answering("GET", path.format(called)) as answer:
             removed = engine.request("DELETE", f"/{kind}/{called}?force=1")
             archive = answer.read()  # raises IncompleteRead without the last chunk
-        names = tarfile.open(fileobj=io.BytesIO(archive)).getnames()
-        return removed[0] not in (200, 204) and removed or len(names) < 3 and names
+        names = tarfile.TarFile(fileobj=io.BytesIO(archive)).getnames()
+        return (removed[0] not in (200, 204) and removed) or (len(names) < 3 and names)
 
     never(engine, clients, wrong)
 

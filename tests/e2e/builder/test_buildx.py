@@ -51,7 +51,8 @@ CMD ["cat", "/a"]
     assert engine.out("run", "--rm", "web") == "text\nfor you"
     image = engine.out("images", "-q", "web")
     said = build(engine, tmp_path, "-t", "web", "--build-arg", "who=you")
-    assert said.count("CACHED") == 3 and engine.out("images", "-q", "web") == image
+    assert said.count("CACHED") == 3
+    assert engine.out("images", "-q", "web") == image
     write(tmp_path, {"a": "other\n"})
     assert "CACHED" not in build(engine, tmp_path, "-t", "web", "--build-arg", "who=you")
     assert engine.out("run", "--rm", "web") == "other\nfor you"
@@ -77,21 +78,25 @@ def test_a_failure_shows_its_place(engine: Engine, tmp_path: Path) -> None:
     """BLD-02: the line of the Dockerfile, for any kind of error."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN echo seen; exit 3\n"})
     said = build(engine, tmp_path, check=False)
-    assert "seen" in said and ">>> RUN echo seen; exit 3" in said
+    assert "seen" in said
+    assert ">>> RUN echo seen; exit 3" in said
     assert 'process "/bin/sh -c echo seen; exit 3" did not complete successfully: exit code: 3' in said
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY none /\n"})
     said = build(engine, tmp_path, check=False)
-    assert '"/none": not found' in said and ">>> COPY none /" in said
+    assert '"/none": not found' in said
+    assert ">>> COPY none /" in said
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUNE true\n"})
     said = build(engine, tmp_path, check=False)
-    assert ">>> RUNE true" in said and "unknown instruction: RUNE" in said
+    assert ">>> RUNE true" in said
+    assert "unknown instruction: RUNE" in said
 
 
 def test_the_end_of_clipped_output_is_shown(engine: Engine, tmp_path: Path) -> None:
     script = "yes $(seq 500) | head -c 3000000; echo the real $((1+1)) >&2; seq 50000; exit 1"
     write(tmp_path, {"Dockerfile": f"FROM busybox\nRUN {script}"})
     output = build(engine, tmp_path, check=False).partition("output clipped")[2]
-    assert " 50000\n" in output and "the real 2" in output
+    assert " 50000\n" in output
+    assert "the real 2" in output
 
 
 @pytest.mark.parametrize(
@@ -136,12 +141,14 @@ RUN --mount=type=secret,id=none test ! -e /run/secrets/none
 """})  # fmt: skip
     (tmp_path.parent / "word").write_text("shibboleth")
     said = build(engine, tmp_path, "-t", "kept", "--secret", f"id=word,src={tmp_path.parent / 'word'}")
-    assert "10 /run/secrets/word" in said and "7:440" in said
+    assert "10 /run/secrets/word" in said
+    assert "7:440" in said
     assert engine.cli("run", "--rm", "kept", "ls", "/run/secrets", check=False).returncode
     found = subprocess.run(["grep", "-rl", "shibboleth", str(engine.root)], capture_output=True, text=True)
     assert found.stdout == ""
     said = build(engine, tmp_path, "--secret", "id=other,env=HOME", "--no-cache", check=False)
-    assert "WORD" in said and "ERROR" in said
+    assert "WORD" in said
+    assert "ERROR" in said
 
 
 def test_an_ssh_agent_answers_a_step(engine: Engine, tmp_path: Path) -> None:
@@ -356,7 +363,8 @@ def test_replay_names_a_prune_and_a_failure(engine: Engine, tmp_path: Path) -> N
     engine.wait_for(lambda: engine.post("/build/prune?all=1") and not any(engine.data_root.glob("builds/*/diff")))
     build(engine, tmp_path, "--secret", "id=HOME,env=PATH")
     copy, run = (one["why"] for one in json.loads(engine.replay("why-rebuilt", "--json").stdout)["done"])
-    assert copy.startswith("its result was removed: a prune") and run.startswith("it failed or was interrupted")
+    assert copy.startswith("its result was removed: a prune")
+    assert run.startswith("it failed or was interrupted")
 
 
 def test_errors_name_what_hides_a_file_or_an_image(engine: Engine, tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ def check(
     *mounts: op.Mount,
     below: Output = BUSYBOX,
     files: Output = FILES,
-    metadata: Metadata = Metadata(),
+    metadata: Metadata = Metadata(),  # noqa: B008 - it is immutable
     **fields: Any,
 ) -> Output:
     """Return a step that fails unless the script succeeds. Its input 1 is `files`."""
@@ -244,8 +244,9 @@ async def test_the_calls_of_a_frontend(engine: Engine) -> None:
             await ask("ResolveImageConfig", pb.ResolveConfigRequest(ref="busybox"), pb.ResolveConfigResponse)
         ).config
         meta = await ask("ResolveSourceMeta", pb.SourceMetaRequest(source={"identifier": IMAGE}), pb.SourceMetaResponse)
-        assert b"rootfs" in config and meta.image.config == config
-        with pytest.raises(grpc.Status, match="docker.io"):
+        assert b"rootfs" in config
+        assert meta.image.config == config
+        with pytest.raises(grpc.Status, match=r"docker.io"):
             await ask("ResolveImageConfig", pb.ResolveConfigRequest(ref="busybox", mode="pull"))
         await ask("Warn", pb.WarnRequest(short=b"careful"))
         await ask("Return", pb.ReturnRequest(result=result))

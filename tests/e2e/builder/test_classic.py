@@ -75,14 +75,17 @@ CMD ["cat", "made", "list"]
 """
     write(tmp_path, {"Dockerfile": dockerfile, "a": "1", ".dockerignore": "Dockerfile\n.dockerignore\n"})
     first = build(engine, tmp_path, "-t", "web", "--build-arg", "who=you").stdout
-    assert "Step 5/6 : RUN echo" in first and "Using cache" not in first
+    assert "Step 5/6 : RUN echo" in first
+    assert "Using cache" not in first
     assert "Successfully tagged web:latest" in first
     assert engine.out("run", "--rm", "web") == "for you\na\nlist\nmade"
     image = engine.out("images", "-q", "web")
     again = build(engine, tmp_path, "-t", "web", "--build-arg", "who=you").stdout
-    assert again.count("Using cache") >= 3 and engine.out("images", "-q", "web") == image
+    assert again.count("Using cache") >= 3
+    assert engine.out("images", "-q", "web") == image
     other = build(engine, tmp_path, "-t", "web", "--build-arg", "who=me").stdout
-    assert "for me" in engine.out("run", "--rm", "web") and other.count("Using cache") < again.count("Using cache")
+    assert "for me" in engine.out("run", "--rm", "web")
+    assert other.count("Using cache") < again.count("Using cache")
 
 
 def test_contents_count_and_not_times(engine: Engine, tmp_path: Path) -> None:
@@ -123,16 +126,20 @@ def printed(engine: Engine, dockerfile: str, query: str = "") -> str:
 def test_a_stage_of_tests_guards_the_later_ones(engine: Engine, query: str) -> None:
     """BLD-01: although nothing is copied from it. A quiet build shows its output if it fails."""
     text = printed(engine, "FROM busybox\nRUN expr 100 + 1; exit 3\nFROM busybox\nRUN exit 4", query)
-    assert "\n101\n" in text and text.endswith("non-zero code: 3") and "Step 3/4" not in text
+    assert "\n101\n" in text
+    assert text.endswith("non-zero code: 3")
+    assert "Step 3/4" not in text
 
 
 def test_arguments_follow_the_classic_rules(engine: Engine) -> None:
     """BLD-05: ENV wins, an ARG ends with its stage, its line in the history has the default, and typos are named."""
     dockerfile = "FROM busybox AS a\nARG token=none\nFROM a\nENV v=env\nARG v\nRUN echo [$v$token]"
     text = printed(engine, dockerfile, 't=args&buildargs={"v":"arg","token":"s3cret","tokn":"","NO_PROXY":"x"}')
-    assert "\n[env]\n" in text and "[Warning] One or more build-args [tokn] were not consumed" in text
+    assert "\n[env]\n" in text
+    assert "[Warning] One or more build-args [tokn] were not consumed" in text
     history = engine.out("history", "--no-trunc", "args")
-    assert "ARG token=none" in history and "s3cret" not in history
+    assert "ARG token=none" in history
+    assert "s3cret" not in history
 
 
 def test_a_step_finds_the_folders_of_volumes(engine: Engine) -> None:
@@ -141,7 +148,8 @@ def test_a_step_finds_the_folders_of_volumes(engine: Engine) -> None:
 
 def test_triggers_and_repeated_steps_are_told(engine: Engine) -> None:
     text = printed(engine, "FROM busybox AS a\nONBUILD RUN expr 200 + 2\nFROM a\nFROM a")
-    assert text.count("FROM a\n# Executing 1 build trigger\n") == 2 and text.count("\n202\n") == 1
+    assert text.count("FROM a\n# Executing 1 build trigger\n") == 2
+    assert text.count("\n202\n") == 1
     assert "trigger\n ---> Using cache" in text
 
 
@@ -171,7 +179,8 @@ def test_a_step_has_the_cgroup_namespace_of_a_container(engine: Engine) -> None:
         printed(engine, f"FROM busybox\nRUN readlink {link}"),
         engine.out("run", "--rm", "busybox", "readlink", link),
     )
-    assert "cgroup:[" in step and (os.readlink(link) in step) == (os.readlink(link) == container)
+    assert "cgroup:[" in step
+    assert (os.readlink(link) in step) == (os.readlink(link) == container)
 
 
 def test_a_command_that_fails_fails_the_build(engine: Engine, client: docker.DockerClient) -> None:
@@ -195,12 +204,15 @@ def test_what_is_no_dockerfile_is_refused_before_anything_is_built(engine: Engin
     status, said = post(engine, {"Dockerfile": "FROM busybox"}, "remote=x")
     assert (status, said[0]["message"]) == (400, "remoteURL (x) could not be recognized as URL")
     status, said = post(engine, {"other": "FROM busybox"})
-    assert status == 500 and said[0]["message"] == "Cannot locate specified Dockerfile: Dockerfile"
+    assert status == 500
+    assert said[0]["message"] == "Cannot locate specified Dockerfile: Dockerfile"
 
 
 def test_a_file_that_is_not_there_is_named(engine: Engine) -> None:
     status, said = post(engine, {"Dockerfile": "FROM busybox\nCOPY nothing /"})
-    assert status == 200 and "nothing" in said[-1]["error"] and "not found" in said[-1]["error"]
+    assert status == 200
+    assert "nothing" in said[-1]["error"]
+    assert "not found" in said[-1]["error"]
 
 
 def test_no_link_of_a_context_leads_to_the_host(engine: Engine, tmp_path: Path) -> None:
@@ -274,7 +286,8 @@ def test_a_step_whose_program_is_missing_fails_at_once(engine: Engine, tmp_path:
     write(tmp_path, {"Dockerfile": 'FROM busybox\nRUN ["/nope"]\n'})
     begun = time.monotonic()
     failed = build(engine, tmp_path, check=False)
-    assert "no such file or directory" in failed.stderr and failed.returncode == 1
+    assert "no such file or directory" in failed.stderr
+    assert failed.returncode == 1
     assert time.monotonic() - begun < 8
 
 
@@ -289,7 +302,8 @@ def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
     kept, loose = (next(row for name, row in rows.items() if word in name) for word in ("/kept", "/loose"))
     assert (kept["Size"], kept["Shared"], loose["Size"], loose["Shared"]) == (100_000, True, 50_000, False)
     gone = engine.post("/build/prune")
-    assert loose["ID"] in gone["CachesDeleted"] and kept["ID"] not in gone["CachesDeleted"]
+    assert loose["ID"] in gone["CachesDeleted"]
+    assert kept["ID"] not in gone["CachesDeleted"]
     assert gone["SpaceReclaimed"] >= 50_000
     assert "Using cache" not in build(engine, tmp_path).stdout
     engine.post("/build/prune?all=1")
@@ -326,14 +340,17 @@ def test_an_older_cli_builds_with_buildkit(engine: Engine, tmp_path: Path) -> No
 
     done = build_by("-t", "older", "--secret", f"id=s,src={tmp_path / 's'}")
     assert done.returncode == 0, done.stderr
-    assert "COPY f /f" in done.stderr and "exporting to image" in done.stderr
+    assert "COPY f /f" in done.stderr
+    assert "exporting to image" in done.stderr
     assert engine.out("run", "--rm", "older", "cat", "/f", "/g") == "text12345"
     quiet = build_by("-q", "--iidfile", str(tmp_path / "id"), "--secret", f"id=s,src={tmp_path / 's'}")
     assert quiet.stdout.split() == (tmp_path / "id").read_text().split() != [], quiet.stderr
     assert engine.out("run", "--rm", quiet.stdout.strip(), "cat", "/f") == "text"
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN echo seen; exit 3\n"})
     failed = build_by()
-    assert failed.returncode and "exit code: 3" in failed.stderr and "seen" in failed.stderr
+    assert failed.returncode
+    assert "exit code: 3" in failed.stderr
+    assert "seen" in failed.stderr
 
 
 def test_squash_is_refused(engine: Engine) -> None:
@@ -343,4 +360,5 @@ def test_squash_is_refused(engine: Engine) -> None:
 
 def test_isolation_of_windows_is_refused(engine: Engine) -> None:
     status, answer = engine.request("POST", "/build?isolation=hyperv", b"")
-    assert status == 400 and b"unsupported isolation" in answer
+    assert status == 400
+    assert b"unsupported isolation" in answer

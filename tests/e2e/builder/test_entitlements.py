@@ -31,7 +31,8 @@ def test_both_must_allow_all_privileges(engine: Engine, tmp_path: Path) -> None:
     write(tmp_path, {"Dockerfile": INSECURE})
     assert "security.insecure is not allowed" in engine.cli("build", str(tmp_path), check=False).stderr
     said = engine.cli("build", "--progress=plain", "--allow", "security.insecure", str(tmp_path)).stderr
-    assert "CapEff:\t00000000a80425fb" not in said and "CapEff" in said
+    assert "CapEff:\t00000000a80425fb" not in said
+    assert "CapEff" in said
     with running_engine() as strict:
         install_buildx(strict)
         refused = strict.cli("build", "--allow", "security.insecure", str(tmp_path), check=False)

@@ -78,8 +78,11 @@ def test_past_builds_are_listed_after_a_restart_and_removed_when_asked(engine: E
     engine.restart()
     first, second, failed = history(engine)
     assert (first.total_steps, first.cached_steps, second.total_steps, second.cached_steps) == (2, 0, 2, 2)
-    assert second.ref == reference and second.HasField("completed") and not second.HasField("error")
-    assert failed.HasField("error") and "exit code: 3" in failed.error.message
+    assert second.ref == reference
+    assert second.HasField("completed")
+    assert not second.HasField("error")
+    assert failed.HasField("error")
+    assert "exit code: 3" in failed.error.message
     assert "hidden" not in str((first, second))
     assert history(engine, ref=reference) == [second]
     assert history(engine, ref="buildx-test-history-api-feature") == history(engine, active_only=True) == []

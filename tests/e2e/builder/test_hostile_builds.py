@@ -106,7 +106,8 @@ FROM busybox AS other
 RUN --mount=type=cache,id=race,source=s,target=/m ls -la /m; cat /m/secret || true
 RUN --mount=type=cache,id=race,source=s,target=/m2 ls -la /m2; cat /m2/secret || true
 """, "--target", "other")  # fmt: skip
-    assert "of the host" not in said and untouched(victim)
+    assert "of the host" not in said
+    assert untouched(victim)
 
 
 def test_no_working_directory_leads_to_the_host(engine: Engine, victim: Path, tmp_path: Path) -> None:
@@ -144,7 +145,8 @@ def test_links_of_a_context_are_the_contexts_own(engine: Engine, victim: Path, t
         # This is last because the engine may refuse it, and then nothing is built.
         tar.addfile(hard)
     _, said = engine.request("POST", "/build", out.getvalue())
-    assert b"of the host" not in said and untouched(victim)
+    assert b"of the host" not in said
+    assert untouched(victim)
 
 
 def test_a_very_deep_context_and_odd_files_are_copied_as_they_are(engine: Engine, tmp_path: Path) -> None:
@@ -200,7 +202,8 @@ def test_secrets_and_agents_of_a_step_have_no_path_on_the_host(engine: Engine, t
     mounts = [line.partition("mount: ")[2].split() for line in output.splitlines() if re.search(r"mount: \d", line)]
     sources = {device: root for _, _, device, root, target, *_ in mounts if target.startswith("/run/")}
     host_devices = {line.split()[2] for line in Path("/proc/self/mountinfo").read_text().splitlines()}
-    assert len(sources) == 1 and not sources.keys() & host_devices
+    assert len(sources) == 1
+    assert not sources.keys() & host_devices
     assert not re.search(r"\d -> /$", output, re.MULTILINE), "the step has the descriptor of the directory"
 
 
@@ -230,7 +233,8 @@ RUN ln -s {victim} /link && mkdir -p {victim} && echo of the stage > {victim}/se
 FROM busybox
 RUN --mount=type=cache,id=linked,from=links,source=/link,target=/c tr a-z A-Z < /c/secret; echo > /c/new
 """)  # fmt: skip
-    assert "OF THE STAGE" in said and untouched(victim)
+    assert "OF THE STAGE" in said
+    assert untouched(victim)
 
 
 def test_a_secret_cannot_be_written_and_a_lock_is_taken_once(engine: Engine, tmp_path: Path) -> None:
@@ -245,4 +249,5 @@ def test_a_cache_mount_does_not_share_files_with_the_tree_that_it_starts_from(en
     said = build(engine, tmp_path, """RUN --mount=type=cache,id=copy,from=origin,source=/d,target=/c echo spoilt > /c/f
 RUN --mount=from=origin,target=/o tr a-z A-Z < /o/d/f
 """)  # fmt: skip
-    assert "FROM SCRATCH" in said and "SPOILT" not in said
+    assert "FROM SCRATCH" in said
+    assert "SPOILT" not in said

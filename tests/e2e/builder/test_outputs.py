@@ -117,7 +117,8 @@ def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_pat
     layer = fetched(registry, f"app/manifests/{index['manifests'][2]['digest']}")["layers"][0]
     statement = fetched(registry, f"app/blobs/{layer['digest']}")
     assert f"sha256:{statement['subject'][0]['digest']['sha256']}" == index["manifests"][0]["digest"]
-    assert "pkg:docker/busybox@latest" in str(statement) and "swordfish" not in str(statement)
+    assert "pkg:docker/busybox@latest" in str(statement)
+    assert "swordfish" not in str(statement)
     assert engine.json(f"/images/{(tmp_path / 'id').read_text()}/json")["RepoTags"] == [name]
     (attested,) = engine.json(
         f'/images/{name}/attestations?statement=1&platform={{"os":"linux","architecture":"arm64"}}'
@@ -133,7 +134,8 @@ def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_pat
     engine.cli("rmi", name, f"{registry}/later:1")
     assert name in engine.out("load", "-i", str(tmp_path / "saved.tar"))
     loaded = engine.json(f"/images/{name}/json?manifests=1")
-    assert "Identity" not in loaded and [one["Available"] for one in loaded["Manifests"]] == [True] * 4
+    assert "Identity" not in loaded
+    assert [one["Available"] for one in loaded["Manifests"]] == [True] * 4
     engine.cli("push", name)
     assert fetched(registry, "app/manifests/1") == index
     build(engine, folder, *both, "-o", str(tmp_path / "files"))
@@ -228,7 +230,8 @@ def test_a_cache_spares_another_engine_all_stages(
     image, made = engine.json(f"/images/{name}/json")["Id"], engine.out("run", "--rm", name, "cat", "/made")
     forget(engine, name)
     said = build(engine, folder, *words)
-    assert engine.json(f"/images/{name}/json")["Id"] == image and "layers of [make" not in said
+    assert engine.json(f"/images/{name}/json")["Id"] == image
+    assert "layers of [make" not in said
     assert engine.out("run", "--rm", name, "sh", "-c", "test ! -e /bin/vi && cat /made") == made
     forget(engine, name)
     build(engine, write(folder, {"early": "2"}), *words)

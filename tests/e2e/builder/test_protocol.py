@@ -211,7 +211,8 @@ def test_steps_reach_the_host_and_the_log_has_no_argument(engine: Engine, tmp_pa
     """BLD-20: the name of a step shows the values of arguments only to the client."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nARG TOKEN\nRUN grep outside /etc/hosts && test $TOKEN\n"})
     said = build(engine, tmp_path, "--add-host", "outside:host-gateway", "--build-arg", "TOKEN=swordfish")
-    assert engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"] in said and "test swordfish" in said
+    assert engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"] in said
+    assert "test swordfish" in said
     assert json.loads(engine.replay("why-rebuilt", "--json").stdout)["done"][0]["step"].endswith("test $TOKEN")
 
 

@@ -101,7 +101,7 @@ def test_a_container_is_found_by_id_name_and_prefix(engine: Engine) -> None:
 
 def test_defaults_are_dockers(engine: Engine) -> None:
     """CTR-06, CTR-22: inspect's result for a container without any options."""
-    status, made = create(engine, "plain")
+    _, made = create(engine, "plain")
     shown = engine.json("/containers/plain/json")
     host, config = shown["HostConfig"], shown["Config"]
     assert config["Hostname"] == made["Id"][:12]
@@ -117,7 +117,7 @@ def test_defaults_are_dockers(engine: Engine) -> None:
     assert (state["StartedAt"], state["FinishedAt"]) == (ZERO_TIME, ZERO_TIME)
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{1,9}Z", shown["Created"])
     assert shown["NetworkSettings"]["Networks"]["bridge"]["IPAddress"] == ""
-    status, _ = create(engine, "old", prefix="/v1.39")
+    _status, _ = create(engine, "old", prefix="/v1.39")
     assert engine.json("/containers/old/json")["HostConfig"]["IpcMode"] == "shareable"
     assert create(engine, Hostname="x" * 65)[0] == 400
 
@@ -180,7 +180,7 @@ def test_checkpoints_are_refused_as_without_experimental_mode(engine: Engine) ->
 
 def test_stop_kill_and_pause_say_what_they_cannot(engine: Engine) -> None:
     """CTR-10, CTR-11, CTR-13: already stopped 304; not running 409; invalid signals 400; unpause without pause 500."""
-    status, made = create(engine, "one")
+    _status, made = create(engine, "one")
     container = made["Id"]
     assert engine.request("POST", "/containers/one/stop") == (304, b"")
     not_running = f"container {container} is not running"
@@ -290,7 +290,8 @@ def test_the_list_and_its_filters(engine: Engine) -> None:
     assert [row["Names"] for row in every] == [["/fourth"], ["/third"], ["/second"], ["/first"]]
     assert [row["State"] for row in every] == ["created", "running", "running", "exited"]
     assert every[3]["Status"].startswith("Exited (3) ")
-    assert every[2]["Status"].startswith("Up ") and every[0]["Status"] == "Created"
+    assert every[2]["Status"].startswith("Up ")
+    assert every[0]["Status"] == "Created"
     assert [row["Names"][0] for row in engine.json("/containers/json")] == ["/third", "/second"]
     assert [row["Names"][0] for row in engine.json("/containers/json?limit=1")] == ["/fourth"]
     assert "SizeRootFs" in engine.json("/containers/json?size=1")[0]
@@ -313,7 +314,8 @@ def test_the_list_and_its_filters(engine: Engine) -> None:
     assert listed(engine, health=["none"]) == listed(engine, **{"is-task": ["false"]}) == listed(engine)
     engine.cli("commit", "first", "child")
     assert create(engine, "fifth", Image="child")[0] == 201
-    assert "fifth" in listed(engine, ancestor=["busybox"]) and listed(engine, ancestor=["child"]) == ["fifth"]
+    assert "fifth" in listed(engine, ancestor=["busybox"])
+    assert listed(engine, ancestor=["child"]) == ["fifth"]
     for filters, words in (
         ({"odd": ["x"]}, "invalid filter 'odd'"),
         ({"exited": ["x"]}, "invalid filter 'exited=x': strconv.Atoi: parsing \"x\": invalid syntax"),
@@ -416,7 +418,8 @@ def test_a_platform_that_does_not_match(engine: Engine) -> None:
     body = {"Image": "busybox", "Cmd": ["true"]}
     status, words = ask(engine, "POST", "/containers/create?platform=linux/s390x", body)
     assert status == 404
-    assert "was found but its platform" in words and "does not match the specified platform (linux/s390x)" in words
+    assert "was found but its platform" in words
+    assert "does not match the specified platform (linux/s390x)" in words
     assert ask(engine, "POST", "/containers/create?platform=a/b/c/d", body)[0] == 400
     assert ask(engine, "POST", "/v1.40/containers/create?platform=linux/s390x", body)[0] == 201
     engine.cli("import", "--platform", "linux/s390x", "-", "foreign", data="")

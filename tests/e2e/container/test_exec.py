@@ -228,7 +228,8 @@ def test_output_comes_behind_the_head_and_not_with_it(
     with client:
         time.sleep(0.4)
         first = client.recv(65536)
-        assert first.endswith(b"\r\n\r\n") and output not in first
+        assert first.endswith(b"\r\n\r\n")
+        assert output not in first
         told = b""
         while output not in told:
             told += client.recv(65536)

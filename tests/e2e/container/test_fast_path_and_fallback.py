@@ -54,7 +54,8 @@ def test_both_ways_make_the_same_container(engines: tuple[Engine, Engine], optio
     before = log.read_text()
     assert portraits(first, options.split()) == portraits(second, options.split())
     assert log.read_text() == before, "the list did not reach its end"
-    assert runner_of(first) and not runner_of(second)
+    assert runner_of(first)
+    assert not runner_of(second)
 
 
 @pytest.mark.parametrize("options", ["--rm", "-t", "--pid=container:donor"])

@@ -262,7 +262,7 @@ def test_a_copy_of_everything_has_nothing_that_the_kernel_makes_up(engine: Engin
     for folder in ("proc", "sys", "dev"):
         assert list((tmp_path / "all" / folder).iterdir()) == [], folder
     status, archive = engine.request("GET", "/containers/box/archive?path=/dev/null")
-    assert (status, tarfile.open(fileobj=io.BytesIO(archive)).getmembers()[0].ischr()) == (200, True)
+    assert (status, tarfile.TarFile(fileobj=io.BytesIO(archive)).getmembers()[0].ischr()) == (200, True)
 
 
 def test_cp_gives_files_to_the_containers_user(engine: Engine, tmp_path: Path) -> None:

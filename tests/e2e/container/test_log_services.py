@@ -98,7 +98,8 @@ def test_splunk_gets_every_line_although_engine_and_shipper_die(engine: Engine) 
     assert list(dict.fromkeys(each["event"]["line"] for each in events)) == [*range(1, 3001), "end"]
     assert events[0]["event"] == {"line": 1, "source": "stdout", "tag": made[:12]}
     assert CLOUD.headers["Authorization"] == "Splunk open-sesame"
-    assert "open-sesame" not in engine.replay("export").stdout and engine.out("logs", "--tail=1", made) == "end"
+    assert "open-sesame" not in engine.replay("export").stdout
+    assert engine.out("logs", "--tail=1", made) == "end"
 
 
 def test_awslogs_creates_its_group_and_joins_lines(engine: Engine) -> None:

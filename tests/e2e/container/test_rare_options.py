@@ -49,7 +49,8 @@ def test_create_refuses_a_bad_endpoint(engine: Engine, endpoint: dict[str, Any],
     engine.post("/networks/create", {"Name": "net"})
     body = {"Image": "busybox", "NetworkingConfig": {"EndpointsConfig": {"net": endpoint}}}
     status, answer = engine.request("POST", "/containers/create", body)
-    assert status == 400 and words in answer
+    assert status == 400
+    assert words in answer
     assert engine.json("/containers/json?all=1") == []
 
 
@@ -68,7 +69,8 @@ def test_a_range_of_host_ports_gives_way_to_fixed_ports_and_to_programs(engine: 
     listen = "import socket, sys; s = socket.create_server(('', 9001)); print(flush=True); sys.stdin.read()"
     command = ["nsenter", f"--net=/run/netns/{engine.name}", sys.executable, "-c", listen]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
-        assert program.stdout is not None and program.stdout.readline()
+        assert program.stdout is not None
+        assert program.stdout.readline()
         engine.cli("run", "-d", "--name=one", "-p9000-9005:80", "-p9000:81", *SLEEP)
     assert "0.0.0.0:9002" in engine.out("port", "one", "80")
 

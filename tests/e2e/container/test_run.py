@@ -47,7 +47,8 @@ def test_run_of_a_missing_command_exits_127(engine: Engine) -> None:
     assert "nosuchcommand" in done.stderr
     assert "executable file not found in $PATH" in done.stderr
     assert "OCI runtime create failed" in done.stderr
-    assert "shim" not in done.stderr and "runc" not in done.stderr
+    assert "shim" not in done.stderr
+    assert "runc" not in done.stderr
     assert engine.out("ps", "-aq") == ""
 
 

@@ -108,7 +108,9 @@ def test_a_dry_run_names_the_event_of_a_newer_version(tmp_path: Path) -> None:
 
     trio.run(write)
     done = run([sys.executable, "-m", "engine", "dry-run", f"--data-root={tmp_path}"])
-    assert done.returncode == 1 and "a newer version has written" in done.stderr and "counter." in done.stderr
+    assert done.returncode == 1
+    assert "a newer version has written" in done.stderr
+    assert "counter." in done.stderr
 
 
 def test_a_teardown_leaves_only_data(engine: Activated) -> None:
@@ -128,7 +130,8 @@ def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Pa
     with zipfile.ZipFile(package.build_wheel(tmp_path)) as wheel:
         wanted = {str(path.relative_to(ROOT)) for path in sources if path.suffix in (".py", ".json", ".js", ".bin")}
         assert wanted <= set(wheel.namelist())
-    assert "\ntrio==" in package.runtime_lock() and "\npytest==" not in package.runtime_lock()
+    assert "\ntrio==" in package.runtime_lock()
+    assert "\npytest==" not in package.runtime_lock()
     package.lay_out_files(tmp_path / "opt", "/opt", package.OWN_PYTHON, "1")
     assert "ExecStart=/opt/bin/ishmaeld" in (tmp_path / "opt/lib/systemd/system/ishmael.service").read_text()
     package.uninstall("/opt", str(tmp_path))

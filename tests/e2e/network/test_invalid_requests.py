@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -43,7 +44,8 @@ def test_when_every_pool_is_in_use_the_next_network_is_refused(engine: Engine) -
     made = []
     while (answer := ask(engine, "/networks/create", {"Name": f"pool-{len(made)}"}))[0] == 201 and len(made) < 100:
         made.append(f"pool-{len(made)}")
-    assert answer == (400, "all predefined address pools have been fully subnetted") and len(made) > 10
+    assert answer == (400, "all predefined address pools have been fully subnetted")
+    assert len(made) > 10
     assert engine.request("GET", f"/networks/pool-{len(made)}")[0] == 404
     assert engine.in_namespace("ip", "-o", "link").stdout.count(": br-") == len(made)
     assert engine.request("DELETE", "/networks/pool-3")[0] == 204
@@ -104,7 +106,7 @@ def test_volumes_that_can_not_be_mounted_fail_the_start_and_leave_nothing(
     status, told = ask(engine, "/containers/web/start", {})
     assert (status >= 400, words in told) == (True, True), (status, told)
     assert engine.json("/containers/web/json")["State"]["Status"] == "created"
-    assert str(engine.data_root / "volumes") not in open("/proc/self/mountinfo").read()
+    assert str(engine.data_root / "volumes") not in Path("/proc/self/mountinfo").read_text()
     engine.cli("rm", "web")
     engine.cli("volume", "rm", "odd")
 

@@ -51,7 +51,8 @@ def test_containers_talk_over_a_plugins_network_with_a_plugins_addresses(engine:
     engine.cli(*CREATE, "-o", "colour=red")
     assert wire.asked("CreateNetwork")[0]["Options"]["com.docker.network.generic"] == {"colour": "red"}
     assert engine.json("/networks/net")["IPAM"]["Config"] == [{"Subnet": "10.77.0.0/24", "Gateway": "10.77.0.100"}]
-    assert list(wire.pools.values()) == ["10.77.0.0/24"] and "wire" in engine.json("/info")["Plugins"]["Network"]
+    assert list(wire.pools.values()) == ["10.77.0.0/24"]
+    assert "wire" in engine.json("/info")["Plugins"]["Network"]
     routes = [{"Destination": "10.5.0.0/16", "NextHop": "10.4.0.1"}, {"Destination": "10.4.0.1/32", "RouteType": 1}]
     wire.joined = {"StaticRoutes": routes}
     engine.cli(*WEB, "--ip=10.77.0.7", "-p8080:80", *SERVE)
@@ -59,7 +60,9 @@ def test_containers_talk_over_a_plugins_network_with_a_plugins_addresses(engine:
     assert (port["Proto"], port["Port"], port["HostIP"], port["HostPort"]) == (6, 80, "", 8080)
     engine.cli("restart", "-t0", "web")
     seen = engine.out("run", "--rm", "--network=net", "busybox", "sh", "-c", "ip route; ping -c1 web")
-    assert "default via 10.77.0.100" in seen and "10.5.0.0/16 via 10.4.0.1" in seen and "from 10.77.0.7" in seen
+    assert "default via 10.77.0.100" in seen
+    assert "10.5.0.0/16 via 10.4.0.1" in seen
+    assert "from 10.77.0.7" in seen
     assert "address 10.77.0.7 exists" in refusal(engine, "run", "--network=net", "--ip=10.77.0.7", "busybox")
     assert "10.77.0.7" in engine.replay("log", "net").stdout
 
@@ -117,7 +120,8 @@ def test_a_driver_has_its_own_addresses_and_leaves_the_gateway_to_the_engine(eng
     engine.cli("network", "create", "-d", "wire", "--ipam-driver=null", "net")
     engine.cli(*WEB, "-p8080:80", *SERVE)
     seen = engine.out("exec", "web", "ip", "address", "show", "eth0")
-    assert "10.99.0.9/24" in seen and "02:00:00:00:00:09" in seen
+    assert "10.99.0.9/24" in seen
+    assert "02:00:00:00:00:09" in seen
     engine.wait_for(lambda: is_published(engine))
     assert "10.99.0.9 twice" in refusal(engine, "run", "--network=net", "busybox")
     engine.cli("network", "disconnect", "net", "web")
@@ -136,7 +140,9 @@ def test_a_build_runs_on_a_plugins_network_and_gives_everything_back(engine: Eng
     engine.cli(*WEB, "--ip=10.77.0.7", *SERVE)
     kept = set(wire.kept)
     seen = built(engine, "ip route; ping -c1 web")
-    assert "default via 10.77.0.100" in seen and "from 10.77.0.7" in seen and "Successfully built" in seen
+    assert "default via 10.77.0.100" in seen
+    assert "from 10.77.0.7" in seen
+    assert "Successfully built" in seen
     wire.joined = {"Gateway": ""}
     assert "default via 172." in built(engine, "ip route; false")
     wire.methods["Join"] = lambda _: {"Err": "no cable"}

@@ -97,7 +97,8 @@ def test_volumes_are_filled_found_in_the_plugin_and_forgotten_by_force(
     assert len(nas.asked("Unmount")) < len(nas.asked("Mount")), "a refused mount is not undone"
     engine.wait_for(lambda: "offline" in refusal(engine, "volume", "rm", "shared"))
     engine.cli("volume", "rm", "-f", "shared")
-    assert (tmp_path / "shared/passwd").exists() and not (engine.data_root / "volumes/shared").exists()
+    assert (tmp_path / "shared/passwd").exists()
+    assert not (engine.data_root / "volumes/shared").exists()
 
 
 def test_a_log_plugin_gets_every_line_and_cannot_stop_a_container_by_leaving(engine: Engine, sockets: Path) -> None:
@@ -109,12 +110,14 @@ def test_a_log_plugin_gets_every_line_and_cannot_stop_a_container_by_leaving(eng
             return [pipe.read(int.from_bytes(size)) for size in iter(lambda: pipe.read(4), b"")]
 
     stub = Stub("LogDriver", StopLogging=lambda _: {})
-    stub.methods["StartLogging"] = lambda it: reads.append(threads.submit(entries, open(it["File"], "rb")))
+    stub.methods["StartLogging"] = lambda it: reads.append(threads.submit(entries, Path(it["File"]).open("rb")))  # noqa: SIM115
     with ThreadPoolExecutor(1) as threads, stub.serving(sockets / "sink.sock"):
         run = ("run", "--log-driver=sink", "--log-opt=level=9", "busybox", "seq", "30000")
         engine.cli(*run)
         got = reads[0].result(60)
-        assert len(got) == 30000 and got[-1].startswith(b"\x0a\x06stdout") and got[-1].endswith(b"\x1a\x0530000")
+        assert len(got) == 30000
+        assert got[-1].startswith(b"\x0a\x06stdout")
+        assert got[-1].endswith(b"\x1a\x0530000")
         (started,) = stub.asked("StartLogging")
         assert started["Info"]["Config"] == {"level": "9"}
         assert engine.out("logs", "--tail=1", started["Info"]["ContainerID"]) == "30000"
@@ -243,7 +246,8 @@ def test_a_service_installs_upgrades_and_removes_a_plugin(engine: Engine, tmp_pa
         engine.post("/services/create", {"Name": "racks", "TaskTemplate": task})
         engine.wait_for(lambda: running() == ["v1"], 60)
         first = engine.json("/plugins/rack/json")
-        assert "KEY=open-sesame" in first["Settings"]["Env"] and engine.json("/services") == []
+        assert "KEY=open-sesame" in first["Settings"]["Env"]
+        assert engine.json("/services") == []
 
         service = engine.json("/services/racks")
         assert service["Spec"]["TaskTemplate"]["LogDriver"] == log

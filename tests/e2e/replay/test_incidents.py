@@ -490,7 +490,8 @@ def test_refusals_hold_no_secrets_and_cannot_fill_the_log(engine: Engine) -> Non
         status, answer = engine.request("POST", "/containers/create", body)
         assert (status, b"open-sesame" in answer) == (400, True)
     recorded = engine.replay("log", "--json", "--name", "refusal.*").stdout
-    assert "xxxxx" in recorded and "open-sesame" not in recorded
+    assert "xxxxx" in recorded
+    assert "open-sesame" not in recorded
     assert len(recorded.splitlines()) < 200
 
 

@@ -65,7 +65,7 @@ def past(engine: Engine) -> Iterator[Then]:
     engine.cli("rm", "-f", "is")
     engine.cli("volume", "rm", "was-here")
     engine.cli("rmi", "was:here")
-    yield then
+    return then
 
 
 def test_a_read_at_a_position_or_time_is_what_was_read_then(engine: Engine, past: Then) -> None:

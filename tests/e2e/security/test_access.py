@@ -205,7 +205,8 @@ def test_plugins_judge_requests_and_responses_in_order(engine: Engine, folder: P
     assert "denied by plugin first: no privileges" in engine.cli("run", "--privileged", "busybox", check=False).stderr
     engine.request("POST", "/auth", {"password": "x", "serveraddress": "127.0.0.1:1"}, **{"X-Registry-Auth": "x"})
     login = first.asked("AuthZReq")[-1]
-    assert "RequestBody" not in login and "X-Registry-Auth" not in login["RequestHeaders"]
+    assert "RequestBody" not in login
+    assert "X-Registry-Auth" not in login["RequestHeaders"]
     second.methods["AuthZRes"] = lambda seen: {"Allow": b"Ishmael" not in base64.b64decode(seen["ResponseBody"])}
     assert [engine.request("GET", path)[0] for path in ("/volumes", "/version")] == [200, 403]
     second.methods["AuthZRes"] = lambda _: {}
@@ -213,7 +214,8 @@ def test_plugins_judge_requests_and_responses_in_order(engine: Engine, folder: P
     for broken in ({"Allow": True, "Err": "broken"}, {"Allow": "yes"}, b"", b"HTTP/1.0 200 OK\r\n\r\n"):
         first.methods["AuthZReq"] = lambda _: broken
         status, body = engine.request("GET", "/volumes")
-        assert status == 500 and b"plugin first failed with error: AuthZPlugin.AuthZReq" in body
+        assert status == 500
+        assert b"plugin first failed with error: AuthZPlugin.AuthZReq" in body
 
 
 def sized(head: bytes, body: bytes) -> bytes:
@@ -251,7 +253,8 @@ def test_plain_tcp_is_for_loopback_and_not_for_web_pages() -> None:
     engine = Engine("-H", "tcp://0.0.0.0")
     try:
         status, engine.flags = engine.launch().wait(COMMAND_S), ("-H", "tcp://127.0.0.1")
-        assert status == 1 and "refusing to listen on 0.0.0.0:2375 without TLS" in engine.log.read_text()
+        assert status == 1
+        assert "refusing to listen on 0.0.0.0:2375 without TLS" in engine.log.read_text()
         engine.start()
         for status, headers in (
             (200, "Host: 127.0.0.1:2375"),

@@ -127,8 +127,11 @@ def test_the_diagnostic_port_shows_what_the_node_knows(node: Engine) -> None:
     path, record = "/getentry?tname=overlay_peer_table&nid=seen&key=", f"\n\f10.44.0.3/24\x12\x11{mac}\x1a\t192.0.2.2"
     assert record in get(f"{path}{entry['key']}&unsafe")
     assert base64.b64encode(record.encode()).decode() in get(path + entry["key"])
-    assert get(path + "%ff%00").startswith("FAIL") and get("/gettable").startswith("missing parameter")
-    assert "no gossip" in get("/deleteentry") and "check /help" in get("/info") and "/gettable" in get("/help")
+    assert get(path + "%ff%00").startswith("FAIL")
+    assert get("/gettable").startswith("missing parameter")
+    assert "no gossip" in get("/deleteentry")
+    assert "check /help" in get("/info")
+    assert "/gettable" in get("/help")
     assert "not allowed" in get("/clusterpeers", "rebound.example")
     node.cli("service", "rm", "web")
     node.cli("network", "rm", "seen")

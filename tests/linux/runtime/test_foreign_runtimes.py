@@ -43,7 +43,7 @@ async def test_output_and_exit_code(port: RuntimeFixture, binary: str) -> None:
 
 async def test_a_missing_program_is_127(port: RuntimeFixture, binary: str) -> None:
     launch = port.launch("nosuchcmd", runtime=binary)
-    with pytest.raises(DriverError, match="executable file .*not found in") as caught:
+    with pytest.raises(DriverError, match=r"executable file .*not found in") as caught:
         await port.runtime.start(launch)
     assert caught.value.exit_code == 127
 
@@ -53,7 +53,7 @@ async def test_a_mount_that_only_the_native_runtime_can_make_is_refused(port: Ru
     launch = port.launch("true", runtime=binary)
     mount = {"destination": "/m", "type": "bind", "source": "/", "options": ["rbind"], "subpath": "etc"}
     launch = replace(launch, spec={**launch.spec, "mounts": [*launch.spec["mounts"], mount]})
-    with pytest.raises(DriverError, match="a subpath or of an image .* is not implemented"):
+    with pytest.raises(DriverError, match=r"a subpath or of an image .* is not implemented"):
         await port.runtime.start(launch)
 
 
@@ -81,7 +81,7 @@ async def test_a_user_namespace_is_refused(port: RuntimeFixture, binary: str) ->
     """SEC-10: refused before anything is changed, not ignored."""
     launch = port.launch("true", runtime=binary)
     launch.spec["linux"]["namespaces"].append({"type": "user"})
-    with pytest.raises(DriverError, match="a user namespace with the runtime .* is not implemented"):
+    with pytest.raises(DriverError, match=r"a user namespace with the runtime .* is not implemented"):
         await port.runtime.start(launch)
 
 
@@ -91,7 +91,7 @@ async def test_an_apparmor_profile_reaches_it(port: RuntimeFixture, binary: str)
         pytest.skip("this host has AppArmor: tests/e2e/security/test_security_options.py")
     launch = port.launch("true", runtime=binary)
     launch.spec["process"]["apparmorProfile"] = "docker-default"
-    with pytest.raises(DriverError, match="(?i)apparmor"):
+    with pytest.raises(DriverError, match=r"(?i)apparmor"):
         await port.runtime.start(launch)
 
 

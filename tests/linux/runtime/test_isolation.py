@@ -213,7 +213,7 @@ async def donor(port: RuntimeFixture) -> tuple[Launch, int]:
 
 
 async def test_namespaces_of_another_container_are_joined(port: RuntimeFixture) -> None:
-    first, pid = await donor(port)
+    _first, pid = await donor(port)
     shared = oci.Shared(
         pid=f"/proc/{pid}/ns/pid",
         ipc=f"/proc/{pid}/ns/ipc",

@@ -25,7 +25,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def until_dismissed(port: RuntimeFixture) -> None:
     with trio.fail_after(DEADLINE_S):
-        while await port.runtime._connection.is_there():  # noqa: ASYNC110 - another process
+        while await port.runtime._connection.is_there():
             await trio.sleep(0.01)
 
 

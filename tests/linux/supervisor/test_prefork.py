@@ -99,7 +99,7 @@ async def test_it_becomes_the_exec(port: RuntimeFixture) -> None:
 
 
 async def test_one_that_nobody_asks_for_goes(port: RuntimeFixture) -> None:
-    launch, first, namespace = await inhabited(port)
+    launch, _first, namespace = await inhabited(port)
     async with attached(port, port.exec_of(launch, "true")):
         await until(lambda: near(namespace))
         await until(lambda: not near(namespace))
@@ -107,7 +107,7 @@ async def test_one_that_nobody_asks_for_goes(port: RuntimeFixture) -> None:
 
 async def test_an_exec_that_is_created_is_approached(port: RuntimeFixture) -> None:
     """The child exists before a client attaches, and is then used for it."""
-    launch, first, namespace = await inhabited(port)
+    launch, _first, namespace = await inhabited(port)
     command = port.exec_of(launch, "sh", "-c", "echo here; exec sleep 50")
     port.runtime.prepare_exec(command)
     await until(lambda: near(namespace))
@@ -120,7 +120,7 @@ async def test_an_exec_that_is_created_is_approached(port: RuntimeFixture) -> No
 
 
 async def test_those_that_nobody_asks_for_are_few_and_go(port: RuntimeFixture) -> None:
-    launch, first, namespace = await inhabited(port)
+    launch, _first, namespace = await inhabited(port)
     for _ in range(3 * ROOM):
         port.runtime.prepare_exec(port.exec_of(launch, "true"))
     await until(lambda: len(near(namespace)) == ROOM)
@@ -133,7 +133,7 @@ async def test_its_filter_and_rights_are_those_of_any_exec(
     port: RuntimeFixture, uid: int, no_new_privileges: bool
 ) -> None:
     """SEC-03: although the filter is loaded before the order to run."""
-    launch, first, namespace = await inhabited(port)
+    launch, _first, namespace = await inhabited(port)
 
     async def status(*, ahead: bool) -> list[bytes]:
         script = "cat /proc/self/status; unshare -U true 2>&1; rmdir /tmp 2>&1; mkdir /tmp 2>&1; echo over"
@@ -163,7 +163,7 @@ async def test_its_filter_and_rights_are_those_of_any_exec(
 
 
 async def test_without_it_the_exec_is_forked_anew(port: RuntimeFixture) -> None:
-    launch, first, namespace = await inhabited(port)
+    launch, _first, namespace = await inhabited(port)
     command = port.exec_of(launch, "echo", "anew")
     async with attached(port, command) as client:
         await until(lambda: near(namespace))
@@ -175,7 +175,7 @@ async def test_without_it_the_exec_is_forked_anew(port: RuntimeFixture) -> None:
 
 
 async def test_it_is_told_what_to_become_and_waits(port: RuntimeFixture) -> None:
-    launch, first, namespace = await inhabited(port)
+    launch, _first, namespace = await inhabited(port)
     command = port.exec_of(launch, "sh", "-c", "pwd; exec sleep 50")
     command = replace(command, process={**command.process, "cwd": "/etc"})
     async with attached(port, command) as client:
@@ -189,7 +189,7 @@ async def test_it_is_told_what_to_become_and_waits(port: RuntimeFixture) -> None
 
 
 async def test_told_something_else_than_is_asked_for(port: RuntimeFixture) -> None:
-    launch, first, namespace = await inhabited(port)
+    launch, _first, namespace = await inhabited(port)
     command = port.exec_of(launch, "echo", "asked for")
     async with attached(port, command) as client:
         await until(lambda: near(namespace))
@@ -199,7 +199,7 @@ async def test_told_something_else_than_is_asked_for(port: RuntimeFixture) -> No
 
 
 async def test_told_of_what_cannot_be(port: RuntimeFixture) -> None:
-    launch, first, namespace = await inhabited(port)
+    launch, _first, namespace = await inhabited(port)
     command = port.exec_of(launch, "nosuchcmd")
     async with attached(port, command):
         await until(lambda: near(namespace))

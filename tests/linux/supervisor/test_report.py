@@ -17,7 +17,8 @@ def test_a_note_is_read_as_it_was_written() -> None:
 @example(b"error " + b"9" * 5000 + b" -1 x")
 def test_whatever_a_container_writes_there_has_numbers_in_range(data: bytes) -> None:
     read = Note(data)
-    assert 0 <= read.exit_code < 256 and 0 <= read.number < 256
+    assert 0 <= read.exit_code < 256
+    assert 0 <= read.number < 256
 
 
 def test_a_child_that_ends_before_it_reads_has_reported_nothing() -> None:

@@ -32,7 +32,8 @@ def follow(listed: bytes, error_of: Callable[[str], int] = lambda name: 0) -> li
         size, skip, number, count, _, expected = s.HEADER.unpack_from(listed, at)
         words = struct.unpack_from(f"{count}q", listed, at + s.HEADER.size)
         kinds = listed[at + s.HEADER.size + 8 * count :][:count]
-        assert size % 8 == 0 and all(word < size for word, kind in zip(words, kinds) if kind == s.OFFSET)
+        assert size % 8 == 0
+        assert all(word < size for word, kind in zip(words, kinds, strict=False) if kind == s.OFFSET)
         if number == s.COMPARE:
             error = errno.ECANCELED if kinds[0] == s.VALUE and words[0] & words[1] != words[2] else 0
         else:
@@ -85,7 +86,8 @@ def test_a_filter_is_followed_only_by_what_it_is_known_to_allow() -> None:
 @pytest.mark.parametrize("name", ["setns", "close_range", "seccomp", "setgroups", "setresuid", "capset", "faccessat"])
 def test_no_program_runs_after_a_failed_step(name: str) -> None:
     made = follow(exec_list(), lambda each: errno.EPERM * (each == name))
-    assert made[-1] == "declined" and "execve" not in made
+    assert made[-1] == "declined"
+    assert "execve" not in made
 
 
 @pytest.mark.parametrize(

@@ -117,7 +117,7 @@ class _End(trio.abc.Stream):
             hello = await self.receive_some()
             shown, begin_s, end_s = _verified(hello[6:], credentials.roots)
             if not hello or not begin_s <= self._owner.clock.now_ns() / 1e9 <= end_s:
-                raise trio.BrokenResourceError("certificate verify failed" if hello else "closed")
+                raise trio.BrokenResourceError("certificate verify failed" if hello else "closed")  # noqa: TRY301
         except BaseException as error:
             self.close()
             if isinstance(error, trio.BrokenResourceError):

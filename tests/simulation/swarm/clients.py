@@ -19,7 +19,7 @@ NOT_LINEARIZABLE = "clients saw what no single register would have shown"
 
 
 class Clients:
-    """Methods raise Cut if the engine dies."""
+    """Methods raise EngineGoneError if the engine dies."""
 
     def __init__(self) -> None:
         self._clock = count(1)

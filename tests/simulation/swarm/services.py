@@ -19,7 +19,7 @@ from engine.aggregates.swarm.task import Phase, container_of
 from engine.planning.swarm.orchestration.draft import Freshness
 from tests.simulation import simulation
 from tests.simulation.drivers.csi import DiskArray
-from tests.simulation.lives import IMAGE, Cut
+from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour
 from tests.simulation.simulation import Outcome
 from tests.simulation.swarm.hosts import Host
@@ -97,7 +97,7 @@ class ServiceSimulation(SwarmSimulation):
             return
         name, node_id = r.choice((*MODES, "")), r.choice(self._swarm.hosts).status.node_id
         self._tell(f"{host.name}: change {name or node_id}")
-        with contextlib.suppress(Cut, Refused):
+        with contextlib.suppress(EngineGoneError, Refused):
             if name:
                 await _update(host, f"/services/{name}", self._spec(name, wild=True))
             elif node_id:

@@ -20,7 +20,7 @@ import trio
 from engine.planning.swarm.membership import LocalState
 from replay.verify.hash_chain import verify
 from tests.simulation import simulation
-from tests.simulation.lives import Complaints, Cut
+from tests.simulation.lives import Complaints, EngineGoneError
 from tests.simulation.simulation import Outcome, Steps
 from tests.simulation.swarm.clients import Clients
 from tests.simulation.swarm.hosts import CURRENT, Host
@@ -124,7 +124,7 @@ class SwarmSimulation:
         try:
             await verbs[verb](host)
             self._tell(f"{host.name}: {verb}")
-        except (Cut, Refused) as error:
+        except (EngineGoneError, Refused) as error:
             self._tell(f"{host.name}: {verb}: {error!r}")
 
     async def _fault(self) -> None:
@@ -164,7 +164,7 @@ class SwarmSimulation:
             await trio.sleep(0.5)
             for host in self._swarm.hosts:
                 if host.status.state is LocalState.LOCKED:
-                    with contextlib.suppress(Cut):
+                    with contextlib.suppress(EngineGoneError):
                         await host.ask("POST", "/swarm/unlock", {"UnlockKey": self._unlock_key})
 
     async def _remove_strangers(self) -> None:

@@ -22,12 +22,12 @@ REST_S_MAX = 90.0
 SPEC = {"Raft": {"SnapshotInterval": 16, "LogEntriesForSlowFollowers": 1}, "Dispatcher": {"HeartbeatPeriod": 2 * 10**9}}
 
 
-class Refused(Exception):
+class Refused(Exception):  # noqa: N818
     """A request was answered with an error."""
 
 
 async def must(host: Host, method: str, path: str, body: Any = None) -> Any:
-    """Return the JSON of the response. Raises Refused and Cut."""
+    """Return the JSON of the response. Raises Refused and EngineGoneError."""
     answer = await host.ask(method, path, body)
     if answer.status >= 400:
         raise Refused(f"{method} {path}: {answer.status} {answer.json['message']}")

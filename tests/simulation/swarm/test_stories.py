@@ -24,7 +24,7 @@ from engine.reactors.swarm.manager.manager import Manager
 from engine.reactors.swarm.node.worker import Worker
 from replay.cli.main import main as replay
 from replay.explain.swarm.quorum import outages
-from tests.simulation.lives import Cut
+from tests.simulation.lives import EngineGoneError
 from tests.simulation.swarm.clients import NOT_LINEARIZABLE, Clients
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must, play
@@ -276,7 +276,7 @@ async def test_a_fork_that_a_crash_interrupts_is_finished_and_names_its_uncertai
     with pytest.raises(Refused, match="is not known"):
         await create(survivor, "uncertain")
     survivor.dies_at = "before"
-    with pytest.raises(Cut):
+    with pytest.raises(EngineGoneError):
         await go_on_alone(survivor)
     await swarm.come_to_rest(lost)
     [fork] = [one.event for one in events(survivor) if isinstance(one.event, ClusterForked)]

@@ -70,7 +70,10 @@ async def test_each_failed_call_is_shown_and_repeated_also_by_the_next_leader(sw
         await must(second, "DELETE", "/volumes/data")
     array.failing.clear()
     await until(lambda: not second.manager.views.volumes)
-    assert not (array.volumes or array.attached or array.mounted or array.wrong)
+    assert not (array.volumes)
+    assert not (array.attached)
+    assert not (array.mounted)
+    assert not (array.wrong)
 
 
 @given(1, 1)
@@ -82,7 +85,8 @@ async def test_a_node_unmounts_a_volume_that_is_removed_by_force_and_when_it_lea
     assert (array.volumes, worker.machine.processes) == ({"data"}, {})
     await must(first, "POST", "/volumes/create", VOLUME)
     await must(await holder(swarm), "POST", "/swarm/leave")
-    assert not (array.mounted or worker.machine.swarm.files.owners())
+    assert not (array.mounted)
+    assert not (worker.machine.swarm.files.owners())
 
 
 @given(1)
@@ -105,7 +109,8 @@ async def test_bad_requests_and_volumes_that_were_never_ready_leave_nothing(swar
     await must(first, "POST", "/volumes/create", VOLUME)
     await until(lambda: array.volumes)
     await must(first, "DELETE", "/volumes/data")
-    assert not (array.volumes or first.manager.views.volumes)
+    assert not (array.volumes)
+    assert not (first.manager.views.volumes)
 
 
 @given(1)

@@ -110,8 +110,11 @@ class SteppingClock:
         return self._now_ns
 
 
+DEFAULT_OPTIONS = LogOptions()
+
+
 def counters(
-    directory: Path, *, totals: Totals | None = None, options: LogOptions = LogOptions(), decider: Decider = COUNTER
+    directory: Path, *, totals: Totals | None = None, options: LogOptions = DEFAULT_OPTIONS, decider: Decider = COUNTER
 ) -> Application:
     return Application(
         directory,

@@ -74,8 +74,19 @@ class ContainerLife(Machine):
 
     @rule(
         command=st.sampled_from(
-            [lives.START, lives.RESTART, lives.PAUSE, lives.UNPAUSE, lives.stop(), lives.stop(0), lives.kill()]
-            + [lives.kill(15), lives.kill(1), lives.remove(), lives.remove(force=True)]
+            [
+                lives.START,
+                lives.RESTART,
+                lives.PAUSE,
+                lives.UNPAUSE,
+                lives.stop(),
+                lives.stop(0),
+                lives.kill(),
+                lives.kill(15),
+                lives.kill(1),
+                lives.remove(),
+                lives.remove(force=True),
+            ]
         )
     )
     def asked(self, command: Command) -> None:
@@ -92,10 +103,24 @@ class ContainerLife(Machine):
     @precondition(lambda self: self.state.status is not Status.ABSENT)
     @rule(
         command=st.sampled_from(
-            [lives.started(), lives.failed(), lives.exited(), lives.exited(code=1), lives.HEALTH, lives.REPORT_PAUSED]
-            + [lives.REPORT_UNPAUSED, lives.REPORT_FREEZE_FAILED, lives.CONNECTED, lives.CONNECT_FAILED]
-            + [lives.REPORT_UPDATED, lives.REPORT_UPDATE_FAILED]
-            + [lives.DISCONNECTED, lives.COMMITTED, lives.COMMIT_FAILED, lives.OVERDUE]
+            [
+                lives.started(),
+                lives.failed(),
+                lives.exited(),
+                lives.exited(code=1),
+                lives.HEALTH,
+                lives.REPORT_PAUSED,
+                lives.REPORT_UNPAUSED,
+                lives.REPORT_FREEZE_FAILED,
+                lives.CONNECTED,
+                lives.CONNECT_FAILED,
+                lives.REPORT_UPDATED,
+                lives.REPORT_UPDATE_FAILED,
+                lives.DISCONNECTED,
+                lives.COMMITTED,
+                lives.COMMIT_FAILED,
+                lives.OVERDUE,
+            ]
         ),
         late=st.sampled_from([0, 0, 0, 1]),
     )
@@ -211,7 +236,7 @@ class NetworkLife(Machine):
 
 
 class PortLedger(Machine):
-    ADDRESSES = ["0.0.0.0", "127.0.0.1", "192.0.2.1", "::", "::1"]
+    ADDRESSES = ("0.0.0.0", "127.0.0.1", "192.0.2.1", "::", "::1")
 
     @property
     def state(self) -> ports.PortState:
@@ -323,12 +348,31 @@ class SmallLives(Machine):
 
     @rule(
         command=st.sampled_from(
-            [test_exec.START, test_exec.STARTED, test_exec.EXITED, test_exec.REMOVE]
-            + [test_transfer.DONE, test_transfer.FAILED, test_transfer.CUT, test_transfer.RELEASE]
-            + [test_image.ADD, test_image.NAME, test_image.UNNAME, test_image.RECORD, test_image.REQUIRE]
-            + [test_image.REMOVE, test_image.REMOVED]
-            + [test_volume.CREATE, test_volume.USE, test_volume.USE_TOO, test_volume.LEAVE, test_volume.REMOVE]
-            + [test_volume.REMOVED, test_volume.REMOVE_FAILED, test_volume.OF_NFS]
+            [
+                test_exec.START,
+                test_exec.STARTED,
+                test_exec.EXITED,
+                test_exec.REMOVE,
+                test_transfer.DONE,
+                test_transfer.FAILED,
+                test_transfer.CUT,
+                test_transfer.RELEASE,
+                test_image.ADD,
+                test_image.NAME,
+                test_image.UNNAME,
+                test_image.RECORD,
+                test_image.REQUIRE,
+                test_image.REMOVE,
+                test_image.REMOVED,
+                test_volume.CREATE,
+                test_volume.USE,
+                test_volume.USE_TOO,
+                test_volume.LEAVE,
+                test_volume.REMOVE,
+                test_volume.REMOVED,
+                test_volume.REMOVE_FAILED,
+                test_volume.OF_NFS,
+            ]
         )
     )
     def any_command(self, command: Command) -> None:

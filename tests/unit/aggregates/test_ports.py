@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
+
 import pytest
 from msgspec.structs import replace
 
@@ -20,7 +22,7 @@ def one_port(ip: str = V4, first: int = 8080, last: int = 0, container: int = 80
     )
 
 
-def reserve(owner: str, *all_asked: PortRequest, first: int = 32768, last: int = 60999, avoid: set[int] = set()):
+def reserve(owner: str, *all_asked: PortRequest, first: int = 32768, last: int = 60999, avoid: Set[int] = frozenset()):
     return ReservePorts(
         container_id=owner, requests=all_asked, ephemeral_first=first, ephemeral_last=last, avoid=frozenset(avoid)
     )

@@ -231,12 +231,12 @@ async def test_a_container_that_does_not_run_is_connected_and_disconnected_on_pa
         assert [(one.name, one.config.aliases) for one in state.networks] == [("web", ("www",))]
         assert (await engine.ask("POST", "/networks/web/connect", {"Container": "web1"}))[0] == 200
         assert engine.reactor_context.container(container_id).networks == state.networks, "kept as it is, as moby does"
-        status, answer = await engine.ask("POST", "/networks/prune")
+        _, answer = await engine.ask("POST", "/networks/prune")
         assert answer == {"NetworksDeleted": None}, "a network that somebody wishes for is not unused"
         gone = {"Container": "web1", "Force": False}
         assert (await engine.ask("POST", "/networks/web/disconnect", gone))[0] == 200
         assert engine.reactor_context.container(container_id).networks == ()
-        status, answer = await engine.ask("POST", "/networks/prune")
+        _status, answer = await engine.ask("POST", "/networks/prune")
         assert answer == {"NetworksDeleted": ["web"]}
 
 

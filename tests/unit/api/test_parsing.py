@@ -55,7 +55,7 @@ def test_booleans_are_read_by_dockers_rule(text: str, truth: bool) -> None:
 def test_numbers_are_refused_in_strconvs_words() -> None:
     query = Query({"t": ["10"], "bad": ["ten"], "none": [""]})
     assert (query.integer("t"), query.integer("none", 5), query.integer("absent")) == (10, 5, None)
-    with pytest.raises(Rejected, match='strconv.ParseInt: parsing "ten": invalid syntax'):
+    with pytest.raises(Rejected, match=r'strconv.ParseInt: parsing "ten": invalid syntax'):
         query.integer("bad")
 
 
@@ -70,7 +70,7 @@ def test_both_shapes_of_filters_are_read(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["x", "[]", '{"a":"b"}', '{"a":{"b":"c"}}', '{"a":[1]}'])
 def test_filters_that_are_none_are_refused(text: str) -> None:
-    with pytest.raises(Rejected, match="^invalid filter$") as refused:
+    with pytest.raises(Rejected, match=r"^invalid filter$") as refused:
         filters.parse(text)
     assert refused.value.reason is Reason.INVALID
 

@@ -114,7 +114,8 @@ async def test_a_refused_body_ends_its_connection(fields: tuple[bytes, ...]) -> 
     upload = head(b"Content-Length: %d" % len(BODY), b"X-Refuse: 1", *fields)
     async with served(route) as engine:
         *_, told = await answers(engine, upload, BODY[:100_000], PING)
-        assert told.startswith(b"409 ") and b"not now" in told
+        assert told.startswith(b"409 ")
+        assert b"not now" in told
         assert (await engine.ask("GET", "/_ping"))[0] == 200
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 import trio
 import trio.testing
@@ -58,7 +60,7 @@ async def test_work_that_fails_begins_again_ever_later(autojump_clock: trio.test
         raise RuntimeError
 
     await Bulkhead("part").keep_up(work)
-    pauses = [after - before for before, after in zip(begun, begun[1:], strict=False)]
+    pauses = [after - before for before, after in itertools.pairwise(begun)]
     assert pauses == sorted(pauses)
     assert pauses[0] == pytest.approx(0.1)
     assert pauses[-1] == pytest.approx(RETRY_S_MAX)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any, cast
@@ -46,7 +47,7 @@ async def test_work_that_failed_is_tried_again_ever_later(works: KeyedTasks, aut
     pauses = [later - sooner for sooner, later in zip(work.times, work.times[1:], strict=False)]
     assert len(work.times) == 13
     assert pauses[0] == pytest.approx(RETRY_S_MIN)
-    assert all(sooner <= later + 1e-6 for sooner, later in zip(pauses, pauses[1:], strict=False))
+    assert all(sooner <= later + 1e-6 for sooner, later in itertools.pairwise(pauses))
     assert pauses[-1] == pytest.approx(RETRY_S_MAX)
 
 

@@ -30,7 +30,8 @@ def test_the_default_policy_may_have_other_bounds_or_be_off() -> None:
     """BLD-14."""
     assert policy_of(BuilderConfig(cleans_up=False), DISK) == ()
     policy = policy_of(BuilderConfig(bounds=CacheRule(reserved=5 << 30)), DISK)
-    assert len(policy) == 4 and policy[-1] == Prune(all=True, reserved=5 << 30)
+    assert len(policy) == 4
+    assert policy[-1] == Prune(all=True, reserved=5 << 30)
 
 
 @pytest.mark.parametrize("wrong", [True, {"gc": {"enabled": "yes"}}, {"gc": []}, {"other": 1}, {"gc": {"policy": [1]}}])

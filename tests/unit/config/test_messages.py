@@ -26,7 +26,7 @@ def test_a_record_is_one_line_whatever_it_quotes() -> None:
     line = r'level=warning msg="container x\"\nlevel=ERROR msg=\"forged\x1b[2J\u202e is gone"'
     assert written.getvalue().partition('+00:00" ')[2] == line + " logger=test\n"
     try:
-        raise ValueError("a\nlevel=ERROR forged\x1b")
+        raise ValueError("a\nlevel=ERROR forged\x1b")  # noqa: TRY301 - for a traceback
     except ValueError:
         logger.error("failed", exc_info=sys.exc_info())
     assert all(line.startswith(("time=", "  ")) and line.isprintable() for line in written.getvalue().splitlines())

@@ -57,7 +57,7 @@ async def test_a_broken_plugin_fails_only_its_call(folder: Path) -> None:
     with stub.serving(folder / "a.sock"):
         for answer in (b"", b"noise\r\n\r\n", head + b"[" * 100_000, head + b" " * (2 << 20) + b"{}", {"err": "no"}):
             stub.methods["Get"] = lambda _: answer
-            with pytest.raises(DriverError, match="^VolumeDriver.Get: "):
+            with pytest.raises(DriverError, match=r"^VolumeDriver.Get: "):
                 await plugins.call("a", "VolumeDriver.Get", {}, Answer)
     with pytest.raises(DriverError, match="cannot connect"):
         await plugins.call("a", "VolumeDriver.Get", {}, Answer)
@@ -102,7 +102,8 @@ def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer:
                 NetworkSpec(network_id="n", name="", driver="a"),
             )
             join = Join(network=network, endpoint=joined, interface="eth0", default_route=True)
-            assert identity(join, 1) and configuration(join, 1)
+            assert identity(join, 1)
+            assert configuration(join, 1)
 
     trio.run(attach)
 

@@ -38,7 +38,7 @@ async def test_a_column_may_not_pose_as_the_pid() -> None:
 
 
 async def test_what_ps_refuses_is_told_in_its_words() -> None:
-    with pytest.raises(DriverError, match="^ps: .*nonsense"):
+    with pytest.raises(DriverError, match=r"^ps: .*nonsense"):
         await ProcessTable().rows("-o nonsense", (os.getpid(),))
 
 

@@ -72,7 +72,8 @@ def test_the_newest_lines_outlast_a_long_outage(monkeypatch: pytest.MonkeyPatch)
     with shipping(service := Collector(503), [b"%16000d" % number for number in range(100)]) as answers:
         answers.peek(1)
         service.status = 200
-    assert service.lines[0] > 0 and service.lines[-30:] == list(range(70, 100))
+    assert service.lines[0] > 0
+    assert service.lines[-30:] == list(range(70, 100))
 
 
 def test_a_response_without_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -96,7 +96,8 @@ async def test_an_engine_at_rest_keeps_no_sealed_block_in_memory(tmp_path: Path)
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         await keeper(application, tmp_path).look()
-        assert everything(application) and application.archive._blocks
+        assert everything(application)
+        assert application.archive._blocks
         await keeper(application, tmp_path).look()
         assert not application.archive._blocks
 
@@ -167,7 +168,7 @@ def told_of(key: str) -> CounterState:
     return CounterState(name=key)
 
 
-class Cut(BaseException):
+class EngineGoneError(BaseException):
     """Simulates the death of the engine."""
 
 
@@ -183,7 +184,7 @@ async def test_a_death_at_any_step_of_sealing_leaves_the_old_state_or_the_new(tm
             for suffix in ("", "-wal"):
                 shutil.copy(tmp_path / f"events.db{suffix}", dead / f"events.db{suffix}")
             shutil.copytree(tmp_path / FOLDER, dead / FOLDER, dirs_exist_ok=True)
-            raise Cut
+            raise EngineGoneError
 
     dead = tmp_path / "dead"
     dead.mkdir()
@@ -213,7 +214,7 @@ async def test_a_death_at_any_step_of_sealing_leaves_the_old_state_or_the_new(tm
                 return more
 
         cut._log, cut._work = Steps(), cut_work
-        with pytest.raises(Cut):
+        with pytest.raises(EngineGoneError):
             await cut.look()
     assert told(dead) == before
     assert verify(dead / "events.db").whole
@@ -281,7 +282,8 @@ async def test_a_segment_that_forgets_still_proves_what_it_forgot(
         left, head = everything(application), application.position
         gone = {entry.position for entry in before} - {entry.position for entry in left}
         streams = {entry.stream for entry in before if entry.position in gone}
-        assert streams and all(stream.startswith("counter:once") for stream in streams)
+        assert streams
+        assert all(stream.startswith("counter:once") for stream in streams)
         assert {entry.stream for entry in left} & streams == set(), "a life is forgotten wholly or not at all"
     result = verify(tmp_path / "events.db")
     assert result.whole, result.findings

@@ -3,6 +3,7 @@ cancelled callers, crashes and restarts. Memory, file and model must agree."""
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import tempfile
 from collections.abc import Sequence
@@ -102,10 +103,8 @@ async def run(application: Application, group: Group, model: dict[str, CounterSt
     # before it is settled.
     for name in NAMES:
         with_nothing = Add(name=name, amount=0)
-        try:
+        with contextlib.suppress(Rejected, DriverError):
             await application.execute(with_nothing, cause=CAUSE)
-        except (Rejected, DriverError):
-            pass
     limit_pages(application, full=False)
     while application._writer.busy:
         await trio.sleep(0.001)

@@ -92,5 +92,5 @@ def test_a_step_with_too_many_actions_is_refused() -> None:
 def test_unknown_modes_are_refused(fields: dict[str, int], mount: dict[str, object]) -> None:
     root = op.Mount(input=op.NONE, dest="/", **mount)
     step = vertex(op.Exec(process=op.Process(args=("true",)), mounts=(root,), **fields))
-    with pytest.raises(Rejected, match="invalid .* 7"):
+    with pytest.raises(Rejected, match=r"invalid .* 7"):
         from_definition(to_definition(Graph(vertices={step.digest: step}, result=op.Input(digest=step.digest))))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import datetime
 import time
 
@@ -102,10 +103,8 @@ def test_damaged_bytes_are_refused(noise: bytes, at: int, byte: int) -> None:
         damaged[at % len(damaged)] = byte
     for data in (noise, bytes(request), bytes(certificate)):
         for read in (certificates.identity_of, _sign):
-            try:
+            with contextlib.suppress(BadCertificate):
                 read(data)
-            except BadCertificate:
-                pass
 
 
 def _sign(request: bytes) -> None:

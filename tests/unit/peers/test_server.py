@@ -63,7 +63,7 @@ class Echo:
             call = await connection.frames.receive(CALL)
             await connection.frames.send(Answer(call.number, call.request))
         else:
-            raise AssertionError("a bug of the handler")
+            raise AssertionError("a bug of the handler")  # noqa: TRY004
 
 
 @contextlib.asynccontextmanager

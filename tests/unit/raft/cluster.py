@@ -18,6 +18,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -265,7 +266,7 @@ class Simulation:
             async with trio.open_nursery() as nursery:
                 for _ in range(draw.randrange(20, 60)):
                     for _ in range(draw.randrange(4)):
-                        nursery.start_soon(lambda reads=draw.random() < 0.4: clients.call(reads=reads))
+                        nursery.start_soon(partial(clients.call, reads=draw.random() < 0.4))
                     await trio.sleep(draw.expovariate(5))
                     await self.trouble(net, size)
                 net.faults, net.cut = False, frozenset()

@@ -36,7 +36,7 @@ from tests.unit.raft.transcripts_text import Block
 ELECTION_TICKS, HEARTBEAT_TICKS = 3, 1
 
 
-class Unsupported(Exception):
+class UnsupportedError(Exception):
     """The transcript needs a feature that this core intentionally lacks."""
 
 
@@ -83,7 +83,7 @@ class Interpreter:
 
     def do_add_nodes(self, block: Block) -> None:
         if "async-storage-writes" in block.arguments:
-            raise Unsupported("entries are written in one transaction with the events")
+            raise UnsupportedError("entries are written in one transaction with the events")
         voters, learners = (
             tuple(PeerID(int(one)) for one in block.arguments.get(name, ())) for name in ("voters", "learners")
         )
@@ -203,7 +203,7 @@ class Interpreter:
 
     def do_propose_conf_change(self, block: Block) -> None:
         if block.one("transition", "auto") != "auto" or not block.given:
-            raise Unsupported("members change one at a time, without joint consensus")
+            raise UnsupportedError("members change one at a time, without joint consensus")
         changes = tuple(Change(text.CHANGES[word[0]], PeerID(int(word[1:]))) for word in block.given.split())
         self._propose(block.numbers[0], text.V1 if block.one("v1") == "true" else b"", changes)
 
@@ -214,7 +214,7 @@ class Interpreter:
             self.say("raft proposal dropped")
         except ChangeRefused as refused:
             if "joint" in str(refused):
-                raise Unsupported("members change one at a time, without joint consensus") from refused
+                raise UnsupportedError("members change one at a time, without joint consensus") from refused
             self.say(str(refused))
 
     def do_read_index(self, block: Block) -> None:

@@ -24,7 +24,7 @@ class Operation(NamedTuple):
     value: object
 
 
-class TooManyOrders(Exception):
+class TooManyOrdersError(Exception):
     """The history has too many concurrent operations to check all orders."""
 
 
@@ -46,7 +46,7 @@ def is_linearizable(history: Iterable[Operation], first: object = None) -> bool:
             continue
         seen.add((done, value))
         if len(seen) > SESSION_MESSAGE:
-            raise TooManyOrders
+            raise TooManyOrdersError
         stack += [(done | 1 << n, operations[n].value) for n in _next(operations, done) if operations[n].writes]
     return False
 

@@ -34,7 +34,7 @@ from engine.raft.core.messages import AnyMessage, Change, ChangeKind, Configurat
 from engine.raft.core.progress import Sending
 from engine.raft.core.ready import Options, ProposalDropped, Ready
 from engine.raft.core.state_machine import Raft
-from tests.unit.raft.linearizable import NEVER, Operation, TooManyOrders, is_linearizable
+from tests.unit.raft.linearizable import NEVER, Operation, TooManyOrdersError, is_linearizable
 
 TICK = 10
 """Time units between two ticks. A message takes one or more units."""
@@ -231,9 +231,9 @@ class Simulation:
         """A node may write in a thread: messages and clients do not wait for it."""
         if self.random.random() < 0.1:
             for _, _, to, what in self.events[:20]:
-                if to == member.id and isinstance(what, AnyMessage) and what.sender not in self.cut | {to}:
-                    if self.removed_at.get(what.sender, NEVER) > member.state.applied:
-                        raft.step(what)
+                arrives = to == member.id and isinstance(what, AnyMessage) and what.sender not in self.cut | {to}
+                if arrives and self.removed_at.get(what.sender, NEVER) > member.state.applied:
+                    raft.step(what)
             if raft.leads:
                 self.write(member, raft)
 
@@ -464,7 +464,7 @@ class Simulation:
                 self.operations.remove(operation)
         history = [Operation(*one[:4]) for one in self.operations if one[2] or one[1] < NEVER]
         # One seed in a thousand has too many orders to check; its log was checked anyway.
-        with contextlib.suppress(TooManyOrders):
+        with contextlib.suppress(TooManyOrdersError):
             assert is_linearizable(history, ""), "clients saw what no single register would have shown"
 
 

@@ -75,5 +75,6 @@ def test_the_log_tells_of_its_own_sealing_and_is_whole(
     _, copied, marks = both
     assert main(["--log", str(copied), "log", "--all", "--since", str(marks["end"])]) == 0
     said = capsys.readouterr().out
-    assert "sealed, up to @12" in said and "the archive reactor" in said
+    assert "sealed, up to @12" in said
+    assert "the archive reactor" in said
     assert main(["--log", str(copied), "verify"]) == 0

@@ -42,7 +42,8 @@ async def test_a_log_is_copied_while_it_is_written_and_sealed(tmp_path: Path) ->
                 before, copy = application.position, tmp_path / f"copy{number}"
                 assert await trio.to_thread.run_sync(main, ["--log", str(log), "backup", str(copy)]) == 0
                 result = verify(copy / "events.db")
-                assert result.whole and result.position >= before
+                assert result.whole
+                assert result.position >= before
                 copies.append(result)
             done.set()
         head = [(result.position, result.seal) for result in copies]

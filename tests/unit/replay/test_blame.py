@@ -109,6 +109,6 @@ def test_stats_count_everything_once(replay: Replay) -> None:
         assert sum(count for _, count in told[counts]) == told["events"]
     containers = next(each for each in told["objects"] if each["kind"] == "container")
     assert (containers["ever"], containers["living"]) == (3, 2)
-    assert ["uid=1000 exe=/usr/bin/docker"] == [name for name, _ in told["actors"] if name.startswith("uid=")]
+    assert [name for name, _ in told["actors"] if name.startswith("uid=")] == ["uid=1000 exe=/usr/bin/docker"]
     assert f"{told['events']} events" in replay("stats")
     assert WEB not in replay("stats")

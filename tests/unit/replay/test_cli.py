@@ -145,7 +145,7 @@ def test_why_names_who_asked_and_why_it_ended(replay: Replay) -> None:
         "lone was running when the log ends, on 14 November 2023 at "
     )
     story = replay.json("why", "web")
-    assert [step["asked_by"].split()[0] for step in story["steps"]][0] == "uid=1000"
+    assert next(step["asked_by"].split()[0] for step in story["steps"]) == "uid=1000"
 
 
 @pytest.mark.parametrize(

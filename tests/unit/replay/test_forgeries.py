@@ -172,7 +172,8 @@ def test_what_retention_removes_is_recorded_and_a_head_says_what_it_did_not_see(
     live(log, policy=msgspec.structs.replace(POLICY, bytes_max=1))
     after = head_of(log)
     result = checked(log, after)
-    assert result.whole and not any("head" in note for note in result.notes)
+    assert result.whole
+    assert not any("head" in note for note in result.notes)
     result = checked(log, before)
     assert result.whole
     assert any("removed by retention" in note and f"@{before[0]} is older" in note for note in result.notes)
@@ -252,7 +253,8 @@ def test_a_forged_state_snapshot_is_neither_believed_nor_overlooked(
         path = log / FOLDER / msgspec.structs.replace(segment, states=digest).states_name
     path.write_bytes(data)
     said = names_at(log, segment.last + 1, capsys)
-    assert "web" in said and "bad" not in said
+    assert "web" in said
+    assert "bad" not in said
     assert kinds(checked(log)) == {"manifest" if corrected else "states"}
 
 
@@ -358,7 +360,8 @@ def test_an_old_log_is_taken_over_and_recorded_as_it_was_found(old: Path) -> Non
     assert live(old, lambda _, views: views.containers.get(JOB).name) == "job"
     head = head_of(old)
     result = checked(old, head)
-    assert result.whole and not any("record" in note for note in result.notes)
+    assert result.whole
+    assert not any("record" in note for note in result.notes)
     assert kinds(checked(old, OLD_HEAD)) == {"removed"}, "the old head still proves that they were there"
     rewritten(old, without(14), index=1)
     assert not checked(old, head).whole

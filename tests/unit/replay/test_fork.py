@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +43,7 @@ def test_without_a_stop_the_container_runs_on_and_its_removal_is_refused(replay:
     (refused,) = answer["refused"]
     assert refused["recorded"]["name"] == "container.remove_requested"
     assert refused["message"].startswith('cannot remove container "web": container is running')
-    assert [(each["kind"], each["stream"]) for each in answer["changes"]][0] == ("added", f"container:{WEB}")
+    assert next((each["kind"], each["stream"]) for each in answer["changes"]) == ("added", f"container:{WEB}")
     assert "What would have been refused" in replay("fork", "--without", f"@{stop['position']}")
 
 
@@ -172,7 +173,7 @@ def test_the_model_of_the_host_makes_of_an_engines_requests_what_the_engine_made
     with LogReader(log, CODEC) as reader:
         events = list(reader.events())
         real = states(state_at(reader, ALL_DECIDERS, reader.head))
-        for here, there in zip(events, events[1:], strict=False):
+        for here, there in itertools.pairwise(events):
             if (here.cause, here.time_ns) == (there.cause, there.time_ns):
                 continue  # within a transaction
             world = state_at(reader, ALL_DECIDERS, here.position)

@@ -103,7 +103,7 @@ def test_an_upgrade_is_planned_with_addresses_ports_and_volumes(here: Replay) ->
     created, started = only(answer, "container.created"), only(answer, "container.started")
     assert created["config"]["Cmd"] == ["serve"]
     assert created["config"]["Labels"] == {"version": "2"}
-    assert [(mount["name"], mount["destination"]) for mount in created["mounts"]][0] == ("site", "/srv")
+    assert next((mount["name"], mount["destination"]) for mount in created["mounts"]) == ("site", "/srv")
     assert created["mounts"][1]["anonymous"], "the image's own volume"
     assert [(port["host_port"], port["container_port"]) for port in started["ports"]] == [(80, 80), (80, 80)]
     assert started["endpoints"][0]["ipv4_address"].startswith("172.18.0.")

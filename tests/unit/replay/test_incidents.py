@@ -395,7 +395,9 @@ def test_a_crash_during_a_stop_is_a_failure() -> None:
     it.run()
     it.stop()
     it.exit(139, signal=11)
-    assert it.why().failure and "segmentation fault" in it.why().verdict and "had asked it to stop" in it.why().verdict
+    assert it.why().failure
+    assert "segmentation fault" in it.why().verdict
+    assert "had asked it to stop" in it.why().verdict
 
 
 # -- starts that fail --------------------------------------------------------------------------------------------------

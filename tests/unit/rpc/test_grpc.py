@@ -187,7 +187,8 @@ async def test_nothing_empty_is_sent() -> None:
         for _ in range(5):
             await Caller(client).call("/echo", b"x")
         nursery.cancel_scope.cancel()
-    assert sizes and 0 not in sizes
+    assert sizes
+    assert 0 not in sizes
 
 
 async def test_bytes_that_are_no_text_end_only_their_call() -> None:

@@ -230,7 +230,8 @@ def test_what_a_commit_froze_is_thawed_with_its_last_outcome() -> None:
     assert outcome(DECIDER, by_user, COMMITTED) == "committed"
     early = live(*LIVES[S.RUNNING], COMMIT, COMMIT_FAILED)
     assert outcome(DECIDER, early, REPORT_PAUSED) == "paused unpause_requested"
-    assert not running.frozen_by_commit and frozen.frozen_by_commit
+    assert not running.frozen_by_commit
+    assert frozen.frozen_by_commit
 
 
 def test_a_stop_that_is_overdue_becomes_a_kill_once() -> None:

@@ -161,7 +161,8 @@ def test_an_image_configuration_is_read_with_all_its_nulls() -> None:
     }
     config = parse_image_config(json.dumps(document).encode())
     assert (config.config.cmd, config.config.env, config.config.entrypoint) == (("lone",), ("A=b",), None)
-    assert str(config.platform) == "linux/arm64/v8" and config.diff_ids == (ONE, TWO)
+    assert str(config.platform) == "linux/arm64/v8"
+    assert config.diff_ids == (ONE, TWO)
     assert [layer for _, layer in layer_history(config)] == [ONE, None, TWO]
     assert parse_image_config(b'{"os":"linux","rootfs":{"diff_ids":null},"config":null}').diff_ids == ()
 

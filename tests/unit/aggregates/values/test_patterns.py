@@ -27,5 +27,5 @@ def test_what_matches_is_found_anywhere(pattern: str, text: str, found: bool) ->
 @pytest.mark.parametrize("pattern", ["(", "[", "a{1001}", r"\1", "(?=a)", "*", "x{1000}" * 99 + "{1000}", "\ud800"])
 def test_what_go_refuses_is_refused(pattern: str) -> None:
     """Go's rules apply, even if Python accepts the pattern."""
-    with pytest.raises(ValueError):
+    with pytest.raises(ValueError, match="regexp"):
         compiled(pattern)

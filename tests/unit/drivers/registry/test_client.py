@@ -116,7 +116,8 @@ async def test_a_token_is_asked_for_once_and_used_for_what_it_is_for() -> None:
             await client.manifest(image_on(server), AHAB)
             assert await read_blob(client, server, AHAB) == BLOB
     tokens = [(path, headers) for path, headers in server.seen if path.startswith("/token")]
-    assert len(tokens) == 1 and len(server.seen) == 4
+    assert len(tokens) == 1
+    assert len(server.seen) == 4
     query = urllib.parse.parse_qs(urllib.parse.urlsplit(tokens[0][0]).query)
     assert query == {"service": ["reg"], "scope": ["repository:library/app:pull"], "account": ["ahab"]}
     assert tokens[0][1]["Authorization"] == "Basic " + base64.b64encode(b"ahab:whale").decode()
@@ -158,7 +159,8 @@ async def test_an_identity_token_is_exchanged_by_post_and_login_gives_one() -> N
             assert await client.login(server.address, AHAB) == "identity"
             await client.manifest(image_on(server), Credentials(identity_token="identity"))
     form = urllib.parse.parse_qs(bodies[0].decode())
-    assert form["grant_type"] == ["refresh_token"] and form["refresh_token"] == ["identity"]
+    assert form["grant_type"] == ["refresh_token"]
+    assert form["refresh_token"] == ["identity"]
 
 
 async def test_a_refused_token_is_unauthorized_and_names_no_password() -> None:
@@ -171,7 +173,8 @@ async def test_a_refused_token_is_unauthorized_and_names_no_password() -> None:
         async with impatient() as client:
             with pytest.raises(DriverError, match="unauthorized: incorrect username or password") as refused:
                 await client.manifest(image_on(server), AHAB)
-    assert refused.value.kind is ErrorKind.UNAUTHORIZED and "whale" not in repr(refused.value.__dict__)
+    assert refused.value.kind is ErrorKind.UNAUTHORIZED
+    assert "whale" not in repr(refused.value.__dict__)
 
 
 async def test_a_blob_that_breaks_is_resumed_where_it_broke() -> None:
@@ -216,7 +219,8 @@ async def test_five_failures_in_a_row_are_enough() -> None:
                 server.seen.clear()
                 with pytest.raises(DriverError, match="503") as refused:
                     await ask
-                assert refused.value.kind is ErrorKind.UNAVAILABLE and len(server.seen) == 5
+                assert refused.value.kind is ErrorKind.UNAVAILABLE
+                assert len(server.seen) == 5
 
 
 async def test_another_host_never_sees_the_authorization() -> None:
@@ -292,7 +296,8 @@ async def test_the_hub_is_asked_through_its_mirror_without_its_password() -> Non
         async with impatient(policy) as client:
             await client.manifest(parse("alpine"), AHAB)
     ((path, headers),) = mirror.seen
-    assert path == "/cache/v2/library/alpine/manifests/latest" and "Authorization" not in headers
+    assert path == "/cache/v2/library/alpine/manifests/latest"
+    assert "Authorization" not in headers
 
 
 async def test_what_a_mirror_has_not_got_is_the_hubs_to_say(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -369,7 +374,7 @@ def test_plain_http_is_for_registries_that_are_declared_insecure() -> None:
 def test_a_client_certificate_without_its_key_is_told(tmp_path: Path) -> None:
     (tmp_path / "reg:5000").mkdir()
     (tmp_path / "reg:5000/client.cert").write_text("")
-    with pytest.raises(DriverError, match="missing key client.key for client certificate client.cert"):
+    with pytest.raises(DriverError, match=r"missing key client.key for client certificate client.cert"):
         tls_context(RegistryPolicy(certs_dir=str(tmp_path)), "reg:5000", verify=True)
 
 

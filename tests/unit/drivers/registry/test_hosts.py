@@ -75,7 +75,8 @@ async def test_mirrors_are_tried_in_order_by_their_capabilities_and_without_cred
     [(path, headers)] = blobs.seen
     assert (path, headers["x-team"]) == (f"/cache/v2/app/blobs/{BLOB_DIGEST}?ns=quay.invalid", "whalers")
     assert [path for path, _ in complete.seen] == ["/v2/quay/app/manifests/1?ns=quay.invalid"]
-    assert curious.seen and not any("Authorization" in headers for _, headers in curious.seen)
+    assert curious.seen
+    assert not any("Authorization" in headers for _, headers in curious.seen)
 
 
 async def test_a_server_is_trusted_as_the_file_says(tmp_path: Path) -> None:
@@ -98,5 +99,5 @@ async def test_a_server_is_trusted_as_the_file_says(tmp_path: Path) -> None:
 @pytest.mark.parametrize("text", ["[", 'capabilities = ["fly"]', 'server = "ftp://a"', "client = [[]]", "host = 1"])
 def test_an_invalid_file_is_named(tmp_path: Path, text: str) -> None:
     with_hosts_file(tmp_path, "_default", text)
-    with pytest.raises(DriverError, match="invalid .*/_default/hosts.toml: "):
+    with pytest.raises(DriverError, match=r"invalid .*/_default/hosts.toml: "):
         read_hosts_file(str(tmp_path), "docker.io")

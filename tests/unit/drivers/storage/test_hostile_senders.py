@@ -38,7 +38,7 @@ class Sender:
 @pytest.fixture
 async def trees(tmp_path: Path) -> AsyncIterator[LinuxBuildTrees]:
     storage = LinuxStorage(str(tmp_path / "data"))
-    yield storage.build_trees
+    return storage.build_trees
 
 
 def entry(path: str, mode: int = stat.S_IFREG | 0o644, link: str = "", **fields: object) -> bytes:

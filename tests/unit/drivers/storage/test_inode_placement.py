@@ -50,7 +50,8 @@ class Ground:
         """Create one more tree. Return its region."""
         path = self._trees / next(self._names)
         self.spreading.make(str(path), 0o710)
-        assert path.is_dir() and path.stat().st_mode & 0o777 == 0o710
+        assert path.is_dir()
+        assert path.stat().st_mode & 0o777 == 0o710
         assert not list(self.grounds.glob("*/*"))
         return self.last
 
@@ -131,4 +132,6 @@ def test_who_removes_a_tree_is_told_each_inode_of_it(tmp_path: Path) -> None:
     directory = os.open(tmp_path, os.O_RDONLY)
     remove_tree(directory, b"tree", told.append)
     os.close(directory)
-    assert sorted(told) == expected and len(told) == 3 and not os.listdir(tmp_path)
+    assert sorted(told) == expected
+    assert len(told) == 3
+    assert not os.listdir(tmp_path)

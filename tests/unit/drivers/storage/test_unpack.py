@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import os
 import random
@@ -83,10 +84,8 @@ def test_nothing_is_ever_made_outside_of_the_root(tmp_path: Path, entries: list[
     for _, more in entries:
         if "linkname" in more:
             more["linkname"] = str(more["linkname"]).replace("OUTSIDE", str(outside))
-    try:
+    with contextlib.suppress(UnpackError, OSError):  # Refused or created inside: both leave the host unchanged.
         unpack(archive(*((name, dict(more)) for name, more in entries)), tmp_path / "root")
-    except (UnpackError, OSError):
-        pass  # refused, or created inside: both leave the host unchanged
     assert [(child.name, child.read_text()) for child in outside.iterdir()] == [("secret", "host")]
     assert os.listxattr(outside) == []
     assert sorted(child.name for child in tmp_path.iterdir()) == ["outside", "root"]
@@ -125,8 +124,10 @@ def test_every_kind_of_file_keeps_its_attributes(tmp_path: Path) -> None:
     assert (stat.S_IMODE(os.stat(root / "d").st_mode), os.stat(root / "d").st_mtime) == (0o3777, 42)
     assert os.stat(root / "null").st_rdev == os.makedev(1, 3)
     assert stat.S_ISFIFO(os.stat(root / "pipe").st_mode)
-    assert os.readlink(root / "l") == "t" * 300 and os.lstat(root / "l").st_uid == 5
-    assert (root / "é/ü").exists() and (root / ("n" * 200)).exists()
+    assert os.readlink(root / "l") == "t" * 300
+    assert os.lstat(root / "l").st_uid == 5
+    assert (root / "é/ü").exists()
+    assert (root / ("n" * 200)).exists()
     assert [path for path, _ in unpacker.implied.items()] == ["é".encode()]
 
 
@@ -138,7 +139,8 @@ def test_a_later_entry_takes_the_place_of_an_earlier_one(tmp_path: Path) -> None
     )  # fmt: skip
     root = tmp_path / "root"
     unpack(entries, root)
-    assert (root / "a").read_bytes() == b"file" and (root / "c").read_bytes() == b"22" == (root / "h").read_bytes()
+    assert (root / "a").read_bytes() == b"file"
+    assert (root / "c").read_bytes() == b"22" == (root / "h").read_bytes()
     assert sorted(os.listdir(root / "b")) == ["in", "y"]
 
 
@@ -151,9 +153,11 @@ def test_whiteouts_hide_what_is_below_and_never_their_own_layer(tmp_path: Path) 
     root = tmp_path / "root"
     unpack(entries, root)
     assert sorted(os.listdir(root)) == ["again", "gone", "implied", "kept", "tree"]
-    assert stat.S_ISCHR(os.lstat(root / "gone").st_mode) and (root / "kept").read_bytes() == b"k"
+    assert stat.S_ISCHR(os.lstat(root / "gone").st_mode)
+    assert (root / "kept").read_bytes() == b"k"
     for name in ("again", "tree", "implied"):
-        assert os.getxattr(root / name, "trusted.overlay.opaque") == b"y" and (root / name / "in").exists()
+        assert os.getxattr(root / name, "trusted.overlay.opaque") == b"y"
+        assert (root / name / "in").exists()
 
 
 @pytest.mark.parametrize(

@@ -151,7 +151,7 @@ async def test_a_saved_image_loads_elsewhere_with_the_same_digests(tmp_path: Pat
         assert archive == same
         status, answer = await engine.ask("GET", "/images/nothing/get")
         assert (status, answer["message"]) == (404, "No such image: nothing:latest")
-    names = tarfile.open(fileobj=io.BytesIO(archive)).getnames()
+    names = tarfile.TarFile(fileobj=io.BytesIO(archive)).getnames()
     assert {"index.json", "manifest.json", "oci-layout", f"blobs/sha256/{found[7:]}"} <= set(names)
     async with running_engine(tmp_path / "two") as engine:
         lines = await engine.lines("POST", "/images/load", archive, headers=TAR)
@@ -165,7 +165,7 @@ async def test_a_saved_image_loads_elsewhere_with_the_same_digests(tmp_path: Pat
             digest(image.blobs[entry["digest"]]) for entry in json.loads(image.manifest)["layers"]
         ]
         _, again = await engine.ask("GET", "/images/mine:v1/get")
-        assert f"blobs/sha256/{found[7:]}" in tarfile.open(fileobj=io.BytesIO(again)).getnames()
+        assert f"blobs/sha256/{found[7:]}" in tarfile.TarFile(fileobj=io.BytesIO(again)).getnames()
 
 
 async def test_an_import_becomes_an_image_with_the_changes_asked_for(tmp_path: Path) -> None:
