@@ -14,8 +14,8 @@ from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
 from engine.aggregates.values.image.platform import Platform as ImagePlatform
 from engine.builder.concurrency import Once
-from engine.builder.progress import Progress, Shown, VertexShown
-from engine.builder.results import Imported, Pin, Result, Solved
+from engine.builder.progress import Progress, VertexProgress, VertexState
+from engine.builder.results import ImportedStep, Pin, Result, SolvedStep
 from engine.clock import Clock
 from engine.drivers.interfaces.build_trees import Tree
 from engine.drivers.interfaces.registry import Credentials
@@ -29,9 +29,16 @@ from engine.operations.image.content.holds import Hold
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """The client's settings besides the graph. network: of steps that name none. pull: ask the registry for existing
-    images. cache_from: images; only results of their steps may be used; None for all. is_classic: as with
-    Docker's classic builder, a base image that is pulled gets its name, and a step is an ordinary container."""
+    """What the client asks for besides the graph.
+
+    Attributes:
+        network: The network of steps that name none.
+        pull: Ask the registry also for images that are here.
+        is_classic: As with Docker's classic builder, a pulled base image gets its name, and a step is an ordinary
+            container.
+        cache_from: Use only the cached steps of these images; None for all.
+        credentials: By registry.
+    """
 
     network: str = ""
     pull: bool = False
@@ -46,7 +53,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Build:
-    """One build: its name in the log, its progress, and its results."""
+    """A running build: its identity in the log, its progress, and all that it uses."""
 
     def __init__(
         self, build_id: str, cause: Cause, settings: Settings, hold: Hold, progress: Progress | None = None
@@ -57,7 +64,7 @@ class Build:
         self.cause = cause
         self.settings = settings
         self.progress = progress or Progress()
-        self.found: list[Step] = []
+        self.cache_hits: list[Step] = []
         """Steps from the cache that are not in the log yet."""
         self.changed: list[ChangedFiles] = []
         """Changed files of the client that are not in the log yet."""
@@ -71,17 +78,19 @@ class Build:
         self.contexts: Mapping[str, Tree] = {}
         """Trees for `local://` names that were sent with the request."""
         self.temporary: list[str] = []
-        """Parts that are discarded after the build."""
-        self.parts: set[str] = set()
-        """Parts of the results that this build uses. They are not discarded before it ends."""
-        self.caches: set[str] = set()
-        self.imported: dict[str, Imported] = {}
+        """Snapshots that are discarded after the build."""
+        self.snapshots: set[str] = set()
+        """Snapshots of the results that this build uses. They are not discarded before it ends."""
+        self.imported_caches: set[str] = set()
+        """The caches of `--cache-from` that were read."""
+        self.imported: dict[str, ImportedStep] = {}
+        """Their steps, by key."""
         self.imported_readings: dict[str, str] = {}
-        """The names of the caches of `--cache-from`, their steps by key, and what these have read."""
-        self.cleared: set[str] = set()
+        """The digests of the files that their steps have read."""
+        self.cleared_mounts: set[str] = set()
         """Cache mounts that it has emptied."""
         self.contexts_used: list[str] = []
-        """See source_cache.py."""
+        """The snapshots that it has taken from the `SourceCache`."""
         self.session = ""
         """The session of a client with BuildKit's protocol."""
         self.named_sessions: set[str] = set()
@@ -89,30 +98,32 @@ class Build:
         self.hold = hold
         """Protects the blobs and layers that it uses or makes. Those of no image are discarded after it."""
         self.layers: dict[ChainID, ImageLayer] = {}
-        """Of its sources, and those that it has stored."""
+        """The layers of its sources, and those that it has stored."""
         self.packed: dict[tuple[str, int | None], ImportedLayer] = {}
-        """The held blobs of parts, by part and the limit of its times."""
-        self.ran: set[Digest] = set()
+        """The held blobs of snapshots, by snapshot and the limit of its times."""
+        self.executed: set[Digest] = set()
         self.pins: dict[Digest, Pin] = {}
         self.downloads: dict[Digest, tuple[Result, Pin]] = {}
         """Repositories and URLs by the digest of their source: a build uses what its policy has seen."""
-        self.solved: dict[Digest, Solved] = {}
+        self.solved: dict[Digest, SolvedStep] = {}
         self.images: list[ImageID] = []
         self.frontend = ""
         self.options: Mapping[str, str] = {}
-        """Of the frontend that the client has called."""
-        self.running_frontends = self.graph_bytes = 0
-        """The running images of frontends, and the size of the graphs with references, for their limits."""
+        """The options of the frontend that the client has called."""
+        self.running_frontends = 0
+        """How many frontend images are running."""
+        self.graph_bytes = 0
+        """The size of the graphs to which its bridges hold references."""
 
     @asynccontextmanager
-    async def showing(self, name: str, clock: Clock) -> AsyncIterator[Shown]:
+    async def vertex_progress(self, name: str, clock: Clock) -> AsyncIterator[VertexProgress]:
         """Show an action as a separate vertex during the block."""
         digest = digest_of(f"{self.build_id} {name}".encode())
-        vertex = VertexShown(digest=digest, name=name, started_at=clock.now_ns())
+        vertex = VertexState(digest=digest, name=name, started_at=clock.now_ns())
         self.progress.show(vertex)
         error = "context canceled"
         try:
-            yield Shown(self.progress, digest, clock)
+            yield VertexProgress(self.progress, digest, clock)
             error = ""
         except (Rejected, DriverError) as failure:
             error = failure.message
@@ -120,7 +131,7 @@ class Build:
         finally:
             self.progress.show(replace(vertex, completed_at=clock.now_ns(), error=error))
 
-    def temporary_part(self, part: str) -> str:
-        """Register a part that is discarded after the build."""
-        self.temporary.append(part)
-        return part
+    def temporary_snapshot(self, snapshot: str) -> str:
+        """Register a snapshot that is discarded after the build."""
+        self.temporary.append(snapshot)
+        return snapshot

@@ -23,16 +23,17 @@ class Once(Generic[T]):
 
     def settle(self, result: T | None, error: Exception | None = None) -> None:
         """Set either the result or the error."""
-        self._result, self._error = result, error
+        self._result = result
+        self._error = error
         self._done.set()
 
     @property
     def settled(self) -> T | None:
-        """None while there is no result."""
+        """The result; None while there is none."""
         return self._result
 
     async def get(self) -> T:
-        """Raises the error if it failed."""
+        """Wait for the result, or raise the error."""
         await self._done.wait()
         if self._error is not None:
             raise self._error.with_traceback(None)
@@ -40,22 +41,24 @@ class Once(Generic[T]):
         return self._result
 
 
-async def together(work: Callable[[U], Awaitable[T]], items: Iterable[U]) -> list[T]:
-    """Do the work for all items concurrently, and return the results in their order. The first error cancels the rest,
-    and is raised by itself."""
+async def together(function: Callable[[U], Awaitable[T]], items: Iterable[U]) -> list[T]:
+    """Call a function for all items concurrently, and return the results in order.
+
+    The first error cancels the other calls, and is raised without an exception group.
+    """
     results: dict[int, T] = {}
     errors: list[BaseException] = []
 
-    async def one(number: int, item: U) -> None:
+    async def run_one(number: int, item: U) -> None:
         try:
-            results[number] = await work(item)
+            results[number] = await function(item)
         except Exception as error:
             errors.append(first_failure(error))
             nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
         for number, item in enumerate(items):
-            nursery.start_soon(one, number, item)
+            nursery.start_soon(run_one, number, item)
     if errors:
         raise errors[0]
     return [results[number] for number in range(len(results))]

@@ -1,7 +1,6 @@
-"""Reads the requests of BuildKit's clients, within limits and without delaying other clients.
+"""Decodes the requests of BuildKit's clients, within limits and without delaying other clients.
 
-Owns how long a request may be, and which ones a thread decodes: large ones, because counting and converting their
-elements takes some microseconds for each.
+Large requests are decoded in a thread, because counting and converting takes some microseconds for each element.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ T = TypeVar("T")
 REQUEST_BYTES_MAX = 1 << 20
 _WITH_A_GRAPH = (pb.SolveRequest, pb.BridgeSolveRequest, pb.ReturnRequest)
 """Requests that contain graphs or results may have the protocol's maximal length."""
-_AT_ONCE_BYTES_MAX = 16 << 10
+_INLINE_BYTES_MAX = 16 << 10
 _decoding = trio.CapacityLimiter(1)
 
 
@@ -33,18 +32,18 @@ async def read_request(call: Call, kind: type[M]) -> M:
     call.messages.bytes_max = grpc.MESSAGE_BYTES_MAX if kind in _WITH_A_GRAPH else REQUEST_BYTES_MAX
     body = await call.messages.one()
     try:
-        return await decoded(body, lambda: decode(body, kind))
+        return await run_decoder(body, lambda: decode(body, kind))
     except ValueError as error:
         raise Status(grpc.INVALID, f"malformed request: {error}") from error
 
 
 async def read_graph(definition: bytes) -> Graph:
-    """Raises Rejected(INVALID)."""
-    return await decoded(definition, lambda: from_definition(definition))
+    """Decode and check a `Definition`. Raises Rejected(INVALID)."""
+    return await run_decoder(definition, lambda: from_definition(definition))
 
 
-async def decoded(body: bytes, decoder: Callable[[], T]) -> T:
+async def run_decoder(body: bytes, decoder: Callable[[], T]) -> T:
     """Run the decoder of a body, in a thread if the body is large."""
-    if len(body) <= _AT_ONCE_BYTES_MAX:
+    if len(body) <= _INLINE_BYTES_MAX:
         return decoder()
     return await trio.to_thread.run_sync(decoder, limiter=_decoding)

@@ -12,9 +12,9 @@ from engine.builder.cache.import_export import CacheTransfers
 from engine.builder.cache.pruning import BuildCache
 from engine.builder.content.stores import Content
 from engine.builder.exporters.file_outputs import FileExporter
-from engine.builder.exporters.image import Exporters
+from engine.builder.exporters.image import ImagePacker
 from engine.builder.exporters.image_outputs import ImageExporter
-from engine.builder.frontends.builtin import Frontend
+from engine.builder.frontends.builtin import FrontendRunner
 from engine.builder.frontends.gateway import Gateway
 from engine.builder.lifecycle import BuildLifecycle
 from engine.builder.server.bridge import Bridge, BridgeDependencies
@@ -23,9 +23,9 @@ from engine.builder.server.control import Control
 from engine.builder.server.jobs import Job
 from engine.builder.server.session_builds import SessionBuilds
 from engine.builder.session.sessions import Sessions
-from engine.builder.session.source_cache import KeptSources
-from engine.builder.solver.executor import Steps
-from engine.builder.solver.processes import Later, StepProcesses
+from engine.builder.session.source_cache import SourceCache
+from engine.builder.solver.executor import StepExecutor
+from engine.builder.solver.processes import RetryLater, StepProcesses
 from engine.builder.solver.solver import Solver
 from engine.builder.sources.remote import RemoteSources
 from engine.builder.sources.sources import Sources
@@ -51,28 +51,28 @@ class Builder:
         images: ImageManager,
         processes: StepProcesses,
         nursery: trio.Nursery,
-        later: Later,
+        retry_later: RetryLater,
     ) -> None:
         drivers = context.drivers
         trees = drivers.build_trees
         worker = Worker(context, processes.host_gateway)
         content = Content(drivers.blobs, drivers.layers)
-        source_cache = KeptSources(trees, context.clock)
+        source_cache = SourceCache(trees, context.clock)
         self._sessions = sessions = Sessions(trees, source_cache, context.clock, context.entropy)
         self._cache = BuildCache(context, trees, source_cache, self._in_use, context.config.builder)
         self._lifecycle = BuildLifecycle(
-            context, images.staging, source_cache, partial(later, "sweep", self._cache.sweep)
+            context, images.staging, source_cache, partial(retry_later, "sweep", self._cache.sweep)
         )
 
         remote = RemoteSources(trees, sessions, source_cache, drivers.registry, drivers.repositories, context.entropy)
         sources = Sources(context, images, content, sessions, remote)
-        self._executor = Steps(trees, processes, sessions)
+        self._executor = StepExecutor(trees, processes, sessions)
         parallelism = len(context.host_profile.rules.cpus) or 1
         self._solver = solver = Solver(context, trees, sources, self._executor, processes, nursery, parallelism)
-        frontend = Frontend(solver, sources, trees, context.clock)
+        frontend = FrontendRunner(solver, sources, trees, context.clock)
         gateway = Gateway(context, frontend, solver, processes, worker)
 
-        packer = Exporters(context, content, images.registrar)
+        packer = ImagePacker(context, content, images.registrar)
         caches = CacheTransfers(context, content, sessions, packer, images.compression)
 
         new_bridge = partial(
@@ -149,5 +149,5 @@ class Builder:
         yield from self._solver.writing
         yield from self._executor.caches.names()
         for build in self._lifecycle.active:
-            yield from build.parts
+            yield from build.snapshots
             yield from build.temporary

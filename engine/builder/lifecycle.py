@@ -16,7 +16,7 @@ from engine.aggregates.decider import Cause, Command
 from engine.builder.build import Build, Settings
 from engine.builder.documents.redaction import without_arguments, without_values
 from engine.builder.progress import Progress
-from engine.builder.session.source_cache import KeptSources
+from engine.builder.session.source_cache import SourceCache
 from engine.errors import DriverError
 from engine.operations.context import EngineContext
 from engine.operations.image.content.staging import StagingArea
@@ -37,7 +37,7 @@ class BuildLifecycle:
         self,
         context: EngineContext,
         staging: StagingArea,
-        source_cache: KeptSources,
+        source_cache: SourceCache,
         schedule_sweep: Callable[[], None],
     ) -> None:
         self._context = context
@@ -68,9 +68,19 @@ class BuildLifecycle:
         is_recorded: bool = True,
         progress: Progress | None = None,
     ) -> AsyncIterator[Build]:
-        """Record a build in the log, and its end after the block. If the client disconnects, the build is cancelled.
-        client_id: for cancelling it; reference: in the history. is_recorded: False for a client's query in the form
-        of a build."""
+        """Record a build in the log, and its end after the block.
+
+        Args:
+            settings: What the client asks for besides the graph.
+            cause: The request that started it.
+            frontend: The frontend's name; "" if the client sent a graph.
+            options: The frontend's options. Values that may be secret are not recorded.
+            names: The names for the image.
+            client_id: The id with which the client can cancel it.
+            reference: Its name in the history of builds.
+            is_recorded: False for a client's query in the form of a build.
+            progress: Receives the progress; None for a new one.
+        """
         begin = BeginBuild(
             build_id=self._context.entropy.hex_id(),
             at=self._context.clock.now_ns(),
@@ -81,7 +91,8 @@ class BuildLifecycle:
         )
         async with self._staging.hold() as hold:
             build = Build(begin.build_id, cause, settings, hold, progress)
-            build.options, build.reference = options, begin.reference or begin.build_id
+            build.options = options
+            build.reference = begin.reference or begin.build_id
             await self._record(build, begin, is_recorded=is_recorded)
             async with self._running(build, client_id, is_recorded=is_recorded):
                 yield build
@@ -109,8 +120,8 @@ class BuildLifecycle:
             with trio.CancelScope(shield=True):
                 with suppress(DriverError):  # the sweep tries again.
                     await self._source_cache.release(build)
-                    for part in build.temporary:
-                        await self._context.drivers.build_trees.discard(part)
+                    for snapshot in build.temporary:
+                        await self._context.drivers.build_trees.discard(snapshot)
             if is_recorded or build.vertices:
                 self._schedule_sweep()  # replaced results, and what could not be discarded
 
@@ -122,11 +133,11 @@ class BuildLifecycle:
     def _failed(self, build: Build, error: BaseException, scope: trio.CancelScope) -> ReportBuildFailed:
         failure = first_failure(error)
         cancelled = scope.cancelled_caught or isinstance(failure, trio.Cancelled)
-        words = "cancelled by the client" if cancelled else str(failure) or type(failure).__name__
+        message = "cancelled by the client" if cancelled else str(failure) or type(failure).__name__
         return ReportBuildFailed(
             build_id=build.build_id,
             at=self._context.clock.now_ns(),
-            error=without_arguments(words, build.options),
+            error=without_arguments(message, build.options),
             cancelled=cancelled,
         )
 

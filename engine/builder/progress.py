@@ -20,17 +20,23 @@ from engine.dockerfile.interface import LintWarning
 
 OUTPUT_BYTES_MAX = 2 << 20
 TAIL_BYTES = 256 << 10
-"""Of each stream of clipped output."""
+"""How much of the end of each clipped stream is kept."""
 BYTES_MAX = 128 << 20
-"""Of one build. After that only its vertices are shown, and the end of the output of one that fails."""
+"""The limit for one build. After that only its vertices are shown, and the end of the output of one that fails."""
 BATCH_MAX = 100
 _ITEM_BYTES = 200
 CLIPPED = b"\n[output clipped, log limit 2MiB reached]\n"
 
 
-class VertexShown(msgspec.Struct, frozen=True, kw_only=True):
-    """The current state of a vertex. Times in ns, 0 for not yet. missed: its result was not in the cache, and it runs.
-    error: "" unless it failed."""
+class VertexState(msgspec.Struct, frozen=True, kw_only=True):
+    """The current state of a vertex.
+
+    Attributes:
+        started_at: Unix time in ns; 0 until it starts.
+        completed_at: Unix time in ns; 0 until it ends.
+        missed: Its result was not in the cache, so it runs.
+        error: "" unless it failed.
+    """
 
     digest: Digest
     name: str
@@ -42,8 +48,8 @@ class VertexShown(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-class Output(msgspec.Struct, frozen=True, kw_only=True):
-    """stream: 1 stdout, 2 stderr."""
+class VertexOutput(msgspec.Struct, frozen=True, kw_only=True):
+    """Bytes that a vertex wrote to stream 1 (stdout) or 2 (stderr)."""
 
     vertex: Digest
     stream: int
@@ -56,8 +62,14 @@ class Output(msgspec.Struct, frozen=True, kw_only=True):
         return max(len(self.data), 32)
 
 
-class Transferred(msgspec.Struct, frozen=True, kw_only=True):
-    """The progress of an action within a vertex. total: 0 if unknown. action: its kind, for programs."""
+class VertexTransfer(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of an action within a vertex.
+
+    Attributes:
+        id: The text that users see.
+        action: Its kind, for programs.
+        total: In bytes; 0 if unknown.
+    """
 
     id: str
     vertex: Digest
@@ -69,13 +81,15 @@ class Transferred(msgspec.Struct, frozen=True, kw_only=True):
     at: int = 0
 
 
-class Warned(msgspec.Struct, frozen=True, kw_only=True):
+class VertexWarning(msgspec.Struct, frozen=True, kw_only=True):
+    """A warning that is shown with a vertex."""
+
     vertex: Digest
     warning: LintWarning
     level: int = 1
 
 
-Item = VertexShown | Output | Transferred | Warned
+Item = VertexState | VertexOutput | VertexTransfer | VertexWarning
 
 
 class Progress:
@@ -83,31 +97,31 @@ class Progress:
 
     def __init__(self) -> None:
         self._items: list[Item] = []
-        self._written: dict[Digest, int] = {}
+        self._output_bytes: dict[Digest, int] = {}
         self._tails: dict[Digest, dict[int, bytearray]] = {}
         """The latest clipped output of running vertices, by stream."""
-        self._more = Notifier()
+        self._changed = Notifier()
         self._ended = trio.Event()
         self.size = 0
         """Bytes of memory, roughly."""
 
     def show(self, item: Item) -> None:
         match item:
-            case Output():
+            case VertexOutput():
                 self._show_output(item)
-            case VertexShown():
+            case VertexState():
                 if item.completed_at:
                     self._show_tails(item)
                 self._append(item)
             case _ if self.size < BYTES_MAX:
                 self._append(item)
 
-    def _show_output(self, output: Output) -> None:
+    def _show_output(self, output: VertexOutput) -> None:
         if output.vertex not in self._tails:
-            written = self._written.get(output.vertex, 0)
+            written = self._output_bytes.get(output.vertex, 0)
             room = max(0, min(OUTPUT_BYTES_MAX - written, BYTES_MAX - self.size))
             if output.weight <= room:
-                self._written[output.vertex] = written + output.weight
+                self._output_bytes[output.vertex] = written + output.weight
                 self._append(output)
                 return
             self._tails[output.vertex] = {}
@@ -117,31 +131,33 @@ class Progress:
         tail += output.data
         del tail[:-TAIL_BYTES]
 
-    def _show_tails(self, vertex: VertexShown) -> None:
+    def _show_tails(self, vertex: VertexState) -> None:
         """Show the end of clipped output, which usually says why a step has failed. Stderr comes last."""
         tails = self._tails.pop(vertex.digest, {})
         if self.size < (2 * BYTES_MAX if vertex.error else BYTES_MAX):
             for stream, tail in sorted(tails.items()):
-                self._append(Output(vertex=vertex.digest, stream=stream, data=bytes(tail), at=vertex.completed_at))
+                self._append(
+                    VertexOutput(vertex=vertex.digest, stream=stream, data=bytes(tail), at=vertex.completed_at)
+                )
 
     def _append(self, item: Item) -> None:
         self.size += _ITEM_BYTES
-        if isinstance(item, Output):
+        if isinstance(item, VertexOutput):
             self.size += len(item.data)
-        elif isinstance(item, Warned):
+        elif isinstance(item, VertexWarning):
             self.size += len(repr(item))
         self._items.append(item)
-        self._more.notify()
+        self._changed.notify()
 
     def end(self) -> None:
         self._ended.set()
-        self._more.notify()
+        self._changed.notify()
 
     async def follow(self, pause_s: float = 0) -> AsyncIterator[tuple[Item, ...]]:
-        """Yield everything from the beginning, in batches, until the end. pause_s: between batches."""
+        """Yield all items from the beginning until the end, in batches that are `pause_s` apart."""
         position = 0
         while True:
-            more = self._more.next
+            more = self._changed.next
             batch = tuple(self._items[position : position + BATCH_MAX])
             position += len(batch)
             if batch:
@@ -155,20 +171,20 @@ class Progress:
                 await more.wait()
 
 
-class Shown:
-    """A vertex for an action whose parts are reported one after the other."""
+class VertexProgress:
+    """Reports the actions, output and warnings of one vertex."""
 
     def __init__(self, progress: Progress, digest: Digest, clock: Clock) -> None:
         self._progress = progress
         self._digest = digest
         self._clock = clock
-        self._layers: dict[str, Transferred] = {}
+        self._layers: dict[str, VertexTransfer] = {}
 
     @contextmanager
-    def action(self, words: str) -> Iterator[None]:
+    def action(self, description: str) -> Iterator[None]:
         """Show an action within it during the block."""
         now = self._clock.now_ns()
-        action = Transferred(id=words, vertex=self._digest, started_at=now, at=now)
+        action = VertexTransfer(id=description, vertex=self._digest, started_at=now, at=now)
         self._progress.show(action)
         yield
         now = self._clock.now_ns()
@@ -176,23 +192,25 @@ class Shown:
 
     def done(self, actions: Iterable[str]) -> None:
         """Show actions that took no time."""
-        for words in actions:
-            with self.action(words):
+        for description in actions:
+            with self.action(description):
                 continue
 
     def write(self, stream: int, data: bytes) -> None:
-        self._progress.show(Output(vertex=self._digest, stream=stream, data=data, at=self._clock.now_ns()))
+        self._progress.show(VertexOutput(vertex=self._digest, stream=stream, data=data, at=self._clock.now_ns()))
 
     def warn(self, warning: LintWarning) -> None:
-        self._progress.show(Warned(vertex=self._digest, warning=warning))
+        self._progress.show(VertexWarning(vertex=self._digest, warning=warning))
 
     async def transfer(self, message: object) -> None:
         """Show one of Docker's messages about a layer of a pull or a push."""
         now = self._clock.now_ns()
         match message:
             case {"id": str(layer), "progressDetail": {"current": int(current), "total": int(total)}}:
-                begun = self._layers.get(layer) or Transferred(id=f"layer {layer}", vertex=self._digest, started_at=now)
-                self._layers[layer] = replace(begun, current=current, total=total, at=now)
+                transfer = self._layers.get(layer) or VertexTransfer(
+                    id=f"layer {layer}", vertex=self._digest, started_at=now
+                )
+                self._layers[layer] = replace(transfer, current=current, total=total, at=now)
                 self._progress.show(self._layers[layer])
             case {"id": str(layer), "status": "Pushed" | "Pull complete"} if layer in self._layers:
                 self._progress.show(replace(self._layers.pop(layer), at=now, completed_at=now))

@@ -19,9 +19,15 @@ from engine.llb.keys import Key
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """outputs: a tree for each. key: of the step; "" if the contents themselves are used in the keys of other steps (a
-    build context). run: see `Step`. deferred: instead of outputs, for a step that is known from an imported cache.
-    is_volatile: its files differ each time, so the key also stands for any part of them."""
+    """The result of a source or a step.
+
+    Attributes:
+        outputs: A tree for each output.
+        key: The cache key; "" if the contents themselves enter the keys of other steps, as for a build context.
+        run: See `Step.run`.
+        deferred: Set instead of `outputs` for a step that is known from an imported cache.
+        is_volatile: Its files differ each time, so the key also stands for any subset of them.
+    """
 
     outputs: tuple[Tree, ...]
     key: Key = Key("")
@@ -30,7 +36,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     is_volatile: bool = False
 
     async def tree(self, output: int) -> Tree:
-        """Return an output, whose files then exist. Raises Rejected(INVALID), and Failed for a deferred step."""
+        """Return an output, whose files then exist. Raises Rejected(INVALID), and SolveError for a deferred step."""
         outputs = (await self.deferred.get() if self.deferred else self).outputs
         if not 0 <= output < len(outputs):
             raise Rejected(Reason.INVALID, f"invalid output index {output}")
@@ -51,15 +57,25 @@ class Deferred:
             return self._result
 
 
-class Solved(msgspec.Struct, frozen=True, kw_only=True):
-    """A step of a build; without outputs while it is deferred. readings: see `CachedStep`."""
+class SolvedStep(msgspec.Struct, frozen=True, kw_only=True):
+    """A step of a build, as a cache export needs it.
+
+    Attributes:
+        step: Has no outputs while it is deferred.
+        readings: See `CachedStep`.
+    """
 
     step: Step
     readings: Mapping[str, str]
 
 
-class Imported(msgspec.Struct, frozen=True, kw_only=True):
-    """A step of an imported cache. blobs: of that cache. fetch: brings one into the engine's store."""
+class ImportedStep(msgspec.Struct, frozen=True, kw_only=True):
+    """A step of an imported cache.
+
+    Attributes:
+        blobs: The layers of that cache.
+        fetch: Copies one of them into the engine's blob store.
+    """
 
     step: CachedStep
     blobs: Mapping[DiffID, Descriptor]
@@ -67,8 +83,14 @@ class Imported(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pin(msgspec.Struct, frozen=True, kw_only=True):
-    """What a source was when it was fetched. digest: `algorithm:hex`, "" for files of the client. changed_at: ns, 0 if
-    unknown. commit: of a repository. filename: of a download."""
+    """What a source resolved to when it was fetched.
+
+    Attributes:
+        digest: `algorithm:hex`; "" for files of the client.
+        changed_at: Unix time in ns; 0 if unknown.
+        commit: Set for a git repository.
+        filename: Set for a download.
+    """
 
     vertex: Vertex
     digest: str = ""

@@ -33,8 +33,11 @@ class Worker:
         self.platform = WirePlatform(os=host.os, architecture=host.architecture, variant=host.variant)
 
     def describe(self) -> pb.Worker:
-        """Describe the engine to clients. Without the label `snapshotter`, buildx refuses several platforms,
-        attestations, OCI archives and separate caches."""
+        """Return the worker's record.
+
+        Without the label `snapshotter`, buildx refuses several platforms, attestations, OCI archives and separate
+        caches.
+        """
         labels = {"hostname": "ishmael"}
         if not self._context.config.classic_store:
             labels["snapshotter"] = "overlayfs"

@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 import trio
 
 Place = tuple[tuple[str, int], ...]
-"""The lines of reactors on the stack of a waiting task, and the line of the function that they call."""
+"""The lines of the engine's operations on the stack of a waiting task, and the line of the function that they call."""
+_FOLDERS = ("/engine/reactors/", "/engine/operations/", "/engine/builder/")
 
 
 class _Canceller(trio.abc.Instrument):
@@ -22,7 +23,7 @@ class _Canceller(trio.abc.Instrument):
         if self.place or task.coro.cr_frame is None:
             return
         lines = [(frame.f_code.co_filename, line) for frame, line in task.iter_await_frames() if frame]
-        own = [number for number, (file, _) in enumerate(lines) if "/engine/reactors/" in file]
+        own = [number for number, (file, _) in enumerate(lines) if any(folder in file for folder in _FOLDERS)]
         if own and (place := tuple(lines[own[0] : own[-1] + 2])) not in self._seen:
             self._seen.add(place)
             self.place = place

@@ -1,1 +1,1 @@
-"""The build cache: pruning, import and export."""
+"""The build cache: the keys and the lookup of steps, cache mounts, pruning, import and export."""

@@ -25,8 +25,8 @@ from engine.builder.content.stores import ClientStore, Content, RegistryStore, S
 from engine.builder.documents.cache_format import CONFIG_TYPE, CacheConfig, RootFilesystem, parse_cache
 from engine.builder.documents.manifests import layer_entry, rendered
 from engine.builder.documents.outputs import CacheOutput, Exporter
-from engine.builder.exporters.image import Exporters, Product
-from engine.builder.results import Imported
+from engine.builder.exporters.image import ImagePacker, Product
+from engine.builder.results import ImportedStep
 from engine.builder.session.sessions import Sessions
 from engine.drivers.interfaces.storage import ImportedLayer
 from engine.errors import DriverError, Reason, Rejected
@@ -34,24 +34,29 @@ from engine.operations.context import EngineContext
 from engine.operations.image.content.compression import Compression
 
 INLINE = "inline"
-PLACES = {"registry": "registry", "local": "client directory", "gha": "GitHub Actions Cache"}
-"""The types of separate caches, with their words in the progress."""
+BACKENDS = {"registry": "registry", "local": "client directory", "gha": "GitHub Actions Cache"}
+"""The types of separate caches, with their names in the progress."""
 MANIFESTS_MAX = 32
 
 
 def check_cache_output(output: CacheOutput) -> None:
-    """Raises Rejected for a cache that cannot be written."""
-    if output.place.type not in (INLINE, *PLACES):
-        raise _unknown(output.place)
-    if output.place.type == "registry":
-        parse(output.place.attributes.get("ref", ""))
+    """Raise Rejected for a cache that cannot be written."""
+    if output.backend.type not in (INLINE, *BACKENDS):
+        raise _unknown(output.backend)
+    if output.backend.type == "registry":
+        parse(output.backend.attributes.get("ref", ""))
 
 
 class CacheTransfers:
     """Imports and exports the caches of builds."""
 
     def __init__(
-        self, context: EngineContext, content: Content, sessions: Sessions, packer: Exporters, compression: Compression
+        self,
+        context: EngineContext,
+        content: Content,
+        sessions: Sessions,
+        packer: ImagePacker,
+        compression: Compression,
     ) -> None:
         self._context = context
         self._content = content
@@ -59,46 +64,53 @@ class CacheTransfers:
         self._packer = packer
         self._compression = compression
 
-    async def _store(self, build: Build, place: Exporter) -> Store:
-        given = place.attributes
-        if place.type == "registry":
-            name = parse(given.get("ref", "")).with_default_tag()
+    async def _store(self, build: Build, backend: Exporter) -> Store:
+        attributes = backend.attributes
+        if backend.type == "registry":
+            name = parse(attributes.get("ref", "")).with_default_tag()
             credentials = await self._sessions.credentials(build, name)
             return RegistryStore(self._context.drivers.registry, name, credentials)
-        if place.type == "local":
+        if backend.type == "local":
             session = await self._sessions.get(build.session)
-            return ClientStore(session, f"local:{given.get('src') or given.get('dest')}", given.get("digest", ""))
-        if place.type == "gha":
-            return ActionsStore(self._context.drivers.registry, given, self._context.entropy.hex_id())
-        raise _unknown(place)
+            return ClientStore(
+                session, f"local:{attributes.get('src') or attributes.get('dest')}", attributes.get("digest", "")
+            )
+        if backend.type == "gha":
+            return ActionsStore(self._context.drivers.registry, attributes, self._context.entropy.hex_id())
+        raise _unknown(backend)
 
     # -- importing -----------------------------------------------------------------------------------------------------
 
-    async def load(self, build: Build, places: Iterable[Exporter]) -> None:
-        """Let the build know the steps of caches. If one cannot be read, the client sees why, and the build goes on."""
-        for place in places:
-            given = place.attributes
-            name = given.get("ref") or f"{place.type}:{given.get('digest') or given.get('scope', '')}"
-            if repr(place) not in build.caches:
-                build.caches.add(repr(place))
+    async def load(self, build: Build, backends: Iterable[Exporter]) -> None:
+        """Import the steps of caches. If one cannot be read, the client sees why, and the build goes on."""
+        for backend in backends:
+            attributes = backend.attributes
+            name = attributes.get("ref") or f"{backend.type}:{attributes.get('digest') or attributes.get('scope', '')}"
+            if repr(backend) not in build.imported_caches:
+                build.imported_caches.add(repr(backend))
                 with suppress(Rejected, DriverError):
-                    async with build.showing(f"importing cache manifest from {name}", self._context.clock):
-                        await self._load(build, place)
+                    async with build.vertex_progress(f"importing cache manifest from {name}", self._context.clock):
+                        await self._load(build, backend)
 
-    async def _load(self, build: Build, place: Exporter) -> None:
-        """An image that is here and has a cache spares the registry, as in dockerd. The classic builder, which has no
-        session, never asks it."""
-        store = await self._store(build, place)
+    async def _load(self, build: Build, backend: Exporter) -> None:
+        """Import one cache.
+
+        As in dockerd, a local image with a cache makes the registry unnecessary. The classic builder, which has no
+        session, never asks the registry.
+        """
+        store = await self._store(build, backend)
         has_cache = False
-        for image in self._images_named(place.attributes["ref"]) if place.type == "registry" else ():
+        for image in self._images_named(backend.attributes["ref"]) if backend.type == "registry" else ():
             await build.hold.add(image.blobs)
             config = parse_cache(await self._content.blobs.read(Digest(image.image_id)))
-            self._learn(build, store, config, [layer.blob for layer in image.layers])
+            self._add_steps(build, store, config, [layer.blob for layer in image.layers])
             has_cache = has_cache or bool(config.steps) or not build.session
         if has_cache:
             return
         for manifest in await _manifests(store):
-            self._learn(build, store, parse_cache(await read_document(store, manifest.config.digest)), manifest.layers)
+            self._add_steps(
+                build, store, parse_cache(await read_document(store, manifest.config.digest)), manifest.layers
+            )
 
     def _images_named(self, name: str) -> Sequence[ImageState]:
         """Return the local images of all platforms that a name stands for."""
@@ -106,14 +118,14 @@ class CacheTransfers:
         image = images.lookup(name)
         return () if image is None else images.of_index(images.index_of(image, name)) or (image,)
 
-    def _learn(self, build: Build, store: Store, config: CacheConfig, layers: Sequence[Descriptor]) -> None:
+    def _add_steps(self, build: Build, store: Store, config: CacheConfig, layers: Sequence[Descriptor]) -> None:
         """The first cache that has the files of a step is its source."""
         blobs = dict(zip(config.rootfs.diff_ids, layers, strict=False))
         fetch = partial(self._content.fetch, store, hold=build.hold)
         for step in config.steps:
-            known = build.imported.get(step.key)
-            if (known is None or not known.step.layers) and all(one in blobs for one in step.diff_ids):
-                build.imported[step.key] = Imported(step=step, blobs=blobs, fetch=fetch)
+            earlier = build.imported.get(step.key)
+            if (earlier is None or not earlier.step.layers) and all(diff_id in blobs for diff_id in step.diff_ids):
+                build.imported[step.key] = ImportedStep(step=step, blobs=blobs, fetch=fetch)
                 build.imported_readings |= step.readings
 
     # -- exporting -----------------------------------------------------------------------------------------------------
@@ -121,14 +133,16 @@ class CacheTransfers:
     async def save(self, build: Build, output: CacheOutput, products: Sequence[Product]) -> Mapping[str, str]:
         """Write a separate cache. Return the fields for the client's response. Raises Rejected or DriverError."""
         with suppress(*((Rejected, DriverError) if output.is_optional else ())):
-            async with build.showing(f"exporting cache to {PLACES[output.place.type]}", self._context.clock) as shown:
-                store = await self._store(build, output.place)
-                with shown.action("sending cache export"):
+            async with build.vertex_progress(
+                f"exporting cache to {BACKENDS[output.backend.type]}", self._context.clock
+            ) as progress:
+                store = await self._store(build, output.backend)
+                with progress.action("sending cache export"):
                     body = await self._send(build, store, output, products)
                 manifest = descriptor_of(body, OCI_MANIFEST)
-                with shown.action(f"writing cache image manifest {manifest.digest}"):
+                with progress.action(f"writing cache image manifest {manifest.digest}"):
                     await store.publish(manifest, body)
-            if output.place.type == "local":
+            if output.backend.type == "local":
                 return {"cache.manifest": msgspec.json.encode(descriptor(manifest)).decode()}
         return {}
 
@@ -136,15 +150,20 @@ class CacheTransfers:
         """Write the blobs. Return their manifest."""
         vertices: list[Digest] = list(build.solved)
         steps = [build.solved[digest].step for digest in vertices]
-        trees = [tree for step in steps for tree in step.outputs] if output.is_whole else [one.tree for one in products]
-        packed = await self._packer.pack(build, (part for tree in trees for part in tree))
-        here = {layer.diff_id: layer for layer in packed.values()}
-        origins = {diff_id: one for one in build.imported.values() for diff_id in one.step.diff_ids}
-        listed = self._packer.cached_steps(build, vertices, packed, origins.keys() if output.is_whole else ())
+        trees = (
+            [tree for step in steps for tree in step.outputs]
+            if output.is_max_mode
+            else [product.tree for product in products]
+        )
+        packed = await self._packer.pack(build, (snapshot for tree in trees for snapshot in tree))
+        local_layers = {layer.diff_id: layer for layer in packed.values()}
+        origins = {diff_id: origin for origin in build.imported.values() for diff_id in origin.step.diff_ids}
+        cached_steps = self._packer.cached_steps(build, vertices, packed, origins.keys() if output.is_max_mode else ())
 
         async def send(diff_id: DiffID) -> Descriptor:
             """A layer from a cache is neither fetched nor compressed if the store has it."""
-            origin, layer = origins.get(diff_id), here.get(diff_id)
+            origin = origins.get(diff_id)
+            layer = local_layers.get(diff_id)
             if origin is not None and not output.codec.is_forced and await store.has(origin.blobs[diff_id]):
                 return origin.blobs[diff_id]
             if layer is None:
@@ -154,9 +173,9 @@ class CacheTransfers:
             await self._content.send(store, blob)
             return blob
 
-        diff_ids = tuple(dict.fromkeys(diff_id for step in listed for diff_id in step.diff_ids))
+        diff_ids = tuple(dict.fromkeys(diff_id for step in cached_steps for diff_id in step.diff_ids))
         layers = [layer_entry(blob, is_oci=True) for blob in await together(send, diff_ids)]
-        document = msgspec.json.encode(CacheConfig(steps=listed, rootfs=RootFilesystem(diff_ids)))
+        document = msgspec.json.encode(CacheConfig(steps=cached_steps, rootfs=RootFilesystem(diff_ids)))
         config = await self._content.add(document, CONFIG_TYPE, build.hold)
         await self._content.send(store, config)
         return rendered(OCI_MANIFEST, {"config": descriptor(config), "layers": layers})
@@ -164,14 +183,16 @@ class CacheTransfers:
 
 async def _manifests(store: Store) -> list[Manifest]:
     """Return the manifest of a store's name, or those of all platforms."""
-    top = parse_manifest(await store.manifest())
-    if isinstance(top, Manifest):
-        return [top]
-    digests = [one.descriptor.digest for one in top.entries if one.platform and ATTESTATION not in one.annotations]
-    found = map(parse_manifest, await together(store.manifest, digests[:MANIFESTS_MAX]))
-    return [one for one in found if isinstance(one, Manifest)]
+    root = parse_manifest(await store.manifest())
+    if isinstance(root, Manifest):
+        return [root]
+    digests = [
+        entry.descriptor.digest for entry in root.entries if entry.platform and ATTESTATION not in entry.annotations
+    ]
+    manifests = map(parse_manifest, await together(store.manifest, digests[:MANIFESTS_MAX]))
+    return [manifest for manifest in manifests if isinstance(manifest, Manifest)]
 
 
-def _unknown(place: Exporter) -> Rejected:
-    words = f'caches of the type "{place.type}" are not supported: use {", ".join(PLACES)} or {INLINE}'
-    return Rejected(Reason.NOT_IMPLEMENTED, words)
+def _unknown(backend: Exporter) -> Rejected:
+    message = f'caches of the type "{backend.type}" are not supported: use {", ".join(BACKENDS)} or {INLINE}'
+    return Rejected(Reason.NOT_IMPLEMENTED, message)

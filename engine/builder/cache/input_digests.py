@@ -1,4 +1,7 @@
-"""What a step reads of its inputs, as the parts of its key: the identity of a whole result, or the digest of files."""
+"""Computes the share of each input in a step's cache key.
+
+That is the digest of the files that the step reads (COPY), or else the identity of the whole input (RUN).
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ import trio
 from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.results import Pin, Result
-from engine.builder.session.sessions import listed
+from engine.builder.session.sessions import list_attribute
 from engine.concurrency.keyed_tasks import Turns
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.errors import DriverError, ErrorKind, Rejected
@@ -22,10 +25,10 @@ from engine.llb.keys import Reading, Selection, identity, selections_by_input
 from engine.llb.operations import Input, Source
 
 EVERYTHING = Selection(path="/")
-DIGESTS_KEPT = 2000
+CACHED_DIGESTS_MAX = 2000
 BATCH_MAX = 200
 """How many selections of other steps are computed along with those of one step."""
-NAMES = ("/etc/passwd", "/etc/group")
+ACCOUNT_FILES = ("/etc/passwd", "/etc/group")
 """Read for owners; not every image has them."""
 
 
@@ -36,49 +39,69 @@ def announce_readings(build: Build, vertices: Iterable[Vertex]) -> None:
             build.selections.setdefault(vertex.inputs[index], set()).update(selections)
 
 
-class Readings:
+class InputDigests:
+    """Computes the digests of inputs, and remembers the recent ones."""
+
     def __init__(self, trees: BuildTrees) -> None:
         self._trees = trees
         self._digests: OrderedDict[tuple[Tree, Selection], str] = OrderedDict()
-        """Of recently read trees. The parts of a tree never change, so an unchanged context is not read again."""
-        self._turns = Turns()
+        """The digests in recently read trees. The snapshots of a tree never change, so an unchanged context is not read
+        again."""
+        self._locks = Turns()
 
-    async def of(self, build: Build, reading: Reading, result: Result, given: Input, noted: dict[str, str]) -> str:
-        """Return the part of the key for one input. noted: gets the digests of files that another step has made, for an
-        exported cache. With them its importer knows the key without these files. Raises DriverError."""
-        output = given.index
+    async def digest(
+        self, build: Build, reading: Reading, result: Result, edge: Input, file_digests: dict[str, str]
+    ) -> str:
+        """Return what one input contributes to the key.
+
+        Args:
+            build: The build that needs the key.
+            reading: What the step reads of the input.
+            result: The input's result.
+            edge: The input's vertex and output number.
+            file_digests: Receives the digests of files that another step has made. An exported cache lists them, so
+                that its importer knows the key without these files.
+
+        Raises:
+            DriverError: A selected file is missing or cannot be read.
+        """
+        output = edge.index
         if not result.key:
-            return await self._files(build, result, given, reading.selections or (EVERYTHING,))
-        whole = identity(result.key, output, result.run)
+            return await self._digest_files(build, result, edge, reading.selections or (EVERYTHING,))
+        result_identity = identity(result.key, output, result.run)
         if not reading.selections:
-            return whole
-        name = digest_of(msgspec.json.encode((whole, reading.selections)))
+            return result_identity
+        name = digest_of(msgspec.json.encode((result_identity, reading.selections)))
         if result.is_volatile:
             return name
-        known = build.imported_readings.get(name) if result.deferred else None
-        noted[name] = await self._files(build, result, given, reading.selections) if known is None else known
-        return noted[name]
+        imported = build.imported_readings.get(name) if result.deferred else None
+        file_digests[name] = (
+            await self._digest_files(build, result, edge, reading.selections) if imported is None else imported
+        )
+        return file_digests[name]
 
-    async def _files(self, build: Build, result: Result, given: Input, selections: tuple[Selection, ...]) -> str:
-        tree = await result.tree(given.index)
-        source = None if result.key else build.pins.get(Digest(given.digest))
-        async with self._turns.turn(f"{build.build_id} {given.digest}"):
-            digests = await self._digests_of(tree, selections, build.selections.pop(given, ()))
+    async def _digest_files(self, build: Build, result: Result, edge: Input, selections: tuple[Selection, ...]) -> str:
+        tree = await result.tree(edge.index)
+        source = None if result.key else build.pins.get(Digest(edge.digest))
+        async with self._locks.turn(f"{build.build_id} {edge.digest}"):
+            digests = await self._digests_of(tree, selections, build.selections.pop(edge, ()))
         for selection, digest in zip(selections, digests, strict=True):
             is_pattern = selection.wildcard and not set("*?[").isdisjoint(selection.path)
-            if not digest and not is_pattern and selection.path not in NAMES:
-                where = f"failed to calculate checksum of ref {(tree or ('scratch',))[-1][:25]}"
-                words = f'failed to compute cache key: {where}: "{selection.path}": not found'
+            if not digest and not is_pattern and selection.path not in ACCOUNT_FILES:
+                prefix = f"failed to calculate checksum of ref {(tree or ('scratch',))[-1][:25]}"
+                message = f'failed to compute cache key: {prefix}: "{selection.path}": not found'
                 if source is not None and await trio.to_thread.run_sync(_is_excluded, selection.path, source):
-                    words += " (.dockerignore excludes it)"
-                raise DriverError("build", words, kind=ErrorKind.NOT_FOUND)
+                    message += " (.dockerignore excludes it)"
+                raise DriverError("build", message, kind=ErrorKind.NOT_FOUND)
         return " ".join(digests)
 
-    async def _digests_of(self, tree: Tree, selections: Sequence[Selection], later: Collection[Selection]) -> list[str]:
-        """Return the digests of `selections`. If that needs a task, it also computes those of `later`."""
+    async def _digests_of(
+        self, tree: Tree, selections: Sequence[Selection], upcoming: Collection[Selection]
+    ) -> list[str]:
+        """Return the digests of `selections`. If that needs a worker, it also computes those of `upcoming`."""
         digests = {files: self._digests[tree, files] for files in selections if (tree, files) in self._digests}
         missing = [files for files in selections if files not in digests]
-        unknown = sorted(files for files in set(later).difference(selections) if (tree, files) not in self._digests)
+        unknown = sorted(files for files in set(upcoming).difference(selections) if (tree, files) not in self._digests)
         if missing and unknown:
             with suppress(DriverError):  # The error may be another step's, which will meet it again.
                 digests |= await self._compute(tree, [*missing, *unknown[:BATCH_MAX]])
@@ -90,7 +113,7 @@ class Readings:
     async def _compute(self, tree: Tree, selections: Sequence[Selection]) -> dict[Selection, str]:
         digests = dict(zip(selections, await self._trees.digests(tree, selections), strict=True))
         self._digests.update(((tree, files), digest) for files, digest in digests.items())
-        while len(self._digests) > DIGESTS_KEPT:
+        while len(self._digests) > CACHED_DIGESTS_MAX:
             self._digests.popitem(last=False)
         return digests
 
@@ -101,6 +124,6 @@ def _is_excluded(path: str, pin: Pin) -> bool:
     if not isinstance(source, Source):
         return False
     try:
-        return Matcher(listed(source, "local.excludepatterns")).is_known_to_cover(path.strip("/"))
+        return Matcher(list_attribute(source, "local.excludepatterns")).is_known_to_cover(path.strip("/"))
     except Rejected:
         return False  # The client has applied them, and its limits may be higher.

@@ -1,8 +1,7 @@
-"""The build cache: its records, their sizes, and their removal (`docker builder prune`, `buildx du`, and the engine's
-own clean-up every ten minutes).
+"""Lists and removes the records of the build cache: `docker builder prune`, `buildx du`, and garbage collection.
 
-Owns three kinds of records: results of steps, build contexts, cache mounts. A removal is in the log before it happens.
-Parts that no longer belong to a result are discarded, after a prune and after a step that ran again.
+There are three kinds of records: results of steps, build contexts, and cache mounts. A removal is in the log before it
+happens. Snapshots that no longer belong to a result are discarded after a prune, and after a step that ran again.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import trio
 
 from engine.aggregates.builder.cache import DiscardResults
 from engine.aggregates.decider import Cause
-from engine.builder.session.source_cache import KeptSources
+from engine.builder.session.source_cache import SourceCache
 from engine.config.builder import BuilderConfig
 from engine.drivers.interfaces.build_trees import BuildTrees, is_layer
 from engine.operations.context import EngineContext
@@ -26,76 +25,79 @@ ID_LENGTH = 25
 """The length of ids for clients, as in BuildKit."""
 CLEANING = Cause(actor="reactor:build", correlation="clean-up")
 InUse = Callable[[], Iterable[str]]
-"""Returns the parts, and the names of cache mounts, that builds currently use."""
+"""Returns the snapshots, and the names of cache mounts, that builds currently use."""
 
 
 class BuildCache:
+    """The records of the build cache, with their sizes."""
+
     def __init__(
         self,
         context: EngineContext,
         trees: BuildTrees,
-        sources: KeptSources,
+        source_cache: SourceCache,
         in_use: InUse,
         config: BuilderConfig,
     ) -> None:
         self._context = context
         self._trees = trees
-        self._sources = sources
+        self._source_cache = source_cache
         self._in_use = in_use
         self._config = config
         self._sizes: dict[str, int] = {}
-        """Sizes of parts, which never change."""
+        """Sizes of snapshots, which never change."""
         self._pruning = trio.Lock()
 
     async def records(self) -> tuple[Record, ...]:
         """Return all records: steps, then contexts, then cache mounts, each oldest first."""
-        steps, used = self._context.views.steps, frozenset(self._in_use())
-        kept = [one for one in steps.all() if one.step.parts]
-        contexts = self._sources.used_at.keys()
-        await self._measure({part for one in kept for part in one.step.parts} | contexts)
-        found = [self._of_step(one, used, shared=steps.is_in_an_image(one.step.key)) for one in kept]
-        found += [
+        steps = self._context.views.steps
+        in_use = frozenset(self._in_use())
+        entries = [entry for entry in steps.all() if entry.step.parts]
+        contexts = self._source_cache.used_at.keys()
+        await self._measure({snapshot for entry in entries for snapshot in entry.step.parts} | contexts)
+        records = [self._step_record(entry, in_use, shared=steps.is_in_an_image(entry.step.key)) for entry in entries]
+        records += [
             Record(
-                id=part[:ID_LENGTH], kind=LOCAL, description="build context", size=self._sizes.get(part, 0),
-                used_at=used_at, created_at=used_at, in_use=part in used,
+                id=snapshot[:ID_LENGTH], kind=LOCAL, description="build context", size=self._sizes.get(snapshot, 0),
+                used_at=used_at, created_at=used_at, in_use=snapshot in in_use,
             )
-            for part, used_at in self._sources.used_at.items()
+            for snapshot, used_at in self._source_cache.used_at.items()
         ]  # fmt: skip
-        found += [
+        records += [
             Record(
                 id=mount.id[:ID_LENGTH], kind=CACHE_MOUNT, description=f"cached mount {mount.name}", size=mount.size,
-                used_at=mount.used_at, created_at=mount.created_at, in_use=mount.name in used,
+                used_at=mount.used_at, created_at=mount.created_at, in_use=mount.name in in_use,
             )
             for mount in await self._trees.cache_mounts()
         ]  # fmt: skip
-        return tuple(found)
+        return tuple(records)
 
-    def _of_step(self, kept: KeptStep, used: frozenset[str], *, shared: bool) -> Record:
-        step = kept.step
-        below = [part for tree in step.outputs for part in tree if part not in step.parts]
+    def _step_record(self, entry: KeptStep, in_use: frozenset[str], *, shared: bool) -> Record:
+        step = entry.step
+        below = [snapshot for tree in step.outputs for snapshot in tree if snapshot not in step.parts]
         return Record(
             id=step.parts[0][:ID_LENGTH],
             description=step.name,
-            created_at=kept.created_at,
-            used_at=kept.used_at,
-            uses=kept.uses,
-            size=sum(self._sizes.get(part, 0) for part in step.parts),
-            in_use=not used.isdisjoint(step.parts),
+            created_at=entry.created_at,
+            used_at=entry.used_at,
+            uses=entry.uses,
+            size=sum(self._sizes.get(snapshot, 0) for snapshot in step.parts),
+            in_use=not in_use.isdisjoint(step.parts),
             shared=shared,
-            parents=tuple(part[:ID_LENGTH] for part in below[-1:] if not is_layer(part)),
+            parents=tuple(snapshot[:ID_LENGTH] for snapshot in below[-1:] if not is_layer(snapshot)),
         )
 
-    async def _measure(self, parts: set[str]) -> None:
-        self._sizes = {part: size for part, size in self._sizes.items() if part in parts}
-        self._sizes |= await self._trees.usages(sorted(parts - self._sizes.keys()))
+    async def _measure(self, snapshots: set[str]) -> None:
+        self._sizes = {snapshot: size for snapshot, size in self._sizes.items() if snapshot in snapshots}
+        self._sizes |= await self._trees.usages(sorted(snapshots - self._sizes.keys()))
 
-    async def prune(self, wanted: Prune, cause: Cause) -> tuple[Record, ...]:
-        """Remove the records that `wanted` selects, and return them. Raises Rejected(INVALID) for an unknown filter."""
+    async def prune(self, selection: Prune, cause: Cause) -> tuple[Record, ...]:
+        """Remove the selected records, and return them. Raises Rejected(INVALID) for an unknown filter."""
         async with self._pruning:
             records = await self.records()
-            gone = chosen(records, wanted, await self._trees.disk(), self._context.clock.now_ns())
-            await self._discard(gone, "a prune of the cache of builds", cause)
-            return gone
+            removed = chosen(records, selection, await self._trees.disk(), self._context.clock.now_ns())
+            await self._discard(removed, "a prune of the cache of builds", cause)
+            return removed
 
     async def clean_up(self) -> None:
         """Keep the cache within its policy."""
@@ -103,42 +105,50 @@ class BuildCache:
             disk = await self._trees.disk()
             records = await self.records()
             for rule in policy_of(self._config, disk):
-                gone = chosen(records, rule, disk, self._context.clock.now_ns())
-                await self._discard(gone, "the cache of builds is kept within its bounds", CLEANING)
-                records = tuple(without(records, gone))
+                removed = chosen(records, rule, disk, self._context.clock.now_ns())
+                await self._discard(removed, "the cache of builds is kept within its bounds", CLEANING)
+                records = tuple(without(records, removed))
             await self.sweep()
 
-    async def _discard(self, gone: Iterable[Record], why: str, cause: Cause) -> None:
-        ids = {record.id for record in gone}
+    async def _discard(self, records: Iterable[Record], why: str, cause: Cause) -> None:
+        ids = {record.id for record in records}
         if not ids:
             return
-        used = set(self._in_use())  # again, because measuring has taken time
+        in_use = set(self._in_use())  # again, because measuring has taken time
         steps = [
-            one.step for one in self._context.views.steps.all() if one.step.parts and used.isdisjoint(one.step.parts)
+            entry.step
+            for entry in self._context.views.steps.all()
+            if entry.step.parts and in_use.isdisjoint(entry.step.parts)
         ]
-        parts = tuple(part for step in steps if step.parts[0][:ID_LENGTH] in ids for part in step.parts)
-        if parts:
-            discard = DiscardResults(at=self._context.clock.now_ns(), why=why, parts=parts)
+        snapshots = tuple(snapshot for step in steps if step.parts[0][:ID_LENGTH] in ids for snapshot in step.parts)
+        if snapshots:
+            discard = DiscardResults(at=self._context.clock.now_ns(), why=why, parts=snapshots)
             await self._context.application.execute(discard, cause=cause)
         for mount in await self._trees.cache_mounts():
             if mount.id[:ID_LENGTH] in ids and mount.name not in self._in_use():
                 await self._trees.discard_cache(mount.name)
-        await self._sources.forget(part for part in self._sources.used_at if part[:ID_LENGTH] in ids)
+        await self._source_cache.forget(
+            snapshot for snapshot in self._source_cache.used_at if snapshot[:ID_LENGTH] in ids
+        )
         await self.sweep()
 
     async def sweep(self) -> None:
-        """Discard the parts that belong to no result and that no build uses. First append the event. Then, without a
-        checkpoint in between, determine the parts in use and discard the others, so that no build can start to use a
-        part that is about to be removed."""
-        there = await self._trees.snapshots()
-        outdated = self._context.views.steps.outdated(lambda part: is_layer(part) or part in self._sources.used_at)
+        """Discard the snapshots that belong to no result and that no build uses.
+
+        First the event is appended. Then, without a checkpoint in between, the snapshots in use are determined and the
+        others discarded, so that no build can start to use one that is about to be removed.
+        """
+        existing = await self._trees.snapshots()
+        outdated = self._context.views.steps.outdated(
+            lambda snapshot: is_layer(snapshot) or snapshot in self._source_cache.used_at
+        )
         if outdated:
             why = "the step below it was run again"
             discard = DiscardResults(at=self._context.clock.now_ns(), why=why, parts=outdated)
             await self._context.application.execute(discard, cause=CLEANING)
-        kept = [one.step for one in self._context.views.steps.all() if one.step.parts]  # a merge keeps nothing
-        wanted = {part for step in kept for tree in (step.parts, *step.outputs) for part in tree}
-        wanted |= self._sources.used_at.keys() | set(self._in_use())
-        for part in there:
-            if part not in wanted:
-                await self._trees.discard(part)
+        steps = [entry.step for entry in self._context.views.steps.all() if entry.step.parts]  # a merge keeps nothing
+        needed = {snapshot for step in steps for tree in (step.parts, *step.outputs) for snapshot in tree}
+        needed |= self._source_cache.used_at.keys() | set(self._in_use())
+        for snapshot in existing:
+            if snapshot not in needed:
+                await self._trees.discard(snapshot)

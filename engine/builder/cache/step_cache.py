@@ -11,9 +11,9 @@ from collections.abc import Sequence
 
 from engine.aggregates.builder.build import Step
 from engine.builder.build import Build
-from engine.builder.cache.input_digests import Readings
+from engine.builder.cache.input_digests import InputDigests
 from engine.builder.documents.redaction import without_arguments
-from engine.builder.results import Result, Solved
+from engine.builder.results import Result, SolvedStep
 from engine.drivers.interfaces.build_trees import BuildTrees, is_layer
 from engine.llb.graph import Graph, Vertex
 from engine.llb.keys import Ingredients, recipe, settings
@@ -27,29 +27,38 @@ class StepCache:
     def __init__(self, context: EngineContext, trees: BuildTrees) -> None:
         self._context = context
         self._trees = trees
-        self._readings = Readings(trees)
+        self._input_digests = InputDigests(trees)
 
-    async def describe(self, build: Build, graph: Graph, vertex: Vertex, inputs: Sequence[Result]) -> Solved:
-        """Return the step with its key, and without a result."""
-        made_of = recipe(vertex)
-        noted: dict[str, str] = {}
-        read = [
-            await self._readings.of(build, reading, result, each, noted)
-            for reading, result, each in zip(made_of.readings, inputs, vertex.inputs, strict=True)
+    async def describe(self, build: Build, graph: Graph, vertex: Vertex, inputs: Sequence[Result]) -> SolvedStep:
+        """Return the step for a vertex, with its cache key and without outputs.
+
+        Args:
+            build: The build that needs it.
+            graph: The graph that contains the vertex.
+            vertex: Any operation but a source.
+            inputs: The results of the vertex's inputs.
+        """
+        step_recipe = recipe(vertex)
+        file_digests: dict[str, str] = {}
+        input_digests = [
+            await self._input_digests.digest(build, reading, result, edge, file_digests)
+            for reading, result, edge in zip(step_recipe.readings, inputs, vertex.inputs, strict=True)
         ]
         if build.settings.network and isinstance(vertex.operation, Exec):
-            read.append(f"network {build.settings.network}")
+            input_digests.append(f"network {build.settings.network}")
         metadata = graph.metadata.get(vertex.digest)
         step = Step(
-            key=Ingredients(operation=made_of.operation, inputs=tuple(read)).key,
+            key=Ingredients(operation=step_recipe.operation, inputs=tuple(input_digests)).key,
             name=without_arguments(graph.name(vertex.digest), build.options),
-            operation=made_of.operation,
-            inputs=tuple(read),
-            files=tuple(" ".join(one.path for one in reading.selections) for reading in made_of.readings),
+            operation=step_recipe.operation,
+            inputs=tuple(input_digests),
+            files=tuple(
+                " ".join(selection.path for selection in reading.selections) for reading in step_recipe.readings
+            ),
             run=self._context.entropy.hex_id()[:16] if metadata is not None and metadata.ignore_cache else "",
             settings=settings(vertex),
         )
-        return Solved(step=step, readings=noted)
+        return SolvedStep(step=step, readings=file_digests)
 
     async def lookup(self, build: Build, key: str) -> Step | None:
         """Return the cached step with this key, if its files still exist. They are then kept until the build ends."""
@@ -57,7 +66,7 @@ class StepCache:
         if step is None:
             return None
         # Mark it as used before the first checkpoint, so that a prune cannot remove it.
-        build.parts |= {part for tree in step.outputs for part in tree}
+        build.snapshots |= {snapshot for tree in step.outputs for snapshot in tree}
         return step if all([await self._trees.has(tree) for tree in step.outputs]) else None
 
     def _recorded(self, build: Build, key: str) -> Step | None:
@@ -72,5 +81,5 @@ class StepCache:
         if entry.step.parts:
             return entry.step
         # A merge is valid only as long as the results that it joins.
-        merged = (part for tree in entry.step.outputs for part in tree)
-        return entry.step if all(is_layer(part) or steps.of_part(part) for part in merged) else None
+        merged = (snapshot for tree in entry.step.outputs for snapshot in tree)
+        return entry.step if all(is_layer(snapshot) or steps.of_part(snapshot) for snapshot in merged) else None

@@ -28,7 +28,7 @@ _VERSION = hashlib.sha256(b"ishmael").hexdigest()
 """Separates these entries from those of other programs."""
 
 
-class _Answer(msgspec.Struct, frozen=True):
+class _Response(msgspec.Struct, frozen=True):
     ok: bool = False
     signed_upload_url: str = ""
     signed_download_url: str = ""
@@ -39,16 +39,23 @@ class _EntryExistsError(DriverError):
 
 
 class ActionsStore:
-    """given: the attributes of the cache, which buildx takes from the runner's environment. export_id: unique. Raises
-    Rejected(INVALID)."""
+    """A `Store` in the cache service of GitHub Actions.
 
-    def __init__(self, web: Registry, given: Mapping[str, str], export_id: str) -> None:
+    Args:
+        attributes: The attributes of the cache, which buildx takes from the runner's environment.
+        export_id: A unique suffix for the manifest's key.
+
+    Raises:
+        Rejected: The URL or the token is missing.
+    """
+
+    def __init__(self, web: Registry, attributes: Mapping[str, str], export_id: str) -> None:
         self._web = web
-        self._url = (given.get("url_v2") or given.get("url", "")).rstrip("/")
-        self._token = given.get("token", "")
-        if not (self._url and regexp.fullmatch(r"[!-~]+", self._token)) or given.get("version", "2") != "2":
+        self._url = (attributes.get("url_v2") or attributes.get("url", "")).rstrip("/")
+        self._token = attributes.get("token", "")
+        if not (self._url and regexp.fullmatch(r"[!-~]+", self._token)) or attributes.get("version", "2") != "2":
             raise invalid("a cache of the type gha needs the url and the token of version 2 of the service")
-        self._prefix = f"ishmael-index-{given.get('scope', 'buildkit')}#"
+        self._prefix = f"ishmael-index-{attributes.get('scope', 'buildkit')}#"
         self._export_id = export_id
 
     async def manifest(self, digest: str = "") -> bytes:
@@ -68,31 +75,31 @@ class ActionsStore:
         await self._save(self._prefix + self._export_id, len(body), partial(chunks_of, body))
 
     async def _load(self, key: str) -> AsyncIterator[bytes]:
-        found = await self._call("GetCacheEntryDownloadURL", key=key, restore_keys=[key])
-        if not found.ok:
+        response = await self._call("GetCacheEntryDownloadURL", key=key, restore_keys=[key])
+        if not response.ok:
             raise DriverError("cache", f"{key}: not found", kind=ErrorKind.NOT_FOUND)
-        async for chunk in self._exchange(found.signed_download_url, {}, WebRequest()):
+        async for chunk in self._request(response.signed_download_url, {}, WebRequest()):
             yield chunk
 
     async def _save(self, key: str, size: int, chunks: Chunks) -> None:
-        answer = await self._call("CreateCacheEntry", key=key)
-        if answer.ok:
+        response = await self._call("CreateCacheEntry", key=key)
+        if response.ok:
             headers = {"Content-Length": str(size), "x-ms-blob-type": "BlockBlob", "x-ms-version": "2020-04-08"}
-            await read_small(self._exchange(answer.signed_upload_url, headers, WebRequest("PUT", chunks(0))), key)
-            answer = await self._call("FinalizeCacheEntryUpload", key=key, size_bytes=size)
-        if not answer.ok:
+            await read_small(self._request(response.signed_upload_url, headers, WebRequest("PUT", chunks(0))), key)
+            response = await self._call("FinalizeCacheEntryUpload", key=key, size_bytes=size)
+        if not response.ok:
             raise DriverError("cache", f"the cache service has refused {key}")
 
-    async def _call(self, method: str, **fields: object) -> _Answer:
+    async def _call(self, method: str, **fields: object) -> _Response:
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
         request = WebRequest("POST", msgspec.json.encode({**fields, "version": _VERSION}))
-        body = await read_small(self._exchange(f"{self._url}/{_SERVICE}/{method}", headers, request), method)
+        body = await read_small(self._request(f"{self._url}/{_SERVICE}/{method}", headers, request), method)
         try:
-            return msgspec.json.decode(body, type=_Answer)
+            return msgspec.json.decode(body, type=_Response)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise DriverError("cache", f"the cache service's answer to {method} is malformed: {error}") from error
 
-    async def _exchange(self, url: str, headers: Mapping[str, str], request: WebRequest) -> AsyncIterator[bytes]:
+    async def _request(self, url: str, headers: Mapping[str, str], request: WebRequest) -> AsyncIterator[bytes]:
         try:
             async with self._web.download(url, {**headers, "Accept-Encoding": "identity"}, request) as content:
                 async for chunk in content.chunks:

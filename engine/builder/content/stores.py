@@ -19,7 +19,7 @@ from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import Descriptor, descriptor_of
 from engine.aggregates.values.image.layers import chain_id
 from engine.aggregates.values.image.reference import Reference
-from engine.builder.session.sessions import Session, answered
+from engine.builder.session.sessions import Session, decode_response
 from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore, LayerStore
 from engine.errors import DriverError, ErrorKind
@@ -37,7 +37,7 @@ Chunks = Callable[[int], AsyncIterator[bytes]]
 
 
 class Store(Protocol):
-    """All methods raise DriverError."""
+    """A place outside the engine with manifests and blobs. All methods raise DriverError."""
 
     async def manifest(self, digest: str = "") -> bytes:
         """Return a manifest or an index; without a digest, the one that the store's name refers to."""
@@ -57,7 +57,7 @@ class Store(Protocol):
 
 
 class RegistryStore:
-    """A repository, with one of its tags."""
+    """A `Store` in a registry's repository, named by one of its tags."""
 
     def __init__(self, registry: Registry, name: Reference, credentials: Credentials | None) -> None:
         self._registry = registry
@@ -82,22 +82,26 @@ class RegistryStore:
 
 
 class ClientStore:
-    """A folder of the client, which itself reads and writes the names in `index.json`. name: by which the client knows
-    the folder. top: the digest that the client found there."""
+    """A `Store` in a folder of the client, which itself reads and writes the names in `index.json`.
 
-    def __init__(self, session: Session, name: str, top: str = "") -> None:
+    Args:
+        name: The id by which the client knows the folder.
+        root_digest: The digest that the client found in the index.
+    """
+
+    def __init__(self, session: Session, name: str, root_digest: str = "") -> None:
         self._session = session
         self._metadata = (("buildkit-attachable-store-id", name),)
-        self._top = top
+        self._root_digest = root_digest
 
     async def manifest(self, digest: str = "") -> bytes:
-        return await read_document(self, Digest(digest or self._top))
+        return await read_document(self, Digest(digest or self._root_digest))
 
     async def read(self, digest: Digest) -> AsyncIterator[bytes]:
         with self._session.calling(f"{CONTENT}/Read", self._metadata) as stream:
             await stream.send(grpc.framed(encode(pb.ContentRequest(digest=digest))), end=True)
             async for message in grpc.Messages(stream):
-                yield answered(message, pb.ContentChunk).data
+                yield decode_response(message, pb.ContentChunk).data
             await grpc.finish(stream)
 
     async def has(self, blob: Descriptor) -> bool:
@@ -108,15 +112,16 @@ class ClientStore:
     async def write(self, blob: Descriptor, chunks: Chunks) -> None:
         """The client acknowledges each message. It ends the call early if it has the blob by now."""
         ref = f"{self._session.id}-{blob.digest}"
-        request, offset = partial(pb.ContentWrite, ref=ref, total=blob.size, expected=blob.digest), 0
+        request = partial(pb.ContentWrite, ref=ref, total=blob.size, expected=blob.digest)
+        offset = 0
         with self._session.calling(f"{CONTENT}/Write", self._metadata, tolerated=grpc.EXISTS) as stream:
-            answers = grpc.Messages(stream)
+            acknowledgements = grpc.Messages(stream)
             async with closed_after(chunks(0)) as source:
                 async for chunk in source:
                     for start in range(0, len(chunk), _CHUNK_BYTES):
                         data = chunk[start : start + _CHUNK_BYTES]
                         await stream.send(grpc.framed(encode(request(action=_WRITE, offset=offset, data=data))))
-                        if not await answers.batch():
+                        if not await acknowledgements.batch():
                             await grpc.finish(stream)
                         offset += len(data)
             await stream.send(grpc.framed(encode(request(action=_COMMIT, offset=offset))), end=True)
@@ -143,7 +148,7 @@ class Content:
         return blob
 
     async def fetch(self, store: Store, blob: Descriptor, hold: Hold) -> None:
-        """Raises DriverError(INVALID) if the store sends other bytes."""
+        """Copy a blob from a store, unless it is here. Raises DriverError(INVALID) if the store sends other bytes."""
         await hold.add((blob.digest,))
         if not await self.blobs.has(blob.digest):
             async with self._transfers, closed_after(store.read(blob.digest)) as chunks:
@@ -171,7 +176,7 @@ async def read_document(store: Store, digest: Digest) -> bytes:
 
 
 async def read_small(source: AsyncIterator[bytes], name: str) -> bytes:
-    """Raises DriverError(INVALID) for more than 8 MiB."""
+    """Read a whole stream. Raises DriverError(INVALID) for more than 8 MiB."""
     body = bytearray()
     async with closed_after(source) as chunks:
         async for chunk in chunks:
@@ -186,5 +191,5 @@ async def chunks_of(body: bytes, offset: int = 0) -> AsyncIterator[bytes]:
 
 
 def closed_after(chunks: AsyncIterator[bytes]) -> aclosing[AsyncGenerator[bytes, None]]:
-    """The streams of all ports are generators, which release their files and connections when they are closed."""
+    """Close a driver's stream after the block, which releases its files and connections."""
     return aclosing(cast("AsyncGenerator[bytes, None]", chunks))

@@ -1,8 +1,8 @@
-"""The form in which the cache of a build travels: a list of steps in a field of a configuration blob.
+"""The format of an exported build cache: a list of steps in a field of a configuration blob.
 
 The steps name their layers by DiffID, and `rootfs.diff_ids` leads from there to the blobs of the manifest. An image
-with an inline cache and a separate cache therefore have the same form. BuildKit's own form is neither read nor written,
-because its keys are made of other things.
+with an inline cache and a separate cache therefore have the same format. BuildKit's own format is neither read nor
+written, because its keys are computed differently.
 """
 
 from __future__ import annotations
@@ -28,9 +28,14 @@ _VALUES_MAX = 1_000_000
 
 
 class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """run: see aggregates.build.Step. made_at: ns. layers: for each output, what the step wrote on top of its input;
-    nothing if the cache does not have its files. readings: digests of the files that it read of other steps, so that
-    its key is known without these files."""
+    """A step in an exported cache.
+
+    Attributes:
+        run: See `Step.run`.
+        made_at: Unix time in ns.
+        layers: For each output, what the step wrote on top of its input; empty if the cache lacks its files.
+        readings: Digests of the files that it read from other steps, so that its key is known without these files.
+    """
 
     key: str
     run: Annotated[str, msgspec.Meta(max_length=64)] = ""
@@ -44,10 +49,14 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RootFilesystem(msgspec.Struct, frozen=True):
+    """The DiffIDs of the manifest's layers, in the same order."""
+
     diff_ids: tuple[_DiffID, ...] = ()
 
 
 class CacheConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields of a configuration blob that describe a cache."""
+
     steps: tuple[CachedStep, ...] = msgspec.field(name=FIELD, default=())
     rootfs: RootFilesystem = RootFilesystem()
 
@@ -61,15 +70,17 @@ def parse_cache(body: bytes) -> CacheConfig:
 
 
 def bases(vertex: Vertex) -> tuple[int, ...]:
-    """Return for each output the input on top of which the step writes, or NONE; nothing for a step that only combines
-    its inputs."""
-    found: dict[int, int] = {}
+    """Return for each output the index of the input on top of which the step writes, or NONE.
+
+    The result is empty for a step that only combines its inputs.
+    """
+    input_by_output: dict[int, int] = {}
     match vertex.operation:
         case Exec(mounts=mounts):
-            found = {mount.output: mount.input for mount in mounts}
+            input_by_output = {mount.output: mount.input for mount in mounts}
         case File(actions=actions):
             origins = list(range(len(vertex.inputs)))
             for action in actions:
                 origins.append(origins[action.input] if action.input != NONE else NONE)
-                found[action.output] = origins[-1]
-    return tuple(found.get(number, NONE) for number in range(max(found, default=NONE) + 1))
+                input_by_output[action.output] = origins[-1]
+    return tuple(input_by_output.get(number, NONE) for number in range(max(input_by_output, default=NONE) + 1))

@@ -44,7 +44,7 @@ class _Platforms(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def result_of(outcome: Outcome, refer: Callable[[Graph], pb.Ref]) -> pb.Result:
-    """Return the outcome of the Dockerfile frontend. refer: gives a graph its reference."""
+    """Convert the outcome of the Dockerfile frontend, with the references that `refer` gives its graphs."""
     metadata = dict(outcome.metadata)
     for image in outcome.images:
         suffix = f"/{image.id}" if outcome.multi_platform else ""
@@ -52,8 +52,8 @@ def result_of(outcome: Outcome, refer: Callable[[Graph], pb.Ref]) -> pb.Result:
         fields = {CONFIG: image.config, BASE_CONFIG: image.base_config, EPOCH: epoch}
         metadata |= {name + suffix: value for name, value in fields.items() if value}
     if outcome.images:
-        named = [{"ID": image.id, "Platform": platform_json(image.platform)} for image in outcome.images]
-        metadata[PLATFORMS] = msgspec.json.encode({"Platforms": named})
+        platforms = [{"ID": image.id, "Platform": platform_json(image.platform)} for image in outcome.images]
+        metadata[PLATFORMS] = msgspec.json.encode({"Platforms": platforms})
     refs = {image.id: refer(image.graph) for image in outcome.images}
     if outcome.multi_platform:
         return pb.Result(refs=pb.RefMap(refs=refs), metadata=metadata)
@@ -61,7 +61,7 @@ def result_of(outcome: Outcome, refer: Callable[[Graph], pb.Ref]) -> pb.Result:
 
 
 def images_of(result: pb.Result, graph_of: Callable[[str], Graph], host: Platform) -> tuple[BuiltImage, ...]:
-    """Return at least one image. graph_of: finds the graph of a reference. Raises Rejected(INVALID)."""
+    """Return at least one image, with the graphs that `graph_of` finds. Raises Rejected(INVALID)."""
     refs, platforms = refs_of(result), _platforms(result, host)
     is_by_platform = result.HasField("refs")
     if not is_by_platform and len(platforms) > 1:
@@ -75,12 +75,12 @@ def images_of(result: pb.Result, graph_of: Callable[[str], Graph], host: Platfor
             result.metadata.get(f"{key}/{name}") or result.metadata.get(key, b"")
             for key in (CONFIG, BASE_CONFIG, EPOCH)
         )
-        plain = {**platform_json(platform), "config": {"WorkingDir": "/", "Env": [f"PATH={PATH}"]}}
+        default_config = {**platform_json(platform), "config": {"WorkingDir": "/", "Env": [f"PATH={PATH}"]}}
         image = BuiltImage(
             id=name,
             platform=platform,
             graph=graph_of(ref),
-            config=config or msgspec.json.encode(plain),
+            config=config or msgspec.json.encode(default_config),
             base_config=base,
             epoch_s=epoch_of(epoch.decode(errors="replace")),
         )
@@ -89,12 +89,14 @@ def images_of(result: pb.Result, graph_of: Callable[[str], Graph], host: Platfor
 
 
 def platform_warning(requested: str, built: Sequence[Platform], host: Platform, *, is_by_platform: bool) -> str:
-    """Say how the platforms of a result differ from those that the client has asked for; "" if they do not.
+    """Say how the platforms of a result differ from the requested ones; "" if they do not.
 
     Source: moby/buildkit exporter/verifier.
 
     Args:
         requested: The option `platform`; "" for the host's.
+        built: The platforms of the result.
+        host: The engine's platform.
         is_by_platform: The result has a reference for each platform.
     """
     try:
@@ -132,11 +134,13 @@ def _platforms(result: pb.Result, host: Platform) -> dict[str, Platform]:
     try:
         if PLATFORMS in result.metadata:
             named = msgspec.json.decode(result.metadata[PLATFORMS], type=_Platforms).platforms
-            return {one.id: Platform(**msgspec.structs.asdict(one.platform)) for one in named}
-        own = msgspec.json.decode(result.metadata.get(CONFIG) or b"{}", type=_Platform)
+            return {entry.id: Platform(**msgspec.structs.asdict(entry.platform)) for entry in named}
+        configured = msgspec.json.decode(result.metadata.get(CONFIG) or b"{}", type=_Platform)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise invalid(f"failed to parse the platforms of the result: {error}") from error
     if result.HasField("refs"):
         raise invalid("unable to export multiple refs, missing platforms mapping")
-    platform = normalized(Platform(**msgspec.structs.asdict(own)) if own.os and own.architecture else host)
+    platform = normalized(
+        Platform(**msgspec.structs.asdict(configured)) if configured.os and configured.architecture else host
+    )
     return {spelled(platform): platform}

@@ -27,19 +27,26 @@ Json = dict[str, object]
 
 
 class Attestation(msgspec.Struct, frozen=True, kw_only=True):
-    """A claim about a result. predicate: JSON. file: its name beside exported files. is_default: nobody asked for it
-    (`inline-only`), so it is left out where it would change the form of the output."""
+    """A claim about a result.
+
+    Attributes:
+        predicate: JSON.
+        file: Its name among exported files.
+        is_default: Nobody asked for it (`inline-only`), so it is left out where it would change the output's format.
+    """
 
     predicate_type: str
     predicate: bytes
     file: str
     is_default: bool = False
 
-    def about(self, subjects: Mapping[str, str]) -> bytes:
-        """Return the in-toto statement. subjects: digests by name."""
-        listed = (msgspec.json.encode({"name": name, "digest": digest_set(one)}) for name, one in subjects.items())
+    def statement(self, subjects: Mapping[str, str]) -> bytes:
+        """Return the in-toto statement about subjects, which are digests by name."""
+        entries = (
+            msgspec.json.encode({"name": name, "digest": digest_set(digest)}) for name, digest in subjects.items()
+        )
         before, after = self.around_subjects()
-        return before + b",".join(listed) + after
+        return before + b",".join(entries) + after
 
     def around_subjects(self) -> tuple[bytes, bytes]:
         """Return the text of the statement before and after its subjects, which may be millions of files."""
@@ -49,7 +56,12 @@ class Attestation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Image(msgspec.Struct, frozen=True, kw_only=True):
-    """The blobs of one platform's image. layers: lowest first. rewritten: the limit of file times in some."""
+    """The blobs of one platform's image.
+
+    Attributes:
+        layers: Lowest first.
+        rewritten: The latest file time, in Unix seconds, of the layers whose times were clamped.
+    """
 
     platform: Platform
     config: Descriptor
@@ -71,33 +83,36 @@ class Layout:
         self.documents: dict[Descriptor, bytes] = {}
         self.manifests = [self._manifest(image) for image in images]
         self.attestations = [
-            self._attested(image, manifest) if is_index and self._is_oci and image.attestations else ()
+            self._attestation_blobs(image, manifest) if is_index and self._is_oci and image.attestations else ()
             for image, manifest in zip(images, self.manifests, strict=True)
         ]
         """For each image: the manifest of its attestations, followed by the blobs in it; or nothing."""
         self.index = self._index() if is_index else None
-        self.top = self.index or self.manifests[0]
+        self.root = self.index or self.manifests[0]
         place = "index-descriptor" if is_index else "manifest-descriptor"
         self.annotations = output.annotated(place, spelled(images[0].platform))
-        """Of the descriptor of `top`."""
+        """The annotations for the descriptor of `root`."""
 
     def _manifest(self, image: Image) -> Descriptor:
         config = replace(image.config, media_type=types.OCI_CONFIG if self._is_oci else types.DOCKER_CONFIG)
-        notes = {layer: {"buildkit/rewritten-timestamp": str(time_s)} for layer, time_s in image.rewritten.items()}
+        annotations = {
+            layer: {"buildkit/rewritten-timestamp": str(time_s)} for layer, time_s in image.rewritten.items()
+        }
         fields: Json = {
             "config": descriptor(config),
             "layers": [
-                layer_entry(layer, is_oci=self._is_oci) | present(annotations=notes.get(layer))
+                layer_entry(layer, is_oci=self._is_oci) | present(annotations=annotations.get(layer))
                 for layer in image.layers
             ],
             **present(annotations=self._output.annotated("manifest", spelled(image.platform))),
         }
         return self._document(types.OCI_MANIFEST if self._is_oci else types.DOCKER_MANIFEST, fields)
 
-    def _attested(self, image: Image, manifest: Descriptor) -> tuple[Descriptor, ...]:
+    def _attestation_blobs(self, image: Image, manifest: Descriptor) -> tuple[Descriptor, ...]:
         subjects = {package_url(name, image.platform): manifest.digest for name in self._output.names}
         statements = {
-            self._add(IN_TOTO, one.about(subjects or {"_": manifest.digest})): one for one in image.attestations
+            self._add(IN_TOTO, attestation.statement(subjects or {"_": manifest.digest})): attestation
+            for attestation in image.attestations
         }
         fields: Json = {}
         if self._output.as_artifact:
@@ -111,18 +126,19 @@ class Layout:
             config = self._add(types.OCI_CONFIG, msgspec.json.encode({**_UNKNOWN, "config": {}, "rootfs": rootfs}))
         fields["config"] = descriptor(config)
         fields["layers"] = [
-            entry(blob, annotations={PREDICATE_TYPE: one.predicate_type}) for blob, one in statements.items()
+            entry(blob, annotations={PREDICATE_TYPE: attestation.predicate_type})
+            for blob, attestation in statements.items()
         ]
         return (self._document(types.OCI_MANIFEST, fields), config, *statements)
 
     def _index(self) -> Descriptor:
         entries, attested = [], []
         for image, manifest, blobs in zip(self.images, self.manifests, self.attestations, strict=True):
-            notes = self._output.annotated("manifest-descriptor", spelled(image.platform))
-            entries.append(entry(manifest, annotations=notes, platform=platform_json(image.platform)))
+            annotations = self._output.annotated("manifest-descriptor", spelled(image.platform))
+            entries.append(entry(manifest, annotations=annotations, platform=platform_json(image.platform)))
             if blobs:
-                notes = {ATTESTATION_OF: manifest.digest, ATTESTATION: "attestation-manifest"}
-                attested.append(entry(blobs[0], annotations=notes, platform=_UNKNOWN))
+                annotations = {ATTESTATION_OF: manifest.digest, ATTESTATION: "attestation-manifest"}
+                attested.append(entry(blobs[0], annotations=annotations, platform=_UNKNOWN))
         fields = present(manifests=entries + attested, annotations=self._output.annotated("index"))
         return self._document(types.OCI_INDEX if self._is_oci else types.DOCKER_MANIFEST_LIST, fields)
 
@@ -130,19 +146,21 @@ class Layout:
         return self._add(media_type, rendered(media_type, fields))
 
     def _add(self, media_type: str, body: bytes) -> Descriptor:
-        described = descriptor_of(body, media_type)
-        self.documents[described] = body
-        return described
+        blob = descriptor_of(body, media_type)
+        self.documents[blob] = body
+        return blob
 
 
 def _check(images: Sequence[Image], output: Output, *, is_index: bool) -> None:
     platforms = {"", *(spelled(image.platform) for image in images)}
-    for one in output.annotations:
-        if one.platform not in platforms:
-            raise invalid(f"invalid annotation: no platform {one.platform} found in source")
-        if one.place.startswith("index") and not is_index:
+    for annotation in output.annotations:
+        if annotation.platform not in platforms:
+            raise invalid(f"invalid annotation: no platform {annotation.platform} found in source")
+        if annotation.place.startswith("index") and not is_index:
             raise invalid("index annotations not supported for single platform export")
-    if output.oci_types is False and any(not one.is_default for image in images for one in image.attestations):
+    if output.oci_types is False and any(
+        not attestation.is_default for image in images for attestation in image.attestations
+    ):
         raise invalid('cannot export attestations with "oci-mediatypes=false"')
     if output.kind == "docker" and is_index:
         raise invalid("docker exporter does not currently support exporting manifest lists")
@@ -169,8 +187,8 @@ def layer_entry(blob: Descriptor, *, is_oci: bool) -> Json:
 
 
 def platform_json(platform: Platform) -> Json:
-    more = {"os.version": platform.os_version, "os.features": platform.os_features, "variant": platform.variant}
-    return {"architecture": platform.architecture, "os": platform.os, **present(**more)}
+    optional = {"os.version": platform.os_version, "os.features": platform.os_features, "variant": platform.variant}
+    return {"architecture": platform.architecture, "os": platform.os, **present(**optional)}
 
 
 def digest_set(digest: str) -> dict[str, str]:

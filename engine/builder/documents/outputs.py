@@ -26,14 +26,19 @@ _TRUE, _FALSE = ("", "1", "t", "true"), ("0", "f", "false")
 
 
 class Exporter(msgspec.Struct, frozen=True, kw_only=True):
-    """An output, or the place of a cache, as a client names it."""
+    """An output, or the backend of a cache, as a client names it."""
 
     type: str = ""
     attributes: Mapping[str, str] = {}
 
 
 class Annotation(msgspec.Struct, frozen=True, kw_only=True):
-    """place: `manifest`, `index`, or one of them with `-descriptor`. platform: "" for all."""
+    """An annotation for an output.
+
+    Attributes:
+        place: `manifest`, `index`, or one of them with `-descriptor`.
+        platform: "" for all.
+    """
 
     place: str
     platform: str
@@ -42,10 +47,19 @@ class Annotation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Output(msgspec.Struct, frozen=True, kw_only=True):
-    """One `--output`. number: by which the client knows it. as_tar: False for an OCI layout in a folder. oci_types,
-    split: None if the client leaves the choice. as_artifact: attestations name their image as `subject`.
-    with_provenance: the default provenance is reason enough for an index. epoch_s: SOURCE_DATE_EPOCH. rewrite_times: it
-    also limits the times of files. split: a folder for each platform. prefix: of the files of attestations."""
+    """One `--output`.
+
+    Attributes:
+        number: The id by which the client knows it.
+        as_tar: False for an OCI layout in a folder.
+        oci_types: None if the client leaves the choice.
+        as_artifact: Attestations name their image as `subject`.
+        with_provenance: The default provenance is reason enough for an index.
+        epoch_s: SOURCE_DATE_EPOCH.
+        rewrite_times: The epoch also limits the times of files.
+        split: Write a folder for each platform; None if the client leaves the choice.
+        prefix: For the file names of attestations.
+    """
 
     kind: str
     number: int = 0
@@ -64,72 +78,84 @@ class Output(msgspec.Struct, frozen=True, kw_only=True):
     prefix: str = ""
     annotations: tuple[Annotation, ...] = ()
 
-    def epoch(self, of_frontend: int | None) -> int | None:
+    def epoch(self, frontend_epoch_s: int | None) -> int | None:
         """Return SOURCE_DATE_EPOCH. The output's own attribute wins, also if it is empty."""
-        return self.epoch_s if self.has_epoch else of_frontend
+        return self.epoch_s if self.has_epoch else frontend_epoch_s
 
     def annotated(self, place: str, platform: str = "") -> dict[str, str]:
         """Return the annotations of one place; those for the platform win over those for all."""
-        found = [one for one in self.annotations if one.place == place and one.platform in ("", platform)]
-        return {one.name: one.value for one in sorted(found, key=lambda one: (one.name, one.platform))}
+        matching = [
+            annotation
+            for annotation in self.annotations
+            if annotation.place == place and annotation.platform in ("", platform)
+        ]
+        return {
+            annotation.name: annotation.value
+            for annotation in sorted(matching, key=lambda annotation: (annotation.name, annotation.platform))
+        }
 
 
 class CacheOutput(msgspec.Struct, frozen=True, kw_only=True):
-    """One `--cache-to`. is_whole: `mode=max`, with the files of all stages. is_optional: `ignore-error`."""
+    """One `--cache-to`.
 
-    place: Exporter
-    is_whole: bool
+    Attributes:
+        is_max_mode: `mode=max`, with the files of all stages.
+        is_optional: `ignore-error`.
+    """
+
+    backend: Exporter
+    is_max_mode: bool
     is_optional: bool
     codec: Codec
 
 
 def output_of(exporter: Exporter, number: int) -> Output:
-    """Raises Rejected(INVALID)."""
-    given = exporter.attributes
+    """Parse the attributes of an `--output`. Raises Rejected(INVALID)."""
+    attributes = exporter.attributes
     if exporter.type not in (*STORED, *ARCHIVED, *FILES):
         raise invalid(f'exporter "{exporter.type}" could not be found')
-    names = [parse(text) for text in given.get("name", "").split(",") if text]
-    push, by_digest = bool(flag(given, "push")), bool(flag(given, "push-by-digest"))
+    names = [parse(text) for text in attributes.get("name", "").split(",") if text]
+    push = bool(flag(attributes, "push"))
+    by_digest = bool(flag(attributes, "push-by-digest"))
     if any(name.digest for name in names):
         raise invalid("refusing to create a tag with a digest reference")
     if by_digest and (tagged := [name for name in names if name.tag]):
         raise invalid(f"can't push tagged ref {tagged[0]} by digest")
-    inline = flag(given, "attestation-inline")
+    inline = flag(attributes, "attestation-inline")
     return Output(
         kind=exporter.type,
         number=number,
         names=tuple(dict.fromkeys(name if by_digest else name.with_default_tag() for name in names)),
         push=push,
         by_digest=by_digest,
-        as_tar=flag(given, "tar") is not False,
-        oci_types=flag(given, "oci-mediatypes"),
-        as_artifact=bool(flag(given, "oci-artifact")),
+        as_tar=flag(attributes, "tar") is not False,
+        oci_types=flag(attributes, "oci-mediatypes"),
+        as_artifact=bool(flag(attributes, "oci-artifact")),
         with_provenance=push if inline is None else inline,
-        codec=_codec(given),
-        epoch_s=epoch_of(given.get("source-date-epoch", "")),
-        has_epoch="source-date-epoch" in given,
-        rewrite_times=bool(flag(given, "rewrite-timestamp")),
-        split=flag(given, "platform-split"),
-        prefix=given.get("attestation-prefix", ""),
-        annotations=annotations_of(given),
+        codec=_codec(attributes),
+        epoch_s=epoch_of(attributes.get("source-date-epoch", "")),
+        has_epoch="source-date-epoch" in attributes,
+        rewrite_times=bool(flag(attributes, "rewrite-timestamp")),
+        split=flag(attributes, "platform-split"),
+        prefix=attributes.get("attestation-prefix", ""),
+        annotations=annotations_of(attributes),
     )
 
 
 def cache_output_of(exporter: Exporter) -> CacheOutput:
-    """Raises Rejected(INVALID)."""
-    given = exporter.attributes
+    """Parse the attributes of a `--cache-to`. Raises Rejected(INVALID)."""
+    attributes = exporter.attributes
     return CacheOutput(
-        place=exporter,
-        is_whole=one_of(given.get("mode") or "min", ("min", "max"), "cache export mode") == "max",
-        is_optional=bool(flag(given, "ignore-error")),
-        codec=_codec(given),
+        backend=exporter,
+        is_max_mode=one_of(attributes.get("mode") or "min", ("min", "max"), "cache export mode") == "max",
+        is_optional=bool(flag(attributes, "ignore-error")),
+        codec=_codec(attributes),
     )
 
 
 def attestations_of(options: Mapping[str, str]) -> dict[str, dict[str, str]]:
-    """Return the parameters of `sbom` and `provenance`, if a frontend's options ask for them. Raises
-    Rejected(INVALID)."""
-    found = {}
+    """Return the parameters of `sbom` and `provenance` in a frontend's options. Raises Rejected(INVALID)."""
+    parameters = {}
     for name, text in options.items():
         kind = name.removeprefix("attest:").removeprefix("build-arg:BUILDKIT_ATTEST_")
         if kind != name:
@@ -138,12 +164,12 @@ def attestations_of(options: Mapping[str, str]) -> dict[str, dict[str, str]]:
             except csv.Error as error:
                 raise invalid(f"failed to parse {kind}: {error}") from error
             kind = one_of(kind.lower(), ("sbom", "provenance"), "attestation type")
-            found[kind] = {key: value for key, _, value in fields}
-    return found
+            parameters[kind] = {key: value for key, _, value in fields}
+    return parameters
 
 
-def annotations_of(given: Mapping[str, str]) -> tuple[Annotation, ...]:
-    """Raises Rejected(INVALID)."""
+def annotations_of(attributes: Mapping[str, str]) -> tuple[Annotation, ...]:
+    """Parse the attributes that are annotations. Raises Rejected(INVALID)."""
     return tuple(
         Annotation(
             place=one_of(match[1] or "manifest", _PLACES, "annotation type"),
@@ -151,7 +177,7 @@ def annotations_of(given: Mapping[str, str]) -> tuple[Annotation, ...]:
             name=match[3],
             value=value,
         )
-        for key, value in given.items()
+        for key, value in attributes.items()
         if (match := _ANNOTATION.fullmatch(key))
     )
 
@@ -161,30 +187,30 @@ def epoch_of(text: str) -> int | None:
     return _number(text, "source-date-epoch", EPOCH_S_MAX)
 
 
-def flag(given: Mapping[str, str], name: str) -> bool | None:
+def flag(attributes: Mapping[str, str], name: str) -> bool | None:
     """Return None for a missing attribute, and True for one without a value. Raises Rejected(INVALID)."""
-    if name not in given:
+    if name not in attributes:
         return None
-    if given[name].lower() not in (*_TRUE, *_FALSE):
+    if attributes[name].lower() not in (*_TRUE, *_FALSE):
         raise invalid(f"non-bool value specified for {name}")
-    return given[name].lower() in _TRUE
+    return attributes[name].lower() in _TRUE
 
 
-def one_of(text: str, known: Collection[str], what: str) -> str:
-    """Raises Rejected(INVALID) for an unknown word."""
-    if text not in known:
-        raise invalid(f'unsupported {what} "{text}": use {" or ".join(known)}')
+def one_of(text: str, choices: Collection[str], what: str) -> str:
+    """Return the text if it is known, else raise Rejected(INVALID)."""
+    if text not in choices:
+        raise invalid(f'unsupported {what} "{text}": use {" or ".join(choices)}')
     return text
 
 
-def invalid(words: str) -> Rejected:
-    return Rejected(Reason.INVALID, words)
+def invalid(message: str) -> Rejected:
+    return Rejected(Reason.INVALID, message)
 
 
-def _codec(given: Mapping[str, str]) -> Codec:
-    name = one_of(given.get("compression", "gzip"), _LEVELS_MAX, "compression type")
-    level = _number(given.get("compression-level", ""), "compression-level", _LEVELS_MAX[name])
-    return Codec(name=name, level=level, is_forced=bool(flag(given, "force-compression")))
+def _codec(attributes: Mapping[str, str]) -> Codec:
+    name = one_of(attributes.get("compression", "gzip"), _LEVELS_MAX, "compression type")
+    level = _number(attributes.get("compression-level", ""), "compression-level", _LEVELS_MAX[name])
+    return Codec(name=name, level=level, is_forced=bool(flag(attributes, "force-compression")))
 
 
 def _number(text: str, name: str, highest: int) -> int | None:

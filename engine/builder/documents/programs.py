@@ -26,7 +26,7 @@ _CORE, _EXTRAS, _DESTINATION = "/run/src/core/sbom", "/run/src/extras", "/run/ou
 
 
 class Program(msgspec.Struct, frozen=True, kw_only=True):
-    """graph: of its root file system."""
+    """An image to run: the graph of its root file system, and its configuration."""
 
     graph: Graph
     config: ContainerConfig
@@ -34,22 +34,33 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
 
 def find_program(request: Request, name: str) -> Asking[Program]:
     """Return an image for the engine's platform. Raises Rejected."""
-    contexts, mode = Contexts(request), request.options.get("image-resolve-mode", "default")
+    contexts = Contexts(request)
+    mode = request.options.get("image-resolve-mode", "default")
     try:
         context = contexts.find(name, request.platform)
         context = context or NamedContext(name=name, label=name, value=f"docker-image://{name}")
         loaded = yield from contexts.load(context, request.platform, "pull" if mode == "pull" else "default", ("/",))
         graph = assemble(loaded.output)
-    except DockerfileSyntaxError as fault:
-        raise invalid(f"failed to resolve source metadata for {name}: {fault.message}") from fault
+    except DockerfileSyntaxError as error:
+        raise invalid(f"failed to resolve source metadata for {name}: {error.message}") from error
     return Program(graph=graph, config=parse_image_config(loaded.config).config if loaded.config else ContainerConfig())
 
 
 def scan(
     request: Request, parameters: Mapping[str, str], platform: str, result: Graph, extras: Mapping[str, Graph]
 ) -> Asking[Graph]:
-    """Return the graph of a folder with an in-toto statement for each tree. parameters: of `--attest type=sbom`.
-    extras: stages and contexts to scan besides the result, by name. Raises Rejected."""
+    """Return the graph of a folder with an in-toto statement for each scanned tree.
+
+    Args:
+        request: Has the named contexts that may replace the scanner.
+        parameters: Those of `--attest type=sbom`.
+        platform: For the step's name.
+        result: The build's result.
+        extras: Stages and contexts to scan besides the result, by name.
+
+    Raises:
+        Rejected: The scanner cannot be found or has no command.
+    """
     name = parameters.get("generator") or SCANNER
     scanner = yield from find_program(request, name)
     args = (*(scanner.config.entrypoint or ()), *(scanner.config.cmd or ()))

@@ -41,13 +41,18 @@ _GO_NAMES = {
     "variant": "Variant", "source": "sourceIndex",
 }  # fmt: skip
 """Fields whose names in BuildKit's JSON are not ours in camel case."""
-_LEFT_OUT = ("proxy_env", "local.session", "local.unique", "oci.session")
+_OMITTED = ("proxy_env", "local.session", "local.unique", "oci.session")
 
 
 class Parameters(msgspec.Struct, frozen=True, kw_only=True):
-    """Of `--attest type=provenance`. is_whole: `mode=max`. is_complete: fail if a source has no digest."""
+    """The parameters of `--attest type=provenance`.
 
-    is_whole: bool = False
+    Attributes:
+        is_max_mode: `mode=max`.
+        is_complete: Fail if a source has no digest.
+    """
+
+    is_max_mode: bool = False
     version: str = "v1"
     builder: str = ""
     is_reproducible: bool = False
@@ -57,8 +62,12 @@ class Parameters(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Invocation(msgspec.Struct, frozen=True, kw_only=True):
-    """The build of one graph. sources: each with the digest of what it was then, "" for files of the client. host: the
-    engine's platform. Times in ns."""
+    """The build of one graph. Times are Unix times in ns.
+
+    Attributes:
+        sources: Each with the digest that it resolved to; "" for files of the client.
+        host: The engine's platform.
+    """
 
     build_id: str
     frontend: str
@@ -70,49 +79,57 @@ class Invocation(msgspec.Struct, frozen=True, kw_only=True):
     finished_at: int
 
 
-def parameters_of(given: Mapping[str, str]) -> Parameters:
-    """Raises Rejected(INVALID)."""
-    if flag(given, "capture-usage"):
+def parameters_of(attributes: Mapping[str, str]) -> Parameters:
+    """Parse the attributes of `--attest type=provenance`. Raises Rejected(INVALID)."""
+    if flag(attributes, "capture-usage"):
         raise invalid("provenance with capture-usage is not supported")
     return Parameters(
-        is_whole=one_of(given.get("mode", "max"), ("min", "max", "full"), "provenance mode") != "min",
-        version=one_of(given.get("version", "v1"), ("v0.2", "v1"), "provenance SLSA version"),
-        builder=given.get("builder-id", ""),
-        is_reproducible=bool(flag(given, "reproducible")),
-        is_complete=bool(flag(given, "complete-materials")),
-        is_default=bool(flag(given, "inline-only")),
-        file=given.get("filename", "provenance.json"),
+        is_max_mode=one_of(attributes.get("mode", "max"), ("min", "max", "full"), "provenance mode") != "min",
+        version=one_of(attributes.get("version", "v1"), ("v0.2", "v1"), "provenance SLSA version"),
+        builder=attributes.get("builder-id", ""),
+        is_reproducible=bool(flag(attributes, "reproducible")),
+        is_complete=bool(flag(attributes, "complete-materials")),
+        is_default=bool(flag(attributes, "inline-only")),
+        file=attributes.get("filename", "provenance.json"),
     )
 
 
-def provenance(invocation: Invocation, asked: Parameters) -> Attestation:
-    """Raises Rejected(INVALID) if complete materials were demanded in vain."""
-    facts = _Facts(invocation, asked)
-    if asked.is_complete and facts.folders:
+def provenance(invocation: Invocation, parameters: Parameters) -> Attestation:
+    """Return the attestation. Raises Rejected(INVALID) if complete materials are demanded but missing."""
+    facts = _Facts(invocation, parameters)
+    if parameters.is_complete and facts.folders:
         raise invalid(f"provenance materials are incomplete: local sources {', '.join(facts.folders)}")
     return Attestation(
-        predicate_type=f"https://slsa.dev/provenance/{asked.version}",
-        predicate=msgspec.json.encode(facts.as_v1() if asked.version == "v1" else facts.as_v02()),
-        file=asked.file,
-        is_default=asked.is_default,
+        predicate_type=f"https://slsa.dev/provenance/{parameters.version}",
+        predicate=msgspec.json.encode(facts.as_v1() if parameters.version == "v1" else facts.as_v02()),
+        file=parameters.file,
+        is_default=parameters.is_default,
     )
 
 
 class _Facts:
     """What both versions say, in different places."""
 
-    def __init__(self, run: Invocation, asked: Parameters) -> None:
-        self._run, self._asked = run, asked
-        uris = [(_uri(vertex, digest), digest) for vertex, digest in run.sources]
+    def __init__(self, invocation: Invocation, parameters: Parameters) -> None:
+        self._invocation = invocation
+        self._parameters = parameters
+        uris = [(_uri(vertex, digest), digest) for vertex, digest in invocation.sources]
         self.folders = sorted({uri.removeprefix("local://") for uri, _ in uris if uri.startswith("local://")})
-        self._digests = dict(sorted((one for one in uris if one[1]), key=lambda one: (one[0][:4] != "pkg:", one)))
-        self._execs = [one.operation for one in run.graph.vertices.values() if isinstance(one.operation, Exec)]
-        self._options = {name: without_credentials(value) for name, value in run.options.items()}
-        self._hidden = {name for name in run.options if not asked.is_whole and name.startswith((ARGUMENT, "label:"))}
-        self._language = present(dockerfileVersion=run.frontend == DOCKERFILE and DOCKERFILE_VERSION)
-        self._has_request = bool(run.frontend) and not self._hidden
-        self._is_hermetic = not self.folders and all(one.network == Network.NONE for one in self._execs)
-        self._steps: dict[str, str] = {digest: f"step{number}" for number, digest in enumerate(run.graph.vertices)}
+        pinned = [(uri, digest) for uri, digest in uris if digest]
+        self._digests = dict(sorted(pinned, key=lambda pair: (not pair[0].startswith("pkg:"), pair)))
+        self._execs = [
+            vertex.operation for vertex in invocation.graph.vertices.values() if isinstance(vertex.operation, Exec)
+        ]
+        self._options = {name: without_credentials(value) for name, value in invocation.options.items()}
+        self._hidden = {
+            name for name in invocation.options if not parameters.is_max_mode and name.startswith((ARGUMENT, "label:"))
+        }
+        self._language = present(dockerfileVersion=invocation.frontend == DOCKERFILE and DOCKERFILE_VERSION)
+        self._has_request = bool(invocation.frontend) and not self._hidden
+        self._is_hermetic = not self.folders and all(operation.network == Network.NONE for operation in self._execs)
+        self._steps: dict[str, str] = {
+            digest: f"step{number}" for number, digest in enumerate(invocation.graph.vertices)
+        }
 
     def as_v1(self) -> Json:
         definition = present(
@@ -120,37 +137,37 @@ class _Facts:
             resolvedDependencies=self._materials(),
             externalParameters={"configSource": self._config_source("path"), "request": self._request()},
             internalParameters=present(
-                buildConfig=self._build_config(), builderPlatform=spelled(self._run.host), **self._language
+                buildConfig=self._build_config(), builderPlatform=spelled(self._invocation.host), **self._language
             ),
         )
         metadata = {
-            "invocationId": self._run.build_id,
-            "startedOn": fixed_time_of(self._run.started_at),
-            "finishedOn": fixed_time_of(self._run.finished_at),
+            "invocationId": self._invocation.build_id,
+            "startedOn": fixed_time_of(self._invocation.started_at),
+            "finishedOn": fixed_time_of(self._invocation.finished_at),
             "buildkit_metadata": self._extension(),
             "buildkit_completeness": {"request": self._has_request, "resolvedDependencies": not self.folders},
-            **present(buildkit_hermetic=self._is_hermetic, buildkit_reproducible=self._asked.is_reproducible),
+            **present(buildkit_hermetic=self._is_hermetic, buildkit_reproducible=self._parameters.is_reproducible),
         }
-        details = {"builder": {"id": self._asked.builder}, "metadata": metadata}
+        details = {"builder": {"id": self._parameters.builder}, "metadata": metadata}
         return {"buildDefinition": definition, "runDetails": details}
 
     def as_v02(self) -> Json:
         return present(
-            builder={"id": self._asked.builder},
+            builder={"id": self._parameters.builder},
             buildType=_TYPE_V02,
             materials=self._materials(),
             invocation={
                 "configSource": self._config_source("entryPoint"),
                 "parameters": self._request(),
-                "environment": {"platform": spelled(self._run.host), **self._language},
+                "environment": {"platform": spelled(self._invocation.host), **self._language},
             },
             buildConfig=self._build_config(),
             metadata={
-                "buildInvocationID": self._run.build_id,
-                "buildStartedOn": fixed_time_of(self._run.started_at),
-                "buildFinishedOn": fixed_time_of(self._run.finished_at),
+                "buildInvocationID": self._invocation.build_id,
+                "buildStartedOn": fixed_time_of(self._invocation.started_at),
+                "buildFinishedOn": fixed_time_of(self._invocation.finished_at),
                 "completeness": {"parameters": self._has_request, "environment": True, "materials": not self.folders},
-                "reproducible": self._asked.is_reproducible,
+                "reproducible": self._parameters.is_reproducible,
                 f"{_TYPE_V02}#metadata": self._extension(),
                 f"{_TYPE_V02}#hermetic": self._is_hermetic,
             },
@@ -165,38 +182,48 @@ class _Facts:
         return present(uri=uri, digest=digest and digest_set(digest), **{path_field: self._options.get("filename")})
 
     def _request(self) -> Json:
-        shown = [name for name in self._options if name not in self._hidden and not _NOT_ARGUMENTS.fullmatch(name)]
-        execs = self._execs if self._asked.is_whole else []
-        mounts = [mount for one in execs for mount in one.mounts]
+        visible = [name for name in self._options if name not in self._hidden and not _NOT_ARGUMENTS.fullmatch(name)]
+        execs = self._execs if self._parameters.is_max_mode else []
+        mounts = [mount for operation in execs for mount in operation.mounts]
         return present(
-            frontend=self._run.frontend,
-            args={name: self._options[name] for name in sorted(shown)},
-            secrets=_ids([*(mount.secret for mount in mounts), *(each for one in execs for each in one.secret_env)]),
+            frontend=self._invocation.frontend,
+            args={name: self._options[name] for name in sorted(visible)},
+            secrets=_ids(
+                [
+                    *(mount.secret for mount in mounts),
+                    *(variable for operation in execs for variable in operation.secret_env),
+                ]
+            ),
             ssh=_ids(mount.ssh for mount in mounts),
             locals=[{"name": name} for name in self.folders],
         )
 
     def _build_config(self) -> Json:
-        graph = self._run.graph
-        if not self._asked.is_whole or graph.result is None:
+        graph = self._invocation.graph
+        if not self._parameters.is_max_mode or graph.result is None:
             return {}
         steps = [
             present(
                 id=self._steps[digest],
-                op=present(Op={type(one.operation).__name__.lower(): _go(one.operation)}, platform=_go(one.platform)),
-                inputs=[f"{self._steps[each.digest]}:{each.index}" for each in one.inputs],
+                op=present(
+                    Op={type(vertex.operation).__name__.lower(): _go_json(vertex.operation)},
+                    platform=_go_json(vertex.platform),
+                ),
+                inputs=[f"{self._steps[edge.digest]}:{edge.index}" for edge in vertex.inputs],
             )
-            for digest, one in graph.vertices.items()
+            for digest, vertex in graph.vertices.items()
         ]
         result = f"{self._steps[graph.result.digest]}:{graph.result.index}"
         steps.append({"id": f"step{len(steps)}", "op": {"Op": {}}, "inputs": [result]})
         return {"llbDefinition": steps, "digestMapping": self._steps}
 
     def _extension(self) -> Json:
-        graph = self._run.graph if self._asked.is_whole else Graph()
+        graph = self._invocation.graph if self._parameters.is_max_mode else Graph()
         source = present(
-            locations={self._steps[digest]: {"locations": _go(places)} for digest, places in graph.locations.items()},
-            infos=[present(filename=one.filename, language=one.language, data=one.data) for one in graph.files],
+            locations={
+                self._steps[digest]: {"locations": _go_json(places)} for digest, places in graph.locations.items()
+            },
+            infos=[present(filename=file.filename, language=file.language, data=file.data) for file in graph.files],
         )
         vcs = {name[4:]: value for name, value in self._options.items() if name.startswith("vcs:") and value}
         return present(vcs=vcs, source=source)
@@ -223,26 +250,28 @@ def _without_folder(url: str) -> str:
     return f"{address}#{fragment.partition(':')[0]}".removesuffix("#")
 
 
-def _ids(used: Iterable[SecretOptions | SecretVariable | None]) -> list[Json]:
+def _ids(secrets: Iterable[SecretOptions | SecretVariable | None]) -> list[Json]:
     optional: dict[str, bool] = {}
-    for one in (each for each in used if each is not None):
-        name = one.id or "default"
-        optional[name] = one.optional and optional.get(name, True)
+    for secret in secrets:
+        if secret is None:
+            continue
+        name = secret.id or "default"
+        optional[name] = secret.optional and optional.get(name, True)
     return [present(id=name, optional=optional[name]) for name in sorted(optional)]
 
 
-def _go(value: object) -> object:
-    """Return a part of a graph as Go encodes it in JSON."""
+def _go_json(value: object) -> object:
+    """Return a value in a graph as Go encodes it in JSON."""
     if isinstance(value, tuple):
-        return [_go(each) for each in value]
+        return [_go_json(member) for member in value]
     if isinstance(value, Mapping):
-        return {name: _go(each) for name, each in value.items() if name not in _LEFT_OUT}
+        return {name: _go_json(member) for name, member in value.items() if name not in _OMITTED}
     if not isinstance(value, msgspec.Struct):
         return without_credentials(value) if isinstance(value, str) else value
     fields = {
-        _GO_NAMES.get(name) or regexp.sub(r"_(.)", lambda match: match[1].upper(), name): _go(each)
-        for name, each in msgspec.structs.asdict(value).items()
-        if each and name not in _LEFT_OUT
+        _GO_NAMES.get(name) or regexp.sub(r"_(.)", lambda match: match[1].upper(), name): _go_json(member)
+        for name, member in msgspec.structs.asdict(value).items()
+        if member and name not in _OMITTED
     }
     if isinstance(value, FileAction):
         numbers = {name: fields.pop(name, 0) for name in ("input", "secondaryInput", "output")}

@@ -12,7 +12,7 @@ from itertools import combinations
 from engine.builder.build import Build
 from engine.builder.content.stores import closed_after
 from engine.builder.documents.outputs import Output, invalid
-from engine.builder.exporters.image_outputs import Built
+from engine.builder.exporters.image_outputs import BuildResults
 from engine.builder.session.sessions import Sessions
 from engine.clock import SECOND_NS, Clock
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
@@ -29,21 +29,21 @@ class FileExporter:
         self._clock = clock
         self._entropy = entropy
 
-    async def write(self, build: Build, output: Output, built: Built) -> None:
-        """Raises Rejected or DriverError."""
+    async def write(self, build: Build, output: Output, built: BuildResults) -> None:
+        """Send the results to the client. Raises Rejected or DriverError."""
         is_folder = output.kind == "local"
-        async with build.showing(
+        async with build.vertex_progress(
             f"exporting to client {'directory' if is_folder else 'tarball'}", self._clock
-        ) as shown:
-            with shown.action("copying files" if is_folder else "sending tarball"):
-                tree = await self._arranged(build, output, built)
+        ) as progress:
+            with progress.action("copying files" if is_folder else "sending tarball"):
+                tree = await self._arrange(build, output, built)
                 if is_folder:
                     await self._sessions.send_tree(build, tree, output.number)
                 else:
                     async with closed_after(self._trees.archive(tree)) as chunks:
                         await self._sessions.send_stream(build, chunks, output.number)
 
-    async def _arranged(self, build: Build, output: Output, built: Built) -> Tree:
+    async def _arrange(self, build: Build, output: Output, built: BuildResults) -> Tree:
         is_split = built.by_platform if output.split is None else output.split
         is_mixed = len(built.products) > 1 and not is_split
         actions: list[FileAction] = []
@@ -54,26 +54,28 @@ class FileExporter:
             platform = product.image.id.replace("/", "_")
             folder = f"/{platform}/" if is_split else "/"
             epoch_s = output.epoch(product.image.epoch_s)
-            attestations = [one for one in built.attestations[number] if not one.is_default]
+            attestations = [attestation for attestation in built.attestations[number] if not attestation.is_default]
             if not (is_split or is_mixed or attestations) and epoch_s is None:
                 return product.tree
             time = NONE if epoch_s is None else epoch_s * SECOND_NS
             copy = Copy(src="/", dest=folder, mode=NONE, timestamp=time, dir_contents=True, create_dest=True)
             actions.append(FileAction(input=NONE, secondary_input=number, copy=copy))
             if attestations:
-                statements = build.temporary_part(self._entropy.hex_id())
-                await self._trees.attest(statements, product.tree, [one.around_subjects() for one in attestations])
+                statements = build.temporary_snapshot(self._entropy.hex_id())
+                await self._trees.attest(
+                    statements, product.tree, [attestation.around_subjects() for attestation in attestations]
+                )
                 sources.append((statements,))
-            for index, one in enumerate(attestations):
-                stem, extension = posixpath.splitext(output.prefix + posixpath.basename(one.file))
+            for index, attestation in enumerate(attestations):
+                stem, extension = posixpath.splitext(output.prefix + posixpath.basename(attestation.file))
                 path = f"{folder}{stem}.{platform}{extension}" if is_mixed else f"{folder}{stem}{extension}"
                 copy = Copy(src=f"/{index}", dest=path, mode=0o600, timestamp=time)
                 actions.append(FileAction(input=NONE, secondary_input=len(sources) - 1, copy=copy))
-        part = build.temporary_part(self._entropy.hex_id())
-        await self._trees.edit(part, (), actions, sources)
-        return (part,)
+        snapshot = build.temporary_snapshot(self._entropy.hex_id())
+        await self._trees.edit(snapshot, (), actions, sources)
+        return (snapshot,)
 
-    async def _refuse_common_files(self, built: Built) -> None:
+    async def _refuse_common_files(self, built: BuildResults) -> None:
         for first, second in combinations(built.products, 2):
             if path := await self._trees.common_file(first.tree, second.tree):
                 raise invalid(

@@ -22,8 +22,8 @@ from engine.gocompat.rfc3339 import fixed_time_of
 COMMENT = "buildkit.exporter.image.v0"
 
 
-class Made(msgspec.Struct, frozen=True, kw_only=True):
-    """A layer. created_at: ns, 0 for one of the base image."""
+class LayerInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A layer for the history. `created_at` is a Unix time in ns; 0 for a layer of the base image."""
 
     diff_id: DiffID
     created_at: int = 0
@@ -39,19 +39,29 @@ class _Dated(msgspec.Struct):
 
 def with_layers(
     config: bytes,
-    layers: Sequence[Made],
+    layers: Sequence[LayerInfo],
     epoch_s: int | None,
     base_config: bytes = b"",
     fields: Mapping[str, object] | None = None,
 ) -> bytes:
-    """Return the configuration blob. epoch_s: SOURCE_DATE_EPOCH, the maximum of all times of this build. fields:
-    additional top-level fields. Raises Rejected(INVALID) for a frontend's malformed configuration."""
+    """Return the configuration blob with the build's layers and times.
+
+    Args:
+        config: The frontend's configuration, as JSON.
+        layers: Lowest first.
+        epoch_s: SOURCE_DATE_EPOCH, the maximum of all times of this build.
+        base_config: The base image's configuration, whose times are not changed.
+        fields: Additional top-level fields.
+
+    Raises:
+        Rejected: The frontend's configuration is malformed.
+    """
     document: dict[str, Any] = _decoded(config)
     document.pop(FIELD, None)  # of the base image
     document |= fields or {}
     history = _history(document.get("history") or [], layers)
     if epoch_s is not None:
-        _limit(history, _base_history(base_config), epoch_s)
+        _clamp_times(history, _base_history(base_config), epoch_s)
     document["rootfs"] = {"type": "layers", "diff_ids": [layer.diff_id for layer in layers]}
     document["history"] = history
     times = [entry["created"] for entry in history if entry.get("created")]
@@ -70,16 +80,16 @@ def _decoded(config: bytes) -> dict[str, Any]:
         raise Rejected(Reason.INVALID, f"invalid image configuration: {error}") from error
 
 
-def _history(given: Sequence[dict[str, Any]], layers: Sequence[Made]) -> list[dict[str, Any]]:
+def _history(entries: Sequence[dict[str, Any]], layers: Sequence[LayerInfo]) -> list[dict[str, Any]]:
     """Return the history with an entry for each layer and a time in each entry."""
-    history = [dict(entry) for entry in given]
-    filled = [entry for entry in history if not entry.get("empty_layer")]
-    for entry in filled[len(layers) :]:
+    history = [dict(entry) for entry in entries]
+    with_layer = [entry for entry in history if not entry.get("empty_layer")]
+    for entry in with_layer[len(layers) :]:
         entry["empty_layer"] = True
-    for layer in layers[len(filled) :]:
+    for layer in layers[len(with_layer) :]:
         history.append({"created_by": layer.name or "created by buildkit", "comment": COMMENT})
-    filled = [entry for entry in history if not entry.get("empty_layer")]
-    for entry, layer in zip(filled, layers, strict=True):
+    with_layer = [entry for entry in history if not entry.get("empty_layer")]
+    for entry, layer in zip(with_layer, layers, strict=True):
         if not entry.get("created") and layer.created_at:
             entry["created"] = fixed_time_of(layer.created_at)
     _fill_times(history)
@@ -88,11 +98,11 @@ def _history(given: Sequence[dict[str, Any]], layers: Sequence[Made]) -> list[di
 
 def _fill_times(history: Sequence[dict[str, Any]]) -> None:
     """An entry without a time gets that of the next layer, or else of the previous one."""
-    first_without = next((number for number, entry in enumerate(history) if not entry.get("created")), len(history))
-    behind = next((entry["created"] for entry in history[first_without:] if entry.get("created")), None)
-    before = history[first_without - 1]["created"] if first_without else None
-    created = behind or before
-    for entry in history[first_without:]:
+    first_undated = next((number for number, entry in enumerate(history) if not entry.get("created")), len(history))
+    next_time = next((entry["created"] for entry in history[first_undated:] if entry.get("created")), None)
+    previous_time = history[first_undated - 1]["created"] if first_undated else None
+    created = next_time or previous_time
+    for entry in history[first_undated:]:
         created = entry.get("created") or created
         if created is not None:
             entry["created"] = created
@@ -102,10 +112,11 @@ def _base_history(base_config: bytes) -> Sequence[Any]:
     return _decoded(base_config).get("history") or [] if base_config else []
 
 
-def _limit(history: Sequence[dict[str, Any]], base: Sequence[Any], epoch_s: int) -> None:
+def _clamp_times(history: Sequence[dict[str, Any]], base: Sequence[Any], epoch_s: int) -> None:
     """Times of the base image's own layers are not changed."""
-    latest, same = fixed_time_of(epoch_s * SECOND_NS), True
+    latest = fixed_time_of(epoch_s * SECOND_NS)
+    is_from_base = True
     for number, entry in enumerate(history):
-        same = same and number < len(base) and entry == base[number]
-        if not same:
+        is_from_base = is_from_base and number < len(base) and entry == base[number]
+        if not is_from_base:
             entry["created"] = min(entry.get("created") or latest, latest)

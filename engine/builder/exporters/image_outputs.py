@@ -22,8 +22,8 @@ from engine.builder.concurrency import together
 from engine.builder.content.stores import ClientStore, Content, closed_after
 from engine.builder.documents.manifests import Attestation, Image, Layout, entry, platform_json
 from engine.builder.documents.outputs import STORED, Output
-from engine.builder.exporters.image import Exporters, Packed, Product
-from engine.builder.progress import Shown
+from engine.builder.exporters.image import ImagePacker, PackedImage, Product
+from engine.builder.progress import VertexProgress
 from engine.builder.session.sessions import Sessions
 from engine.clock import SECOND_NS
 from engine.drivers.interfaces.build_trees import is_layer
@@ -38,9 +38,13 @@ from engine.planning.image.requests import PushRequest
 DIGEST, CONFIG_DIGEST = "containerimage.digest", "containerimage.config.digest"
 
 
-class Built(msgspec.Struct, frozen=True, kw_only=True):
-    """All results of a build. attestations: for each product. by_platform: the client wants an index, or a folder for
-    each platform, even of one product."""
+class BuildResults(msgspec.Struct, frozen=True, kw_only=True):
+    """All results of a build.
+
+    Attributes:
+        attestations: Those of each product.
+        by_platform: The client wants an index, or a folder for each platform, even for one product.
+    """
 
     products: tuple[Product, ...]
     attestations: tuple[tuple[Attestation, ...], ...]
@@ -51,7 +55,7 @@ class ImageExporter:
     """Writes the results of builds as images."""
 
     def __init__(
-        self, context: EngineContext, images: ImageManager, content: Content, sessions: Sessions, packer: Exporters
+        self, context: EngineContext, images: ImageManager, content: Content, sessions: Sessions, packer: ImagePacker
     ) -> None:
         self._context = context
         self._images = images
@@ -59,73 +63,78 @@ class ImageExporter:
         self._sessions = sessions
         self._packer = packer
 
-    async def write(self, build: Build, output: Output, built: Built, *, is_last: bool) -> Mapping[str, str]:
-        """Return the fields for the client's response. is_last: the build ends with it. Raises Rejected,
-        DriverError."""
-        products = [_timed(output, product) for product in built.products]
+    async def write(self, build: Build, output: Output, built: BuildResults, *, is_last: bool) -> Mapping[str, str]:
+        """Write one output, and return the fields for the client's response.
+
+        With `is_last`, the build ends in the transaction that adds the image. Raises Rejected or DriverError.
+        """
+        products = [_with_epoch(output, product) for product in built.products]
         with_default = output.with_provenance and output.oci_types is not False
         is_index = built.by_platform or any(
-            with_default or not one.is_default for each in built.attestations for one in each
+            with_default or not attestation.is_default for group in built.attestations for attestation in group
         )
-        named = {"image.name": ",".join(map(str, output.names))} if output.names else {}
+        name_fields = {"image.name": ",".join(map(str, output.names))} if output.names else {}
         if output.kind in STORED and not (is_index or output.push or _has_custom_manifest(output)):
             image_id = await self._packer.to_image(build, products[0], _tags(output), is_last=is_last)
-            return named | {DIGEST: image_id, CONFIG_DIGEST: image_id}
+            return name_fields | {DIGEST: image_id, CONFIG_DIGEST: image_id}
         title = "exporting to image" if output.kind in STORED else f"exporting to {output.kind} image format"
-        async with build.showing(title, self._context.clock) as shown:
-            with shown.action("exporting layers"):
+        async with build.vertex_progress(title, self._context.clock) as progress:
+            with progress.action("exporting layers"):
                 packed = [await self._packer.pack_image(build, product) for product in products]
                 images = [
-                    await self._compressed(build, output, *each)
-                    for each in zip(packed, built.attestations, strict=True)
+                    await self._compressed(build, output, *pair)
+                    for pair in zip(packed, built.attestations, strict=True)
                 ]
             layout = Layout(images, output, is_index=is_index)
-            with shown.action(f"exporting manifest{' list' * is_index} {layout.top.digest}"):
+            with progress.action(f"exporting manifest{' list' * is_index} {layout.root.digest}"):
                 for blob, body in layout.documents.items():
                     await self._content.add(body, blob.media_type, build.hold)
             if output.kind in STORED:
-                await self._store(build, output, layout, packed, shown)
+                await self._store(build, output, layout, packed, progress)
             else:
-                with shown.action("sending tarball" if output.as_tar else "sending blobs"):
+                with progress.action("sending tarball" if output.as_tar else "sending blobs"):
                     await self._send(build, output, layout, packed)
         platform = None if is_index else platform_json(images[0].platform)
-        top = msgspec.json.encode(entry(layout.top, annotations=layout.annotations, platform=platform))
-        response = named | {DIGEST: layout.top.digest, "containerimage.descriptor": base64.b64encode(top).decode()}
+        root_descriptor = msgspec.json.encode(entry(layout.root, annotations=layout.annotations, platform=platform))
+        response = name_fields | {
+            DIGEST: layout.root.digest,
+            "containerimage.descriptor": base64.b64encode(root_descriptor).decode(),
+        }
         return response | ({CONFIG_DIGEST: images[0].config.digest} if len(images) == 1 else {})
 
     async def _compressed(
-        self, build: Build, output: Output, packed: Packed, attestations: tuple[Attestation, ...]
+        self, build: Build, output: Output, packed: PackedImage, attestations: tuple[Attestation, ...]
     ) -> Image:
         compress = partial(self._images.compression.encoded, codec=output.codec, hold=build.hold)
         layers = await together(compress, [layer.blob for layer in packed.layers])
         platform, latest_s = packed.product.image.platform, packed.product.latest_s
-        own = [blob for part, blob in zip(packed.product.tree, layers, strict=True) if not is_layer(part)]
+        written = [blob for snapshot, blob in zip(packed.product.tree, layers, strict=True) if not is_layer(snapshot)]
         return Image(
             platform=platform,
             config=packed.config,
             layers=tuple(layers),
             attestations=attestations,
-            rewritten={} if latest_s is None else dict.fromkeys(own, latest_s),
+            rewritten={} if latest_s is None else dict.fromkeys(written, latest_s),
         )
 
     # -- the store and registries --------------------------------------------------------------------------------------
 
     async def _store(
-        self, build: Build, output: Output, layout: Layout, packed: Sequence[Packed], shown: Shown
+        self, build: Build, output: Output, layout: Layout, packed: Sequence[PackedImage], progress: VertexProgress
     ) -> None:
         """All platforms are added in one transaction. The names belong to the one that fits the host best."""
         registrar = self._images.registrar
-        adds = [await self._packer.stacked(build, one) for one in packed]
+        adds = [await self._packer.store_layers(build, packed_image) for packed_image in packed]
         if layout.index is None and _has_custom_manifest(output):
-            adds = [replace(adds[0], manifest=layout.top, layers=with_blobs(adds[0].layers, layout.images[0].layers))]
+            adds = [replace(adds[0], manifest=layout.root, layers=with_blobs(adds[0].layers, layout.images[0].layers))]
         best = min(range(len(adds)), key=lambda number: registrar.rank(adds[number].platform))
         source_index = (
-            SourceIndex(index=layout.top, manifest=layout.manifests[best], manifests={}) if layout.index else None
+            SourceIndex(index=layout.root, manifest=layout.manifests[best], manifests={}) if layout.index else None
         )
         first = [command for number, add in enumerate(adds) for command in _commands(output, layout, number, add)]
         await registrar.add(adds[best], cause=build.cause, names=_tags(output), first=first, source_index=source_index)
         build.images += [add.image_id for add in adds]
-        shown.done(f"naming to {name}" for name in _tags(output))
+        progress.done(f"naming to {name}" for name in _tags(output))
         states = [
             ImageState(image_id=add.image_id, config=add.config, layers=with_blobs(add.layers, image.layers))
             for add, image in zip(adds, layout.images, strict=True)
@@ -138,12 +147,12 @@ class ImageExporter:
         )
         for name in output.names if output.push else ():
             request = PushRequest(reference=name, credentials=await self._sessions.credentials(build, name))
-            with shown.action(f"pushing manifest for {name}@{layout.top.digest}"):
-                await self._images.push(request, shown.transfer, build.cause, target)
+            with progress.action(f"pushing manifest for {name}@{layout.root.digest}"):
+                await self._images.push(request, progress.transfer, build.cause, target)
 
     # -- the client ----------------------------------------------------------------------------------------------------
 
-    async def _send(self, build: Build, output: Output, layout: Layout, packed: Sequence[Packed]) -> None:
+    async def _send(self, build: Build, output: Output, layout: Layout, packed: Sequence[PackedImage]) -> None:
         epoch_s = packed[0].product.image.epoch_s
         created_at = self._context.clock.now_ns() if epoch_s is None else epoch_s * SECOND_NS
         layout.annotations.setdefault("org.opencontainers.image.created", f"{fixed_time_of(created_at)[:19]}Z")
@@ -159,21 +168,21 @@ class ImageExporter:
                 manifest=manifest,
                 layers=tuple(
                     LoadedLayer(diff_id=layer.diff_id, blob=blob)
-                    for layer, blob in zip(one.layers, image.layers, strict=True)
+                    for layer, blob in zip(packed_image.layers, image.layers, strict=True)
                 ),
                 references=() if layout.index else names,
                 part=layout.index is not None,
                 annotations=layout.annotations,
             )
-            for image, manifest, one in zip(layout.images, layout.manifests, packed, strict=True)
+            for image, manifest, packed_image in zip(layout.images, layout.manifests, packed, strict=True)
         ]
         attestations = tuple(blob for blobs in layout.attestations for blob in blobs)
-        index = SavedIndex(index=layout.top, references=names, blobs=attestations, annotations=layout.annotations)
+        index = SavedIndex(index=layout.root, references=names, blobs=attestations, annotations=layout.annotations)
         async with closed_after(self._context.drivers.archives.save(images, [index] if layout.index else [])) as chunks:
             await self._sessions.send_stream(build, chunks, output.number)
 
 
-def _timed(output: Output, product: Product) -> Product:
+def _with_epoch(output: Output, product: Product) -> Product:
     epoch_s = output.epoch(product.image.epoch_s)
     latest_s = epoch_s if output.rewrite_times else None
     return replace(product, image=replace(product.image, epoch_s=epoch_s), latest_s=latest_s)

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.concurrency import together
-from engine.builder.progress import Warned
+from engine.builder.progress import VertexWarning
 from engine.builder.results import Pin
-from engine.builder.solver.solver import Failed, Solver
+from engine.builder.solver.solver import SolveError, Solver
 from engine.builder.sources.sources import Sources
 from engine.clock import SECOND_NS, Clock
 from engine.dockerfile.frontend import build as begin
@@ -44,11 +44,13 @@ from engine.llb.operations import Source
 from engine.llb.source_policy import NotAnImageError
 
 T = TypeVar("T")
-_AT_ONCE_BYTES_MAX = 8 << 10
+_INLINE_BYTES_MAX = 8 << 10
 _running = trio.CapacityLimiter(1)
 
 
-class Frontend:
+class FrontendRunner:
+    """Runs the built-in Dockerfile frontend."""
+
     def __init__(self, solver: Solver, sources: Sources, trees: BuildTrees, clock: Clock) -> None:
         self._clock = clock
         self._solver = solver
@@ -56,7 +58,7 @@ class Frontend:
         self._trees = trees
 
     async def run(self, build: Build, request: Request) -> Outcome | ExternalFrontend:
-        """Return a Dockerfile's graphs and configurations. Raises DockerfileError, Rejected, DriverError or Failed."""
+        """Return a Dockerfile's graphs and configurations. Raises Rejected, DriverError or SolveError."""
         return await self.answer(build, begin(request))
 
     async def answer(self, build: Build, frontend: Asking[T]) -> T:
@@ -96,21 +98,23 @@ class Frontend:
                 return (await self.pin(build, question.source, question.name)).changed_at // SECOND_NS or None
             case Warn():
                 for warning in question.warnings:
-                    build.progress.show(Warned(vertex=Digest(question.vertex), warning=warning))
+                    build.progress.show(VertexWarning(vertex=Digest(question.vertex), warning=warning))
         return None
 
     async def resolve(self, build: Build, query: ImageQuery) -> ResolvedImage | Unresolved:
         try:
-            async with build.showing(query.name, self._clock) as shown:
-                return await self._sources.resolve(query, build, shown)
+            async with build.vertex_progress(query.name, self._clock) as progress:
+                return await self._sources.resolve(query, build, progress)
         except NotAnImageError as error:
             return Unresolved(message=error.message, converted=error.source)
         except (Rejected, DriverError) as error:
             return Unresolved(message=error.message)
 
     async def pin(self, build: Build, source: Source, name: str) -> Pin:
-        """Fetch a source, and return what it is. An archive without `Last-Modified` has the time of its newest file.
-        name: for the progress. Raises Rejected or DriverError."""
+        """Fetch a source under a name for the progress, and return what it resolved to.
+
+        An archive without `Last-Modified` has the time of its newest file. Raises Rejected or DriverError.
+        """
         graph = assemble(Output(Step(operation=source, metadata=named(name))))
         tree = await self._solve(build, graph)
         pin = build.pins[next(iter(graph.vertices))]
@@ -122,7 +126,7 @@ class Frontend:
     async def _solve(self, build: Build, graph: Graph) -> Tree:
         try:
             return await self._solver.solve(build, graph)
-        except Failed as failed:
+        except SolveError as failed:
             raise failed.error from failed
 
 
@@ -130,5 +134,5 @@ def _may_take_long(reply: object) -> bool:
     """Whether files or configurations are large, or have variables, whose values can grow with each line."""
     texts: list[bytes] = list(reply.values()) if isinstance(reply, Mapping) else []
     if isinstance(reply, list):
-        texts = [one.config for one in reply if isinstance(one, ResolvedImage)]
-    return sum(map(len, texts)) > _AT_ONCE_BYTES_MAX or any(b"$" in text or b"\\u0024" in text for text in texts)
+        texts = [image.config for image in reply if isinstance(image, ResolvedImage)]
+    return sum(map(len, texts)) > _INLINE_BYTES_MAX or any(b"$" in text or b"\\u0024" in text for text in texts)

@@ -13,9 +13,9 @@ from engine.builder.build import Build
 from engine.builder.documents.manifests import platform_json
 from engine.builder.documents.outputs import flag
 from engine.builder.documents.programs import Program, find_program
-from engine.builder.frontends.builtin import Frontend
+from engine.builder.frontends.builtin import FrontendRunner
 from engine.builder.solver.executor import SHM_BYTES, bind_mount
-from engine.builder.solver.processes import Run, StepProcesses
+from engine.builder.solver.processes import StepProcess, StepProcesses
 from engine.builder.solver.solver import Solver
 from engine.builder.solver.step_networks import NO_NETWORK
 from engine.builder.worker import Worker
@@ -36,7 +36,7 @@ class Gateway:
     """Runs the frontends that are images."""
 
     def __init__(
-        self, context: EngineContext, frontend: Frontend, solver: Solver, processes: StepProcesses, worker: Worker
+        self, context: EngineContext, frontend: FrontendRunner, solver: Solver, processes: StepProcesses, worker: Worker
     ) -> None:
         self._context = context
         self._frontend = frontend
@@ -45,8 +45,16 @@ class Gateway:
         self._worker = worker
 
     async def run(self, build: Build, request: Request, serve: Serve) -> int:
-        """Run the image in the option `source` to its end, and return its exit code. serve: answers its calls. Raises
-        Rejected, DriverError or Failed."""
+        """Run the image in the option `source` to its end, with `serve` answering its calls.
+
+        Returns:
+            Its exit code.
+
+        Raises:
+            Rejected: The image is unknown, or lacks a capability.
+            DriverError: It did not start.
+            SolveError: Its root file system could not be built.
+        """
         source = request.options.get("source")
         if not source:
             raise Rejected(Reason.INVALID, "no source specified for gateway")
@@ -54,29 +62,31 @@ class Gateway:
         _check_capabilities(program, request)
         tree = await self._solver.solve(build, program.graph)
         trees = self._context.drivers.build_trees
-        part = build.temporary_part(self._context.entropy.hex_id())
-        files = build.temporary_part(self._context.entropy.hex_id())
+        snapshot = build.temporary_snapshot(self._context.entropy.hex_id())
+        files = build.temporary_snapshot(self._context.entropy.hex_id())
         await trees.write(files, {"graph": to_definition(program.graph)})
-        run = Run(
-            step_id=part,
+        process = StepProcess(
+            step_id=snapshot,
             args=program.config.entrypoint or ("/run",),
             env=(*(program.config.env or ()), *_environment(self._worker.describe(), request)),
             directory=program.config.working_dir or "/",
             user="",
             hostname="",
             network=NO_NETWORK if flag(program.config.labels or {}, f"{_LABEL}network.none") else "",
-            rootfs=await trees.begin(part, tree),
+            rootfs=await trees.begin(snapshot, tree),
             mounts=(bind_mount(f"{trees.directories((files,))[0]}/graph", _OWN_GRAPH, readonly=True),),
             host=HostConfig(ipc_mode="private", shm_size=SHM_BYTES),
-            talk=lambda pipes: Connection(pipes, serve).run(),
+            converse=lambda pipes: Connection(pipes, serve).run(),
         )
-        async with build.showing(f"[internal] run frontend {source}", self._context.clock) as shown:
-            return (await self._processes.run_alone(run, shown.write, build.cause)).exit_code
+        async with build.vertex_progress(f"[internal] run frontend {source}", self._context.clock) as progress:
+            return (await self._processes.run_alone(process, progress.write, build.cause)).exit_code
 
 
 def _check_capabilities(program: Program, request: Request) -> None:
     offered = (program.config.labels or {}).get(f"{_LABEL}caps", "").split(",")
-    needed = [one.partition("+")[0] for one in request.options.get("frontend.caps", "").split(",") if one]
+    needed = [
+        capability.partition("+")[0] for capability in request.options.get("frontend.caps", "").split(",") if capability
+    ]
     for name in needed + [f"{_LABEL}inputs"] * bool(request.inputs):
         if name not in offered:
             raise Rejected(Reason.NOT_IMPLEMENTED, f"unsupported frontend capability {name}")

@@ -17,17 +17,17 @@ from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.cache.import_export import CacheTransfers
 from engine.builder.concurrency import Once, together
-from engine.builder.decoding import REQUEST_BYTES_MAX, decoded, read_graph, read_request
+from engine.builder.decoding import REQUEST_BYTES_MAX, read_graph, read_request, run_decoder
 from engine.builder.documents.frontend_results import refs_of, result_of
 from engine.builder.documents.outputs import Exporter, attestations_of, invalid
 from engine.builder.documents.programs import SPDX, scan
-from engine.builder.frontends.builtin import Frontend
+from engine.builder.frontends.builtin import FrontendRunner
 from engine.builder.frontends.gateway import Gateway
-from engine.builder.progress import Warned
+from engine.builder.progress import VertexWarning
 from engine.builder.server.statuses import status_of_failure
 from engine.builder.session.policy_sessions import check_meta_request, remote_meta
 from engine.builder.session.sessions import bare_id, check_named, is_named
-from engine.builder.solver.solver import Failed, Solver
+from engine.builder.solver.solver import SolveError, Solver
 from engine.builder.sources.sources import IMAGE, LAYOUT, REMOTE, layout_of
 from engine.builder.worker import Worker
 from engine.concurrency.bulkhead import Bulkhead
@@ -64,7 +64,7 @@ FRONTENDS_MAX = 16
 """Images of frontends that run at once in one build: they can call each other."""
 _VERTEX_BYTES = 2 << 10
 GRAPH_BYTES_MAX = 256 << 20
-"""Of all graphs to which one build has references."""
+"""The limit for all graphs to which one build has references."""
 FRONTEND_CAPABILITIES = (
     "solve.base resolveimage resolveimage.resolvemode readfile return returnmap proto.refarray "
     "reference.output frontend.inputs frontend.caps gateway.solve.metadata gateway.solve.evaluate gateway.evaluate "
@@ -95,7 +95,7 @@ class BridgeDependencies(msgspec.Struct, frozen=True, kw_only=True):
     """The components that answer the calls of a bridge."""
 
     worker: Worker
-    frontend: Frontend
+    frontend: FrontendRunner
     gateway: Gateway
     solver: Solver
     caches: CacheTransfers
@@ -104,7 +104,12 @@ class BridgeDependencies(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Bridge:
-    """inputs: graphs by name, for the caller. is_image: the caller is a frontend's image, and not the client."""
+    """Answers the `LLBBridge` calls of one caller in one build.
+
+    Args:
+        inputs: The graphs that the caller can ask for, by name.
+        is_image: The caller is a frontend's image, and not the client.
+    """
 
     def __init__(
         self, dependencies: BridgeDependencies, build: Build, inputs: Mapping[str, bytes], *, is_image: bool = False
@@ -150,7 +155,7 @@ class Bridge:
         return pb.Attestation(kind=BUNDLE, ref=ref, predicate_type=SPDX, metadata={"reason": b"sbom"})
 
     async def answer(self, call: Call) -> bytes | None:
-        """Serve a call of one of METHODS. Raises Status, Rejected, DriverError or Failed."""
+        """Serve a call of one of METHODS. Raises Status, Rejected, DriverError or SolveError."""
         scope = trio.CancelScope()
         self._calls[scope] = trio.Event()
         try:
@@ -173,8 +178,10 @@ class Bridge:
     # -- frontends -----------------------------------------------------------------------------------------------------
 
     async def _frontend(self, frontend: str, options: Mapping[str, str], inputs: Mapping[str, bytes]) -> pb.Result:
-        options, inputs = sorted_dict(options), sorted_dict(inputs)
-        build, source = self._build, options.get("source", "")
+        options = sorted_dict(options)
+        inputs = sorted_dict(inputs)
+        build = self._build
+        source = options.get("source", "")
         if frontend not in (DOCKERFILE, GATEWAY):
             raise invalid(f"invalid frontend: {frontend}")
         if not all(inputs.values()):
@@ -187,9 +194,9 @@ class Bridge:
             build.frontend, build.options = frontend, options
         self._admit_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
         names = [name for name in options.get("cache-from", "").split(",") if name]
-        await self._import([Exporter(type="registry", attributes={"ref": name}) for name in names])
+        await self._import_caches([Exporter(type="registry", attributes={"ref": name}) for name in names])
         if frontend == GATEWAY and source != DOCKERFILE and not is_own(source):
-            return await self._external(request, inputs)
+            return await self._run_image(request, inputs)
         outcome = await self._dependencies.frontend.run(build, request)
         if isinstance(outcome, ExternalFrontend):
             return await self._forward(outcome, inputs)
@@ -211,7 +218,7 @@ class Bridge:
                 raise
             raise DockerfileError(error.message, (frontend.directive.ranges,), frontend.directive.file) from error
 
-    async def _external(self, request: Request, inputs: Mapping[str, bytes]) -> pb.Result:
+    async def _run_image(self, request: Request, inputs: Mapping[str, bytes]) -> pb.Result:
         if self._build.running_frontends >= FRONTENDS_MAX:
             raise invalid(f"more than {FRONTENDS_MAX} frontends run at once")
         inner = Bridge(self._dependencies, self._build, inputs, is_image=True)
@@ -222,30 +229,35 @@ class Bridge:
             exit_code = await self._dependencies.gateway.run(self._build, request, serve)
         finally:
             self._build.running_frontends -= 1
-        result = _returned(said) if (said := inner._returned.settled) else None
+        result = _returned(returned) if (returned := inner._returned.settled) else None
         if exit_code or result is None:
-            words = f"the frontend {request.options['source']} ended without a result: exit code: {exit_code}"
-            raise DriverError("build", words)
+            message = f"the frontend {request.options['source']} ended without a result: exit code: {exit_code}"
+            raise DriverError("build", message)
         self._graphs |= inner._graphs
         return result
 
-    async def _import(self, places: Sequence[Exporter]) -> None:
+    async def _import_caches(self, backends: Sequence[Exporter]) -> None:
         """Imported results enter the cache of all builds, so only the client may name them, not a frontend's image."""
         if not self._is_image:
-            await self._dependencies.caches.load(self._build, places)
+            await self._dependencies.caches.load(self._build, backends)
 
     async def _graph(self, definition: bytes, policies: Sequence[Policy] = ()) -> Graph:
         """Read a graph of the caller, apply its policies for this graph, and admit the sessions that it names."""
         graph = await read_graph(definition)
         if policies:
-            graph = await decoded(definition, partial(with_sources, graph, await _allowed_sources(graph, policies)))
-        sources = (one.operation for one in graph.vertices.values() if isinstance(one.operation, Source))
-        self._admit_sessions(one.attributes.get(key, "") for one in sources for key in ("local.session", "oci.session"))
+            graph = await run_decoder(definition, partial(with_sources, graph, await _allowed_sources(graph, policies)))
+        sources = (vertex.operation for vertex in graph.vertices.values() if isinstance(vertex.operation, Source))
+        self._admit_sessions(
+            source.attributes.get(key, "") for source in sources for key in ("local.session", "oci.session")
+        )
         return graph
 
     def _admit_sessions(self, session_ids: Iterable[str]) -> None:
-        """A session serves the files of its client, so only the client may name one. A frontend's image is refused at
-        once, because the client might pass its graph on to another build."""
+        """Let the build read from these sessions.
+
+        A session serves the files of its client, so only the client may name one. A frontend's image is refused at
+        once, because the client might pass its graph on to another build.
+        """
         for session_id in session_ids:
             if self._is_image:
                 check_named(self._build, session_id)
@@ -256,9 +268,11 @@ class Bridge:
         """Return a reference with which the caller can name the result of a graph."""
         if graph.result is None:
             return pb.Ref()
-        processes = (one.operation.process for one in graph.vertices.values() if isinstance(one.operation, Exec))
+        processes = (
+            vertex.operation.process for vertex in graph.vertices.values() if isinstance(vertex.operation, Exec)
+        )
         allowed = ("", self._build.options.get("cgroup-parent", ""))
-        if self._is_image and any(one and one.cgroup_parent not in allowed for one in processes):
+        if self._is_image and any(process and process.cgroup_parent not in allowed for process in processes):
             raise Rejected(Reason.FORBIDDEN, "only the client may choose a cgroup parent")
         ref = pb.Ref(id=self._dependencies.entropy.hex_id(), definition=to_definition(graph))
         self._build.graph_bytes += len(ref.definition) + _VERTEX_BYTES * len(graph.vertices)
@@ -280,7 +294,7 @@ class Bridge:
         policies = _read_policies(request.policies)
         if request.frontend and any(policies):
             raise Rejected(Reason.NOT_IMPLEMENTED, "source policies for a call of another frontend are not supported")
-        await self._import([to_value(place, Exporter) for place in request.cache_imports])
+        await self._import_caches([to_value(backend, Exporter) for backend in request.cache_imports])
         if request.frontend:
             result = await self._frontend(request.frontend, request.options, request.frontend_inputs)
         else:
@@ -297,37 +311,37 @@ class Bridge:
         return encode(pb.Inputs(definitions=self._inputs))
 
     async def _resolve_config(self, call: Call) -> bytes:
-        asked = await read_request(call, pb.ResolveConfigRequest)
-        store = {"oci.session": asked.session, "oci.store": asked.store} if asked.store else {}
-        source = Source(identifier=f"{LAYOUT if asked.store else IMAGE}://{asked.ref}", attributes=store)
-        source = checked(source, *_read_policies(asked.policies))
+        request = await read_request(call, pb.ResolveConfigRequest)
+        store = {"oci.session": request.session, "oci.store": request.store} if request.store else {}
+        source = Source(identifier=f"{LAYOUT if request.store else IMAGE}://{request.ref}", attributes=store)
+        source = checked(source, *_read_policies(request.policies))
         kind, _, name = source.identifier.partition("://")
         if kind not in (IMAGE, LAYOUT):
-            raise NotAnImageError(asked.ref, source)
-        found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
-        return encode(pb.ResolveConfigResponse(digest=found.digest, config=found.config, ref=found.reference))
+            raise NotAnImageError(request.ref, source)
+        image = await self._image(name, _platform(request), request.mode, request.name, layout_of(source))
+        return encode(pb.ResolveConfigResponse(digest=image.digest, config=image.config, ref=image.reference))
 
     async def _resolve_source(self, call: Call) -> bytes:
-        asked = await read_request(call, pb.SourceMetaRequest)
-        check_meta_request(asked)
-        source = checked(to_value(asked.source, Source), *_read_policies(asked.policies))
+        request = await read_request(call, pb.SourceMetaRequest)
+        check_meta_request(request)
+        source = checked(to_value(request.source, Source), *_read_policies(request.policies))
         kind, _, name = source.identifier.partition("://")
         response = pb.SourceMetaResponse(source=to_message(source, llb_pb2.Source))
         if kind in (IMAGE, LAYOUT):
             try:
-                found = await self._image(name, _platform(asked), asked.mode, asked.name, layout_of(source))
+                image = await self._image(name, _platform(request), request.mode, request.name, layout_of(source))
             except NotAnImageError as error:
                 return encode(pb.SourceMetaResponse(source=to_message(error.source, llb_pb2.Source)))
-            response.source.identifier = f"{kind}://{found.reference}"
-            response.image.CopyFrom(pb.ImageMeta(digest=found.digest, config=found.config))
+            response.source.identifier = f"{kind}://{image.reference}"
+            response.image.CopyFrom(pb.ImageMeta(digest=image.digest, config=image.config))
         elif kind in REMOTE:
             response = remote_meta(
-                source, await self._dependencies.frontend.pin(self._build, source, asked.name), asked
+                source, await self._dependencies.frontend.pin(self._build, source, request.name), request
             )
         return encode(response)
 
     async def _image(
-        self, name: str, platform: Platform | None, mode: str, shown: str, layout: tuple[str, str] | None
+        self, name: str, platform: Platform | None, mode: str, title: str, layout: tuple[str, str] | None
     ) -> ResolvedImage:
         if layout:
             self._admit_sessions([layout[0]])
@@ -335,29 +349,30 @@ class Bridge:
             reference=name,
             platform=platform or self._dependencies.worker.platform,
             mode=mode or "default",
-            name=shown or f"resolve image config for {name}",
+            name=title or f"resolve image config for {name}",
             layout=layout,
         )
-        found = await self._dependencies.frontend.resolve(self._build, query)
-        if isinstance(found, Unresolved) and found.converted:
-            raise NotAnImageError(name, found.converted)
-        if isinstance(found, Unresolved):
-            raise Status(grpc.NOT_FOUND, found.message)
-        return found
+        image = await self._dependencies.frontend.resolve(self._build, query)
+        if isinstance(image, Unresolved) and image.converted:
+            raise NotAnImageError(name, image.converted)
+        if isinstance(image, Unresolved):
+            raise Status(grpc.NOT_FOUND, image.message)
+        return image
 
     async def _read_file(self, call: Call) -> None:
         request = await read_request(call, pb.ReadFileRequest)
-        tree, part = await self._tree(request.ref), request.range
-        if part.offset < 0 or part.length < 0:
+        tree = await self._tree(request.ref)
+        byte_range = request.range
+        if byte_range.offset < 0 or byte_range.length < 0:
             raise invalid(f"invalid range of {request.path}")
-        length = min(part.length or grpc.MESSAGE_BYTES_MAX, grpc.MESSAGE_BYTES_MAX)
+        length = min(byte_range.length or grpc.MESSAGE_BYTES_MAX, grpc.MESSAGE_BYTES_MAX)
         async with self._reading:  # until it is sent, so that a caller that does not read cannot fill the memory
-            found = await self._dependencies.trees.read(tree, (request.path,), part.offset, length)
-            if request.path not in found:
+            files = await self._dependencies.trees.read(tree, (request.path,), byte_range.offset, length)
+            if request.path not in files:
                 raise Status(grpc.UNKNOWN, f"open {request.path}: no such file or directory")
-            if len(found[request.path]) == grpc.MESSAGE_BYTES_MAX:
+            if len(files[request.path]) == grpc.MESSAGE_BYTES_MAX:
                 raise Status(grpc.EXHAUSTED, f"{request.path} is too large for one message")
-            await call.send(encode(pb.Data(data=found[request.path])))
+            await call.send(encode(pb.Data(data=files[request.path])))
 
     async def _read_directory(self, call: Call) -> None:
         request = await read_request(call, pb.ReadDirectoryRequest)
@@ -368,23 +383,23 @@ class Bridge:
 
     async def _stat(self, call: Call) -> bytes:
         request = await read_request(call, pb.StatRequest)
-        (found,) = await self._dependencies.trees.entries(await self._tree(request.ref), request.path, inside=False)
-        return encode(pb.StatResponse(stat=to_message(found, llb_pb2.Stat)))
+        (entry,) = await self._dependencies.trees.entries(await self._tree(request.ref), request.path, inside=False)
+        return encode(pb.StatResponse(stat=to_message(entry, llb_pb2.Stat)))
 
     async def _evaluate(self, call: Call) -> bytes:
         await self._tree((await read_request(call, pb.EvaluateRequest)).ref)
         return b""
 
     async def _warn(self, call: Call) -> bytes:
-        said = await read_request(call, pb.WarnRequest)
+        request = await read_request(call, pb.WarnRequest)
         warning = LintWarning(
-            short=said.short.decode(errors="replace"),
-            detail="\n".join(line.decode(errors="replace") for line in said.detail),
-            url=said.url,
-            ranges=tuple(to_value(span, Range) for span in said.ranges),
-            file=to_value(said.info, SourceFile) if said.HasField("info") else None,
+            short=request.short.decode(errors="replace"),
+            detail="\n".join(line.decode(errors="replace") for line in request.detail),
+            url=request.url,
+            ranges=tuple(to_value(span, Range) for span in request.ranges),
+            file=to_value(request.info, SourceFile) if request.HasField("info") else None,
         )
-        self._build.progress.show(Warned(vertex=Digest(said.digest), warning=warning, level=said.level))
+        self._build.progress.show(VertexWarning(vertex=Digest(request.digest), warning=warning, level=request.level))
         return b""
 
 
@@ -420,7 +435,7 @@ def pong(worker: Worker) -> bytes:
 
 def status_of(error: Exception) -> Status:
     """Return the status with which a call ends after an error."""
-    if isinstance(error, Failed):
+    if isinstance(error, SolveError):
         return status_of_failure(error.error, error.excerpts)
     if isinstance(error, Rejected | DriverError):
         return status_of_failure(error)
@@ -444,11 +459,11 @@ async def _allowed_sources(graph: Graph, policies: Sequence[Policy]) -> dict[Dig
     return sources
 
 
-def _returned(said: pb.ReturnRequest) -> pb.Result:
-    """Raises the Status that the caller has returned instead of a result."""
-    if said.error.code or said.error.message:
-        raise Status(said.error.code or grpc.UNKNOWN, said.error.message, encode(said.error))
-    return said.result
+def _returned(request: pb.ReturnRequest) -> pb.Result:
+    """Return the caller's result, or raise the Status that it has returned instead."""
+    if request.error.code or request.error.message:
+        raise Status(request.error.code or grpc.UNKNOWN, request.error.message, encode(request.error))
+    return request.result
 
 
 def _platform(request: pb.ResolveConfigRequest | pb.SourceMetaRequest) -> Platform | None:

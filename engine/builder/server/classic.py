@@ -1,7 +1,7 @@
-"""`POST /build`: a build context that is sent as a tar, with the same solver as every build.
+"""`POST /build`: a build whose context is sent as a tar, with the same solver as every other build.
 
-Owns the order of such a build, and the client's output (transcript.py has the messages for steps). Source: moby
-daemon/builder/dockerfile/builder.go, daemon/builder/remotecontext/detect.go.
+transcript.py has the messages for steps. Source: moby daemon/builder/dockerfile/builder.go,
+daemon/builder/remotecontext/detect.go.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from engine.aggregates.values.ids import ImageID
 from engine.builder.build import Build, Settings
 from engine.builder.cache.import_export import CacheTransfers
 from engine.builder.documents.outputs import Exporter
-from engine.builder.exporters.image import Exporters, Product
-from engine.builder.frontends.builtin import Frontend
+from engine.builder.exporters.image import ImagePacker, Product
+from engine.builder.frontends.builtin import FrontendRunner
 from engine.builder.lifecycle import BuildLifecycle
 from engine.builder.server.transcript import transcript
-from engine.builder.solver.executor import HOST_NETWORK, StepFailed, entitlements_of
-from engine.builder.solver.solver import Failed, Solver
+from engine.builder.solver.entitlements import HOST_NETWORK, entitlements_of
+from engine.builder.solver.executor import ProcessFailedError
+from engine.builder.solver.solver import SolveError, Solver
 from engine.dockerfile.contexts import IGNORE_FILE, dockerfile_paths
 from engine.dockerfile.interface import DOCKERFILE, BuiltImage, InstructionError, Outcome, Request
 from engine.drivers.interfaces.build_trees import Tree
@@ -42,10 +43,10 @@ class ClassicBuilds:
         context: EngineContext,
         lifecycle: BuildLifecycle,
         host: Platform,
-        frontend: Frontend,
+        frontend: FrontendRunner,
         solver: Solver,
         caches: CacheTransfers,
-        packer: Exporters,
+        packer: ImagePacker,
     ) -> None:
         self._context = context
         self._lifecycle = lifecycle
@@ -56,59 +57,64 @@ class ClassicBuilds:
         self._packer = packer
         self._trees = context.drivers.build_trees
 
-    async def serve(self, wish: ArchiveBuild, context: AsyncIterator[bytes], emit: Emit, cause: Cause) -> None:
-        """Raises Rejected or DriverError before the first message for errors in the request or the Dockerfile's
-        syntax."""
+    async def serve(self, request: ArchiveBuild, context: AsyncIterator[bytes], emit: Emit, cause: Cause) -> None:
+        """Run a build, and emit its JSON stream.
+
+        Errors in the request or in the Dockerfile's syntax are raised before the first message, as Rejected or
+        DriverError.
+        """
         settings = Settings(
-            network=wish.network,
-            pull=wish.pull,
+            network=request.network,
+            pull=request.pull,
             is_classic=True,
-            cache_from=self._cache_from(wish),
-            entitlements=entitlements_of([HOST_NETWORK] * (wish.network == "host"), self._context.config.builder),
-            credentials=wish.credentials,
+            cache_from=self._cache_from(request),
+            entitlements=entitlements_of([HOST_NETWORK] * (request.network == "host"), self._context.config.builder),
+            credentials=request.credentials,
             platform=self._host,
         )
-        names = tuple(map(str, wish.names))
-        begun = self._lifecycle.open_build(
-            settings, cause, frontend=DOCKERFILE, options=wish.options, names=names, client_id=wish.build_id
+        names = tuple(map(str, request.names))
+        opening = self._lifecycle.open_build(
+            settings, cause, frontend=DOCKERFILE, options=request.options, names=names, client_id=request.build_id
         )
-        async with begun as build:
+        async with opening as build:
             imports = [
                 Exporter(type="registry", attributes={"ref": name})
-                for name in wish.cache_from
+                for name in request.cache_from
                 if self._context.views.images.lookup(name)
             ]
             await self._caches.load(build, imports)
-            if not wish.remote:
-                part = build.temporary_part(self._context.entropy.hex_id())
-                await self._trees.receive(part, context, preload=_frontend_files(wish.options["filename"]))
-                build.contexts = {"context": (part,), "dockerfile": (part,)}
-                await self._check_dockerfile(part, wish.options["filename"])
-            image = await self._convert(build, wish, emit)
+            if not request.remote:
+                snapshot = build.temporary_snapshot(self._context.entropy.hex_id())
+                await self._trees.receive(snapshot, context, preload=_frontend_files(request.options["filename"]))
+                build.contexts = {"context": (snapshot,), "dockerfile": (snapshot,)}
+                await self._check_dockerfile(snapshot, request.options["filename"])
+            image = await self._convert(build, request, emit)
             try:
-                tree = await self._solve(build, image, wish, emit)
-            except Failed as failed:
+                tree = await self._solve(build, image, request, emit)
+            except SolveError as failed:
                 raise _classic_error(failed) from failed
             product = Product(image=image, tree=tree, cache="layers")
-            image_id = await self._packer.to_image(build, product, wish.names, is_classic=True)
-        await _tell_image(image_id, wish, emit)
+            image_id = await self._packer.to_image(build, product, request.names, is_classic=True)
+        await _report_image(image_id, request, emit)
 
-    async def _check_dockerfile(self, part: str, name: str) -> None:
+    async def _check_dockerfile(self, snapshot: str, name: str) -> None:
         """Docker's classic builder has its own message for a missing one."""
         names = (name, name.lower()) if name == "Dockerfile" else (name,)
-        if not await self._trees.read((part,), names, length=1):
+        if not await self._trees.read((snapshot,), names, length=1):
             raise Rejected(Reason.SYSTEM, f"Cannot locate specified Dockerfile: {name}")
 
-    def _cache_from(self, wish: ArchiveBuild) -> tuple[ImageID, ...] | None:
-        found = [self._context.views.images.lookup(name) for name in wish.cache_from]
-        return tuple(state.image_id for state in found if state is not None) if wish.cache_from else None
+    def _cache_from(self, request: ArchiveBuild) -> tuple[ImageID, ...] | None:
+        images = [self._context.views.images.lookup(name) for name in request.cache_from]
+        return tuple(state.image_id for state in images if state is not None) if request.cache_from else None
 
-    async def _convert(self, build: Build, wish: ArchiveBuild, emit: Emit) -> BuiltImage:
-        """An instruction's error, such as a missing base image, is in the stream: only then docker-py raises
-        BuildError."""
-        request = Request(options=wish.options, session="", platform=self._host, is_classic=True)
+    async def _convert(self, build: Build, request: ArchiveBuild, emit: Emit) -> BuiltImage:
+        """Run the frontend.
+
+        An instruction's error, such as a missing base image, is in the stream: only then docker-py raises BuildError.
+        """
+        frontend_request = Request(options=request.options, session="", platform=self._host, is_classic=True)
         try:
-            outcome = await self._frontend.run(build, request)
+            outcome = await self._frontend.run(build, frontend_request)
         except InstructionError as error:
             await emit({"stream": f"{error.heading}\n"})
             raise
@@ -116,7 +122,7 @@ class ClassicBuilds:
             raise Rejected(Reason.INVALID, "multi-platform builds need BuildKit")
         return outcome.images[0]
 
-    async def _solve(self, build: Build, image: BuiltImage, wish: ArchiveBuild, emit: Emit) -> Tree:
+    async def _solve(self, build: Build, image: BuiltImage, request: ArchiveBuild, emit: Emit) -> Tree:
         """Solve one stage after the other, and report the progress. A quiet build reports it only if it fails."""
         failures: list[Exception] = []
         results: list[Tree] = []
@@ -126,7 +132,7 @@ class ClassicBuilds:
             try:
                 for graph in _earlier_stages(image):
                     await self._solver.solve(build, graph)
-                results.append(await self._solver.solve(build, image.graph, self._packer.ahead(build)))
+                results.append(await self._solver.solve(build, image.graph, self._packer.layer_callback(build)))
             except Exception as failure:
                 failures.append(failure)  # raised outside, because a nursery would wrap it in a group
             finally:
@@ -136,7 +142,7 @@ class ClassicBuilds:
             nursery.start_soon(solve, name="solve")
             try:
                 async for message in transcript(build.progress, image, build.keys, nursery):
-                    if wish.quiet:
+                    if request.quiet:
                         withheld.append(message)
                     else:
                         await emit(message)
@@ -164,21 +170,21 @@ def _earlier_stages(image: BuiltImage) -> Iterator[Graph]:
         )
 
 
-async def _tell_image(image_id: ImageID, wish: ArchiveBuild, emit: Emit) -> None:
-    if wish.quiet:
+async def _report_image(image_id: ImageID, request: ArchiveBuild, emit: Emit) -> None:
+    if request.quiet:
         await emit({"stream": f"{image_id}\n"})
         return
     await emit({"aux": {"ID": image_id}})
     await emit({"stream": f"Successfully built {image_id.partition(':')[2][:12]}\n"})
-    for name in wish.names:
+    for name in request.names:
         await emit({"stream": f"Successfully tagged {name.familiar}\n"})
 
 
-def _classic_error(failed: Failed) -> Rejected | DriverError:
+def _classic_error(failed: SolveError) -> Rejected | DriverError:
     """Return the error for the client, with the message of Docker's classic builder."""
     error = failed.error
-    if not isinstance(error, StepFailed):
+    if not isinstance(error, ProcessFailedError):
         # The CLI exits with the code. For a program that did not start it is 1, not the 127 of `docker run`.
         return DriverError("build", error.message, kind=error.kind) if isinstance(error, DriverError) else error
-    words = f"The command '{error.command}' returned a non-zero code: {error.exit_code}"
-    return DriverError("build", words, exit_code=error.exit_code)
+    message = f"The command '{error.command}' returned a non-zero code: {error.exit_code}"
+    return DriverError("build", message, exit_code=error.exit_code)

@@ -24,11 +24,11 @@ from engine.builder.decoding import read_request
 from engine.builder.lifecycle import BuildLifecycle
 from engine.builder.progress import Progress
 from engine.builder.server.bridge import METHODS, SERVICE, Bridge, NewBridge, pong, status_of
-from engine.builder.server.history import Details, History
+from engine.builder.server.history import BuildDetails, History
 from engine.builder.server.jobs import Job, NewJob
 from engine.builder.server.statuses import status_response
 from engine.builder.session.sessions import Sessions
-from engine.builder.solver.executor import entitlements_of
+from engine.builder.solver.entitlements import entitlements_of
 from engine.builder.worker import VERSION, Worker
 from engine.concurrency.waiting import Notifier
 from engine.dockerfile.interface import DOCKERFILE
@@ -44,7 +44,7 @@ from engine.rpc.proto import buildkit_pb2 as pb
 
 STATUS_PAUSE_S = 0.1
 """Clients draw no more often."""
-BEGIN_S = 20.0
+START_TIMEOUT_S = 20.0
 """How long a call waits for the `Solve` of its build."""
 LINGER_S = 600.0
 """How long a finished build keeps its session open for others. They read their contexts first, after their pulls."""
@@ -109,11 +109,11 @@ class Control:
             read(request)
         return b""
 
-    async def _until_begun(self, ref: str) -> None:
+    async def _wait_for_build(self, ref: str) -> None:
         """Wait until a build runs or has ended. Raises Status."""
         if not ref:
             raise Status(grpc.INVALID, "no build reference")
-        with trio.move_on_after(BEGIN_S):
+        with trio.move_on_after(START_TIMEOUT_S):
             while ref not in self._bridges and ref not in self._history.details:
                 await self._changed.next.wait()
             return
@@ -124,7 +124,7 @@ class Control:
 
     async def _to_bridge(self, call: Call) -> bytes | None:
         ref = call.metadata.get("buildkit-controlapi-buildid", "")
-        await self._until_begun(ref)
+        await self._wait_for_build(ref)
         if ref not in self._bridges:
             # Clients show the first error that they get, so it is that of `Solve`.
             failure = self._history.details[ref].failure or pb.Failure(
@@ -153,29 +153,32 @@ class Control:
         )
 
     async def _solve(self, cause: Cause, call: Call) -> bytes:
-        """Return at the end of the build, and of the builds that read from its session (`target:` in a bake file),
-        because the client closes the session when it has the answer. A failed build answers at once, any other after
-        LINGER_S at the latest."""
+        """Run a build.
+
+        The call returns only after the builds that read from its session (`target:` in a bake file) have ended too,
+        because the client then closes the session. A failed build answers at once, any other after LINGER_S at the
+        latest.
+        """
         request = await read_request(call, pb.SolveRequest)
         if trace := traceparent(call.metadata.get("traceparent", "")):
             cause = replace(cause, correlation=trace["trace"])
         if not request.ref or request.ref in self._progress:
             raise Status(grpc.INVALID, f"job ID {request.ref} exists" if request.ref else "no build reference")
         progress = self._progress[request.ref] = Progress()
-        details = Details(progress=progress)
+        details = BuildDetails(progress=progress)
         try:
             job = self._new_job(request)
             response = await self._run(job, request, progress, cause)
-            details = Details(progress=progress, response=response, provenances=job.provenances)
+            details = BuildDetails(progress=progress, response=response, provenances=job.provenances)
         except (Rejected, DriverError) as error:
-            details = Details(
+            details = BuildDetails(
                 progress=progress, failure=pb.Failure(code=status_of(error).code, message=valid_text(error.message))
             )
             raise
         finally:
             self._progress.pop(request.ref).end()
             self._bridges.pop(request.ref, None)
-            self._history.keep(request.ref, details)
+            self._history.add(request.ref, details)
             self._changed.notify()
         with trio.move_on_after(LINGER_S):
             while any(bridge.reads_from(request.session) for bridge in self._bridges.values()):
@@ -189,7 +192,7 @@ class Control:
             policy=read_policies([request.policy])[0],
             policy_session=request.policy_session,
         )
-        begun = self._lifecycle.open_build(
+        opening = self._lifecycle.open_build(
             settings,
             cause,
             frontend=request.frontend or ("" if request.HasField("definition") else DOCKERFILE),
@@ -200,7 +203,7 @@ class Control:
             reference=request.ref,
         )
         async with (
-            begun as build,
+            opening as build,
             aclosing(self._new_bridge(build, sorted_dict(request.frontend_inputs))) as bridge,
         ):
             build.session = request.session
@@ -214,33 +217,35 @@ class Control:
         if ref not in self._progress and ref not in history.details and history.find(ref):
             raise Status(grpc.NOT_FOUND, f"the output of build {ref} is not kept; `replay why-rebuilt` shows its steps")
         call.begin()
-        await self._until_begun(ref)
+        await self._wait_for_build(ref)
         async for batch in (self._progress.get(ref) or history.details[ref].progress).follow(STATUS_PAUSE_S):
             await call.send(encode(status_response(batch)))
 
     async def _disk_usage(self, call: Call) -> bytes:
-        asked = await read_request(call, pb.UsageRequest)
-        found = filter(matcher(tuple(asked.filter)), await self._cache.records())
-        return encode(pb.UsageResponse(record=tuple(map(_usage, found))))
+        request = await read_request(call, pb.UsageRequest)
+        records = filter(matcher(tuple(request.filter)), await self._cache.records())
+        return encode(pb.UsageResponse(record=tuple(map(_usage, records))))
 
     async def _prune(self, cause: Cause, call: Call) -> None:
-        asked = await read_request(call, pb.PruneRequest)
+        request = await read_request(call, pb.PruneRequest)
         call.begin()
-        wanted = Prune(
-            all=asked.all,
-            unused_ns=asked.keep_duration,
-            filters=tuple(asked.filter),
-            reserved=asked.reserved_space,
-            max_used=asked.max_used_space,
-            min_free=asked.min_free_space,
+        selection = Prune(
+            all=request.all,
+            unused_ns=request.keep_duration,
+            filters=tuple(request.filter),
+            reserved=request.reserved_space,
+            max_used=request.max_used_space,
+            min_free=request.min_free_space,
         )
-        for record in await self._cache.prune(wanted, cause):
+        for record in await self._cache.prune(selection, cause):
             await call.send(encode(_usage(record)))
 
 
 class _Tunnel:
-    """A byte stream within messages: the connection of a session inside another one. It breaks if a message is
-    malformed."""
+    """A byte stream within messages: the connection of a session inside another one.
+
+    It breaks if a message is malformed.
+    """
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -248,8 +253,8 @@ class _Tunnel:
     async def send_all(self, data: bytes) -> None:
         try:
             await self._call.send(encode(pb.Data(data=data)))
-        except StreamClosedError as gone:
-            raise trio.BrokenResourceError from gone
+        except StreamClosedError as error:
+            raise trio.BrokenResourceError from error
 
     async def receive_some(self, max_bytes: int) -> bytes:
         try:

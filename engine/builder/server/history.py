@@ -30,8 +30,13 @@ _CANCELLED, _FAILED = 1, 2
 DETAILS_BYTES_MAX = 16 << 20
 
 
-class Details(msgspec.Struct, frozen=True, kw_only=True):
-    """Of a build that has ended. response: of its exporters. provenances: SLSA 0.2, by platform or ""."""
+class BuildDetails(msgspec.Struct, frozen=True, kw_only=True):
+    """What is kept in memory of a build that has ended.
+
+    Attributes:
+        response: The response of its exporters.
+        provenances: SLSA 0.2 predicates by platform; "" for a single result.
+    """
 
     progress: Progress
     response: Mapping[str, str] = {}
@@ -40,15 +45,18 @@ class Details(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class History:
+    """Serves the history of builds, and keeps the details of the latest ones."""
+
     def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self.details: dict[str, Details] = {}
+        self.details: dict[str, BuildDetails] = {}
         """By reference, oldest first."""
 
-    def keep(self, reference: str, details: Details) -> None:
+    def add(self, reference: str, details: BuildDetails) -> None:
         """Keep the details of a build, and forget the oldest if they take too much memory."""
         while (
-            len(self.details) > 2 * KEPT or sum(one.progress.size for one in self.details.values()) > DETAILS_BYTES_MAX
+            len(self.details) > 2 * KEPT
+            or sum(other.progress.size for other in self.details.values()) > DETAILS_BYTES_MAX
         ):
             del self.details[next(iter(self.details))]
         self.details[reference] = details
@@ -67,9 +75,11 @@ class History:
         return encode(pb.ContentList(info=[pb.ContentSize(digest=digest, size=size) for digest, size in sizes.items()]))
 
     async def read_blob(self, call: Call) -> bytes:
-        asked = await read_request(call, pb.ContentRequest)
+        request = await read_request(call, pb.ContentRequest)
         return encode(
-            pb.ContentChunk(offset=asked.offset, data=self._blob(asked.digest)[asked.offset :][: asked.size or None])
+            pb.ContentChunk(
+                offset=request.offset, data=self._blob(request.digest)[request.offset :][: request.size or None]
+            )
         )
 
     def _blobs(self) -> Iterator[bytes]:
@@ -87,32 +97,32 @@ class History:
 
     async def _listen(self, call: Call) -> None:
         """Send the existing builds, oldest first. Then, unless the client wants only those, send new events."""
-        asked = await read_request(call, pb.HistoryRequest)
+        request = await read_request(call, pb.HistoryRequest)
         position = self._context.pump.position
         call.begin()
-        known = [build for build in self._context.views.builds.all() if asked.ref in ("", build.reference)]
-        if asked.active_only:
-            known = [build for build in known if not build.ended_at]
-        for past in known[-asked.limit :] if asked.limit > 0 else known:
+        builds = [build for build in self._context.views.builds.all() if request.ref in ("", build.reference)]
+        if request.active_only:
+            builds = [build for build in builds if not build.ended_at]
+        for past in builds[-request.limit :] if request.limit > 0 else builds:
             await call.send(_event(past, self.details.get(past.reference)))
-        if asked.early_exit or (asked.ref and known and all(build.ended_at for build in known)):
+        if request.early_exit or (request.ref and builds and all(build.ended_at for build in builds)):
             return
         async for recorded in self._context.pump.subscribe(position, "build.started", *_ENDS):
             build = self._context.views.builds.get(recorded.key)
-            if build is not None and asked.ref in ("", build.reference):
+            if build is not None and request.ref in ("", build.reference):
                 await call.send(_event(build, self.details.get(build.reference)))
-                if asked.ref and build.ended_at:
+                if request.ref and build.ended_at:
                     return
 
     async def _update(self, cause: Cause, call: Call) -> bytes:
-        asked = await read_request(call, pb.HistoryUpdate)
-        if asked.pinned:
+        request = await read_request(call, pb.HistoryUpdate)
+        if request.pinned:
             raise Status(grpc.UNIMPLEMENTED, "pinning builds in the history is not supported")
-        if asked.delete:
-            if self.find(asked.ref) is None:
-                raise Status(grpc.NOT_FOUND, f"no such build record: {asked.ref}")
-            self.details.pop(asked.ref, None)
-            forget = ForgetBuilds(at=self._context.clock.now_ns(), references=(asked.ref,))
+        if request.delete:
+            if self.find(request.ref) is None:
+                raise Status(grpc.NOT_FOUND, f"no such build record: {request.ref}")
+            self.details.pop(request.ref, None)
+            forget = ForgetBuilds(at=self._context.clock.now_ns(), references=(request.ref,))
             await self._context.application.execute(forget, cause=cause)
         return b""
 
@@ -127,7 +137,7 @@ def _result(provenance: bytes) -> pb.HistoryResult:
     return pb.HistoryResult(attestations=(attestation,))
 
 
-def _event(build: PastBuild, details: Details | None) -> bytes:
+def _event(build: PastBuild, details: BuildDetails | None) -> bytes:
     results = {platform: _result(body) for platform, body in details.provenances.items()} if details else {}
     error = None
     if build.error:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from engine.builder.build import Build
 from engine.builder.cache.import_export import INLINE, CacheTransfers, check_cache_output
 from engine.builder.concurrency import together
-from engine.builder.decoding import decoded
+from engine.builder.decoding import run_decoder
 from engine.builder.documents.frontend_results import images_of, platform_warning, refs_of, texts_of
 from engine.builder.documents.manifests import Attestation
 from engine.builder.documents.outputs import (
@@ -31,8 +31,8 @@ from engine.builder.documents.outputs import (
 from engine.builder.documents.programs import SPDX
 from engine.builder.documents.provenance import Invocation, Parameters, parameters_of, provenance
 from engine.builder.exporters.file_outputs import FileExporter
-from engine.builder.exporters.image import Exporters, Product
-from engine.builder.exporters.image_outputs import Built, ImageExporter
+from engine.builder.exporters.image import ImagePacker, Product
+from engine.builder.exporters.image_outputs import BuildResults, ImageExporter
 from engine.builder.server.bridge import BUNDLE, Bridge
 from engine.builder.solver.solver import Solver
 from engine.dockerfile.interface import BuiltImage, LintWarning
@@ -44,7 +44,7 @@ from engine.rpc.proto import buildkit_pb2 as pb
 
 ATTESTATIONS_MAX = 100
 ATTESTED_BYTES_MAX = 80 << 20
-"""Of all attestations of a build."""
+"""The limit for all attestations of a build."""
 _PIECE_BYTES = 2 << 20
 
 
@@ -54,7 +54,11 @@ class _Statement(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Job:
-    """Raises Rejected for a request that cannot be fulfilled, before anything is built."""
+    """One `Solve` request, checked before anything is built.
+
+    Raises:
+        Rejected: The request cannot be fulfilled.
+    """
 
     def __init__(
         self,
@@ -64,7 +68,7 @@ class Job:
         host: Platform,
         solver: Solver,
         caches: CacheTransfers,
-        packer: Exporters,
+        packer: ImagePacker,
         image_exporter: ImageExporter,
         file_exporter: FileExporter,
     ) -> None:
@@ -85,13 +89,14 @@ class Job:
             exporters = (Exporter(type=request.exporter, attributes=sorted_dict(request.exporter_attributes)),)
         if (epoch := self._options.get("build-arg:SOURCE_DATE_EPOCH", "")).isdecimal():
             exporters = tuple(
-                replace(one, attributes={"source-date-epoch": epoch, **one.attributes}) for one in exporters
+                replace(exporter, attributes={"source-date-epoch": epoch, **exporter.attributes})
+                for exporter in exporters
             )
         self._outputs = [output_of(exporter, number) for number, exporter in enumerate(exporters)]
-        self._cache_imports = [to_value(place, Exporter) for place in request.cache.imports]
-        self._cache_outputs = [cache_output_of(to_value(place, Exporter)) for place in request.cache.exports]
-        for one in self._cache_outputs:
-            check_cache_output(one)
+        self._cache_imports = [to_value(backend, Exporter) for backend in request.cache.imports]
+        self._cache_outputs = [cache_output_of(to_value(backend, Exporter)) for backend in request.cache.exports]
+        for cache_output in self._cache_outputs:
+            check_cache_output(cache_output)
         attest = attestations_of(self._options)
         self._sbom = attest.get("sbom")
         self._provenance = parameters_of(attest["provenance"]) if "provenance" in attest else None
@@ -102,7 +107,7 @@ class Job:
         """For the history, by platform; "" for a single result."""
 
     async def run(self, build: Build, bridge: Bridge) -> Mapping[str, str]:
-        """Return the response of the exporters. Raises Rejected, DriverError, Failed, or a frontend's Status."""
+        """Return the response of the exporters. Raises Rejected, DriverError, SolveError, or a frontend's Status."""
         await self._caches.load(build, self._cache_imports)
         result = await bridge.result_of(self._request)
         if self._request.internal and not self._outputs and result == pb.Result():
@@ -110,9 +115,11 @@ class Job:
         images = images_of(result, bridge.graph_of, self._host)
         products = await together(partial(self._product, build), images)
         attestations = [await self._attestations(build, bridge, result, image, images) for image in images]
-        built = Built(products=tuple(products), attestations=tuple(attestations), by_platform=result.HasField("refs"))
+        built = BuildResults(
+            products=tuple(products), attestations=tuple(attestations), by_platform=result.HasField("refs")
+        )
         await self._verify_platforms(build, result, images)
-        separate = [one for one in self._cache_outputs if one.place.type != INLINE]
+        separate = [cache_output for cache_output in self._cache_outputs if cache_output.backend.type != INLINE]
         response = texts_of(result, "frontend.")
         annotations = annotations_of(texts_of(result, "annotation"))
         for output in self._outputs:
@@ -122,8 +129,8 @@ class Job:
             annotated = replace(output, annotations=annotations + output.annotations)
             is_last = output is self._outputs[-1] and not separate
             response |= await self._image_exporter.write(build, annotated, built, is_last=is_last)
-        for one in separate:
-            response |= await self._caches.save(build, one, products)
+        for cache_output in separate:
+            response |= await self._caches.save(build, cache_output, products)
         return response
 
     async def _verify_platforms(self, build: Build, result: pb.Result, images: Sequence[BuiltImage]) -> None:
@@ -134,25 +141,25 @@ class Job:
         requested = self._options.get("platform") or build.options.get("platform", "")
         built = [image.platform for image in images]
         if warning := platform_warning(requested, built, self._host, is_by_platform=result.HasField("refs")):
-            async with build.showing("Verifying build result", self._clock) as shown:
-                shown.warn(LintWarning(short=warning))
+            async with build.vertex_progress("Verifying build result", self._clock) as progress:
+                progress.warn(LintWarning(short=warning))
 
     async def _product(self, build: Build, image: BuiltImage) -> Product:
-        is_cache = any(one.place.type == INLINE for one in self._cache_outputs)
-        is_stored = any(one.kind in STORED and not one.rewrite_times for one in self._outputs)
-        tree = await self._solver.solve(build, image.graph, self._packer.ahead(build) if is_stored else None)
-        return Product(image=image, tree=tree, cache="all" if is_cache else "")
+        has_inline_cache = any(output.backend.type == INLINE for output in self._cache_outputs)
+        is_stored = any(output.kind in STORED and not output.rewrite_times for output in self._outputs)
+        tree = await self._solver.solve(build, image.graph, self._packer.layer_callback(build) if is_stored else None)
+        return Product(image=image, tree=tree, cache="all" if has_inline_cache else "")
 
     async def _attestations(
         self, build: Build, bridge: Bridge, result: pb.Result, image: BuiltImage, images: Sequence[BuiltImage]
     ) -> tuple[Attestation, ...]:
         """Return those of the frontend, an SBOM if the frontend has made none, and the provenance."""
-        given = list(result.attestations.get(image.id, pb.Attestations()).attestations)
-        if self._sbom is not None and not any(one.predicate_type == SPDX for one in given):
-            given.append(await bridge.scanned(image, self._options, self._sbom))
-        found: list[Attestation] = []
-        for one in given:
-            found += await self._read(build, bridge, one, ATTESTATIONS_MAX - len(found))
+        declared = list(result.attestations.get(image.id, pb.Attestations()).attestations)
+        if self._sbom is not None and not any(declaration.predicate_type == SPDX for declaration in declared):
+            declared.append(await bridge.scanned(image, self._options, self._sbom))
+        attestations: list[Attestation] = []
+        for declaration in declared:
+            attestations += await self._read(build, bridge, declaration, ATTESTATIONS_MAX - len(attestations))
         elsewhere = {digest for other in images for digest in other.graph.vertices} - image.graph.vertices.keys()
         invocation = Invocation(
             build_id=self._request.ref or build.build_id,
@@ -167,49 +174,51 @@ class Job:
         # Version 0.2, because older clients read no other in the history.
         platform = image.id if result.HasField("refs") else ""
         self.provenances[platform] = provenance(invocation, Parameters(version="v0.2")).predicate
-        return (*found, provenance(invocation, self._provenance)) if self._provenance else tuple(found)
+        return (*attestations, provenance(invocation, self._provenance)) if self._provenance else tuple(attestations)
 
-    async def _read(self, build: Build, bridge: Bridge, given: pb.Attestation, at_most: int) -> list[Attestation]:
+    async def _read(self, build: Build, bridge: Bridge, declaration: pb.Attestation, at_most: int) -> list[Attestation]:
         """Return the predicate in a file, or the statements in a folder."""
-        tree = await self._solver.solve(build, bridge.graph_of(given.ref.id))
-        is_bundle, found = given.kind == BUNDLE, []
-        files = await self._trees.entries(tree, given.path, inside=is_bundle)
+        tree = await self._solver.solve(build, bridge.graph_of(declaration.ref.id))
+        is_bundle = declaration.kind == BUNDLE
+        attestations = []
+        files = await self._trees.entries(tree, declaration.path, inside=is_bundle)
         self._attested_bytes += sum(file.size for file in files)
         if len(files) > at_most or self._attested_bytes > ATTESTED_BYTES_MAX:
             raise invalid(f"attestations are limited to {ATTESTATIONS_MAX} files and {ATTESTED_BYTES_MAX} bytes")
         for file in files:
-            path = f"{given.path}/{file.path}" if is_bundle else given.path
+            path = f"{declaration.path}/{file.path}" if is_bundle else declaration.path
             pieces = [
                 await self._trees.read(tree, (path,), start, _PIECE_BYTES)
                 for start in range(0, file.size, _PIECE_BYTES)
             ]
             body = b"".join(piece.get(path, b"") for piece in pieces)
-            found.append(await decoded(body, partial(_attestation, given, file.path, body)))
-        if not found:
-            raise invalid(f"the {'scanner' if given.predicate_type == SPDX else 'frontend'} has written no attestation")
-        return sorted(found, key=lambda one: not one.file.startswith("sbom."))
+            attestations.append(await run_decoder(body, partial(_attestation, declaration, file.path, body)))
+        if not attestations:
+            raise invalid(
+                f"the {'scanner' if declaration.predicate_type == SPDX else 'frontend'} has written no attestation"
+            )
+        return sorted(attestations, key=lambda attestation: not attestation.file.startswith("sbom."))
 
 
 NewJob = Callable[[pb.SolveRequest], Job]
 
 
-def _attestation(given: pb.Attestation, name: str, body: bytes) -> Attestation:
+def _attestation(declaration: pb.Attestation, name: str, body: bytes) -> Attestation:
     try:
-        if given.kind == BUNDLE:
+        if declaration.kind == BUNDLE:
             statement = msgspec.json.decode(body, type=_Statement)
         else:
-            statement = _Statement(given.predicate_type, msgspec.json.decode(body or b"null", type=msgspec.Raw))
+            statement = _Statement(declaration.predicate_type, msgspec.json.decode(body or b"null", type=msgspec.Raw))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise invalid(f"cannot decode in-toto statement {name}: {error}") from error
-    if given.predicate_type not in ("", statement.predicate_type):
-        raise invalid(
-            f"bundle entry {statement.predicate_type} does not match required predicate type {given.predicate_type}"
-        )
+    if declaration.predicate_type not in ("", statement.predicate_type):
+        required = declaration.predicate_type
+        raise invalid(f"bundle entry {statement.predicate_type} does not match required predicate type {required}")
     if statement.predicate_type.startswith("https://slsa.dev/provenance/"):
         raise invalid("provenance is attested by the engine, not by a frontend")
     return Attestation(
         predicate_type=statement.predicate_type,
         predicate=bytes(statement.predicate),
         file=name,
-        is_default=given.metadata.get("inline-only") == b"true",
+        is_default=declaration.metadata.get("inline-only") == b"true",
     )

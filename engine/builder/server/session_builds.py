@@ -19,8 +19,8 @@ from engine.builder.lifecycle import BuildLifecycle
 from engine.builder.server.bridge import Bridge, NewBridge
 from engine.builder.server.jobs import Job, NewJob
 from engine.builder.server.statuses import status_response
-from engine.builder.solver.executor import HOST_NETWORK, entitlements_of
-from engine.builder.solver.solver import Failed
+from engine.builder.solver.entitlements import HOST_NETWORK, entitlements_of
+from engine.builder.solver.solver import SolveError
 from engine.concurrency.waiting import Notifier
 from engine.dockerfile.interface import DOCKERFILE
 from engine.errors import DriverError, Reason, Rejected
@@ -32,7 +32,7 @@ from engine.rpc.grpc import Status
 from engine.rpc.messages import encode
 from engine.rpc.proto import buildkit_pb2 as pb
 
-UPLOAD_S = 30.0
+UPLOAD_TIMEOUT_S = 30.0
 """How long a build and the request with its context wait for each other."""
 
 
@@ -51,38 +51,38 @@ class SessionBuilds:
         """Bodies that wait for their builds, by the client's id, each with the event that it was read."""
         self._arrived = Notifier()
 
-    async def serve(self, wish: ArchiveBuild, body: AsyncIterator[bytes], emit: Emit, cause: Cause) -> None:
+    async def serve(self, request: ArchiveBuild, body: AsyncIterator[bytes], emit: Emit, cause: Cause) -> None:
         """Serve a build, or the request with its context. Raises Rejected or DriverError."""
-        if wish.build_id.startswith(f"{UPLOAD}:"):
-            await self._offer(wish.build_id.partition(":")[2], body)
+        if request.build_id.startswith(f"{UPLOAD}:"):
+            await self._offer_upload(request.build_id.partition(":")[2], body)
             return
-        job = self._new_job(_request(wish))
-        is_host = wish.options.get("force-network-mode") == "host"
+        job = self._new_job(_solve_request(request))
+        is_host = request.options.get("force-network-mode") == "host"
         settings = Settings(
-            network=wish.network,
-            pull=wish.pull,
+            network=request.network,
+            pull=request.pull,
             entitlements=entitlements_of([HOST_NETWORK] * is_host, self._context.config.builder),
-            credentials=wish.credentials,
+            credentials=request.credentials,
             platform=self._host,
         )
-        begun = self._lifecycle.open_build(
-            settings, cause, frontend=DOCKERFILE, options=wish.options, names=job.names, client_id=wish.build_id
+        opening = self._lifecycle.open_build(
+            settings, cause, frontend=DOCKERFILE, options=request.options, names=job.names, client_id=request.build_id
         )
-        async with begun as build:
-            build.session = wish.session
-            if wish.remote in ("", UPLOAD):
-                await self._receive(build, wish, body)
-            response = await _reported(build, job, self._new_bridge(build, {}), emit)
+        async with opening as build:
+            build.session = request.session
+            if request.remote in ("", UPLOAD):
+                await self._receive(build, request, body)
+            response = await _run_with_progress(build, job, self._new_bridge(build, {}), emit)
         if DIGEST in response:
             await emit({"id": "moby.image.id", "aux": {"ID": response[DIGEST]}})
-            if wish.quiet:  # the client prints this, and writes it to --iidfile
+            if request.quiet:  # the client prints this, and writes it to --iidfile
                 await emit({"stream": f"{response[DIGEST]}\n"})
 
-    async def _offer(self, build_id: str, body: AsyncIterator[bytes]) -> None:
+    async def _offer_upload(self, build_id: str, body: AsyncIterator[bytes]) -> None:
         upload = self._uploads[build_id] = (body, trio.Event())
         self._arrived.notify()
         try:
-            with trio.move_on_after(UPLOAD_S):
+            with trio.move_on_after(UPLOAD_TIMEOUT_S):
                 await upload[1].wait()
         finally:
             if is_waiting := self._uploads.get(build_id) is upload:
@@ -91,48 +91,53 @@ class SessionBuilds:
             raise Rejected(Reason.NOT_FOUND, f"no build {build_id} waits for a context")
         await upload[1].wait()
 
-    async def _receive(self, build: Build, wish: ArchiveBuild, body: AsyncIterator[bytes]) -> None:
+    async def _receive(self, build: Build, request: ArchiveBuild, body: AsyncIterator[bytes]) -> None:
         is_read = trio.Event()
-        if wish.remote == UPLOAD:
-            with trio.move_on_after(UPLOAD_S):
-                while wish.build_id not in self._uploads:
+        if request.remote == UPLOAD:
+            with trio.move_on_after(UPLOAD_TIMEOUT_S):
+                while request.build_id not in self._uploads:
                     await self._arrived.next.wait()
-            if wish.build_id not in self._uploads:
+            if request.build_id not in self._uploads:
                 raise Rejected(Reason.INVALID, "the context of the build was not uploaded")
-            body, is_read = self._uploads.pop(wish.build_id)
-        part = build.temporary_part(self._context.entropy.hex_id())
+            body, is_read = self._uploads.pop(request.build_id)
+        snapshot = build.temporary_snapshot(self._context.entropy.hex_id())
         try:
-            await self._context.drivers.build_trees.receive(part, body)
+            await self._context.drivers.build_trees.receive(snapshot, body)
         finally:
             is_read.set()
-        build.contexts = {"context": (part,), "dockerfile": (part,)}
+        build.contexts = {"context": (snapshot,), "dockerfile": (snapshot,)}
 
 
-def _request(wish: ArchiveBuild) -> pb.SolveRequest:
-    named = {"name": ",".join(map(str, wish.names))}
-    exporters = [pb.Exporter(type=one.type, attributes={**named, **(one.attrs or {})}) for one in wish.outputs]
-    is_cache = wish.options.get("build-arg:BUILDKIT_INLINE_CACHE", "").lower() in ("1", "t", "true")
+def _solve_request(request: ArchiveBuild) -> pb.SolveRequest:
+    name_attribute = {"name": ",".join(map(str, request.names))}
+    exporters = [
+        pb.Exporter(type=output.type, attributes={**name_attribute, **(output.attrs or {})})
+        for output in request.outputs
+    ]
+    has_inline_cache = request.options.get("build-arg:BUILDKIT_INLINE_CACHE", "").lower() in ("1", "t", "true")
     return pb.SolveRequest(
         frontend=DOCKERFILE,
-        frontend_attributes=wish.options,
+        frontend_attributes=request.options,
         exporters=tuple(
-            one for one in exporters or [pb.Exporter(type="moby", attributes=named)] if one.type != "cacheonly"
+            output
+            for output in exporters or [pb.Exporter(type="moby", attributes=name_attribute)]
+            if output.type != "cacheonly"
         ),
         cache=pb.CacheOptions(
-            exports=(pb.Exporter(type="inline"),) * is_cache,
-            imports=tuple(pb.Exporter(type="registry", attributes={"ref": name}) for name in wish.cache_from),
+            exports=(pb.Exporter(type="inline"),) * has_inline_cache,
+            imports=tuple(pb.Exporter(type="registry", attributes={"ref": name}) for name in request.cache_from),
         ),
     )
 
 
-async def _reported(build: Build, job: Job, bridge: Bridge, emit: Emit) -> Mapping[str, str]:
+async def _run_with_progress(build: Build, job: Job, bridge: Bridge, emit: Emit) -> Mapping[str, str]:
     """Run the job, and send all of its progress, also if it fails."""
     failure: Exception
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_report, build, emit, name="build status")
         try:
             return await job.run(build, bridge)
-        except Failed as failed:
+        except SolveError as failed:
             failure = failed.error
         except Status as status:
             failure = DriverError("build", status.message)

@@ -8,7 +8,7 @@ from contextlib import suppress
 import msgspec
 from google.protobuf import any_pb2
 
-from engine.builder.progress import Item, Output, Transferred, VertexShown, Warned
+from engine.builder.progress import Item, VertexOutput, VertexState, VertexTransfer, VertexWarning
 from engine.dockerfile.interface import DockerfileError, UnsupportedError
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb.graph import Excerpt, Range, SourceFile
@@ -26,16 +26,16 @@ _MISSING = (ErrorKind.NOT_IMPLEMENTED,)
 
 def status_response(batch: Sequence[Item]) -> pb.StatusResponse:
     """Return the changes in one message."""
-    latest = {(item.digest, item.started_at): item for item in batch if isinstance(item, VertexShown)}
+    latest = {(item.digest, item.started_at): item for item in batch if isinstance(item, VertexState)}
     return pb.StatusResponse(
         vertexes=tuple(map(_vertex, latest.values())),
-        statuses=tuple(_transfer(item) for item in batch if isinstance(item, Transferred)),
-        logs=tuple(_output(item) for item in batch if isinstance(item, Output)),
-        warnings=tuple(_warning(item) for item in batch if isinstance(item, Warned)),
+        statuses=tuple(_transfer(item) for item in batch if isinstance(item, VertexTransfer)),
+        logs=tuple(_output(item) for item in batch if isinstance(item, VertexOutput)),
+        warnings=tuple(_warning(item) for item in batch if isinstance(item, VertexWarning)),
     )
 
 
-def _vertex(item: VertexShown) -> pb.Vertex:
+def _vertex(item: VertexState) -> pb.Vertex:
     return pb.Vertex(
         digest=item.digest,
         inputs=item.inputs,
@@ -47,7 +47,7 @@ def _vertex(item: VertexShown) -> pb.Vertex:
     )
 
 
-def _transfer(item: Transferred) -> pb.VertexStatus:
+def _transfer(item: VertexTransfer) -> pb.VertexStatus:
     return pb.VertexStatus(
         id=valid_text(item.id),
         vertex=item.vertex,
@@ -60,11 +60,11 @@ def _transfer(item: Transferred) -> pb.VertexStatus:
     )
 
 
-def _output(item: Output) -> pb.VertexLog:
+def _output(item: VertexOutput) -> pb.VertexLog:
     return pb.VertexLog(vertex=item.vertex, timestamp=timestamp(item.at), stream=item.stream, message=item.data)
 
 
-def _warning(item: Warned) -> pb.VertexWarning:
+def _warning(item: VertexWarning) -> pb.VertexWarning:
     warning = item.warning
     return pb.VertexWarning(
         vertex=item.vertex,
@@ -81,13 +81,14 @@ def status_of_failure(error: Rejected | DriverError, excerpts: Sequence[Excerpt]
     """Return the status for an error, with the details that clients read.
 
     Args:
-        excerpts: Of the vertex that has failed. An error in a Dockerfile has its own.
+        error: Why the call failed.
+        excerpts: The source positions of the vertex that has failed. An error in a Dockerfile has its own.
     """
     missing = error.reason is Reason.NOT_IMPLEMENTED if isinstance(error, Rejected) else error.kind in _MISSING
     code = grpc.UNIMPLEMENTED if missing and not excerpts else grpc.UNKNOWN
     if isinstance(error, DockerfileError) and error.file is not None:
         excerpts = [Excerpt(error.file, ranges) for ranges in error.ranges]
-    details = [_place(excerpt.file, excerpt.ranges) for excerpt in excerpts]
+    details = [_source_detail(excerpt.file, excerpt.ranges) for excerpt in excerpts]
     if isinstance(error, UnsupportedError):
         kind = f"github.com/moby/buildkit/errdefs.{error.kind}+json"
         details.append(any_pb2.Any(type_url=kind, value=msgspec.json.encode({"name": error.name})))
@@ -98,7 +99,7 @@ def status_of_failure(error: Rejected | DriverError, excerpts: Sequence[Excerpt]
     return Status(code, error.message, encode(failure) if details else b"")
 
 
-def _place(file: SourceFile, ranges: Sequence[Range]) -> any_pb2.Any:
+def _source_detail(file: SourceFile, ranges: Sequence[Range]) -> any_pb2.Any:
     """BuildKit's typed errors are JSON inside protobuf."""
 
     def position(line: int, character: int) -> dict[str, int]:
@@ -108,14 +109,14 @@ def _place(file: SourceFile, ranges: Sequence[Range]) -> any_pb2.Any:
     if file.definition:
         with suppress(ValueError):
             info["definition"] = {"def": list(decode(file.definition, llb_pb2.Definition).operations)}
-    found = {
+    detail = {
         "info": info,
         "ranges": [
             {
-                "start": position(each.start.line, each.start.character),
-                "end": position(each.end.line, each.end.character),
+                "start": position(span.start.line, span.start.character),
+                "end": position(span.end.line, span.end.character),
             }
-            for each in ranges
+            for span in ranges
         ],
     }
-    return any_pb2.Any(type_url=SOURCE_DETAIL, value=msgspec.json.encode(found))
+    return any_pb2.Any(type_url=SOURCE_DETAIL, value=msgspec.json.encode(detail))

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 
 from engine.builder.build import Build
 from engine.builder.results import Pin
-from engine.builder.session.sessions import Session, Sessions, answered
+from engine.builder.session.sessions import Session, Sessions, decode_response
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb import source_policy
 from engine.llb.operations import Platform, Source
@@ -45,25 +45,25 @@ async def allowed_source(
     session = await sessions.get(build.settings.policy_session)
     metadata = pb.SourceMetaResponse(source=to_message(source, llb_pb2.Source))
     for _ in range(CALLS_MAX):
-        answer = await _ask(session, metadata, platform)
-        if answer.HasField("request"):
-            if to_value(answer.request.source, Source) != source:
+        response = await _ask(session, metadata, platform)
+        if response.HasField("request"):
+            if to_value(response.request.source, Source) != source:
                 raise Rejected(Reason.INVALID, f'policy requested another source than "{source.identifier}"')
-            metadata = await describe(source, answer.request)
-        elif not answer.HasField("decision"):
+            metadata = await describe(source, response.request)
+        elif not response.HasField("decision"):
             raise Rejected(Reason.INVALID, "no decision in policy response")
-        elif answer.decision.action == source_policy.ALLOW:
+        elif response.decision.action == source_policy.ALLOW:
             return source
-        elif answer.decision.action == source_policy.CONVERT and answer.decision.HasField("update"):
-            source = source_policy.checked(to_value(answer.decision.update, Source), build.settings.policy)
+        elif response.decision.action == source_policy.CONVERT and response.decision.HasField("update"):
+            source = source_policy.checked(to_value(response.decision.update, Source), build.settings.policy)
             metadata = pb.SourceMetaResponse(source=to_message(source, llb_pb2.Source))
         else:
-            raise _denied(source, answer.decision)
+            raise _denied(source, response.decision)
     raise Rejected(Reason.INVALID, "too many policy requests")
 
 
 def check_meta_request(request: pb.SourceMetaRequest) -> None:
-    """Raises Rejected(NOT_IMPLEMENTED) for a question about a source that the engine cannot answer."""
+    """Raise Rejected(NOT_IMPLEMENTED) for a question about a source that the engine cannot answer."""
     unsupported = {
         "the attestations and signatures of images": request.image.attestation_chain,
         "checksums for the signatures of downloads": request.http.HasField("checksum_request"),
@@ -93,15 +93,15 @@ async def _ask(session: Session, metadata: pb.SourceMetaResponse, platform: Plat
         platform=to_message(platform, llb_pb2.Platform) if platform else None, source=metadata
     )
     try:
-        return answered(await session.caller.call(CHECK_POLICY, encode(request)), pb.CheckPolicyResponse)
+        return decode_response(await session.caller.call(CHECK_POLICY, encode(request)), pb.CheckPolicyResponse)
     except grpc.Status as status:
         raise DriverError("policy", f"failed to evaluate the policy: {status.message}") from status
-    except StreamClosedError as gone:
-        raise DriverError("policy", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
+    except StreamClosedError as error:
+        raise DriverError("policy", f"the client has gone: {error}", kind=ErrorKind.UNAVAILABLE) from error
 
 
 def _denied(source: Source, decision: pb.PolicyDecision) -> Rejected:
-    """buildx recognises the first part of the message."""
+    """buildx recognises the beginning of the message."""
     reasons = tuple(reason.message[:_DENY_MESSAGE_LENGTH_MAX] for reason in decision.deny_messages[:_DENY_MESSAGES_MAX])
     listing = "".join(f"\n - {reason}" for reason in reasons)
     message = f'source "{source.identifier}" not allowed by policy: action DENY{listing}'

@@ -19,9 +19,9 @@ from engine.aggregates.builder.build import ChangedFiles
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
 from engine.builder.build import Build
-from engine.builder.progress import Transferred
+from engine.builder.progress import VertexTransfer
 from engine.builder.results import Result
-from engine.builder.session.source_cache import KeptSource, KeptSources
+from engine.builder.session.source_cache import CachedSource, SourceCache
 from engine.clock import Clock
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
@@ -36,12 +36,12 @@ from engine.rpc.messages import decode, encode
 from engine.rpc.proto import buildkit_pb2 as pb
 
 M = TypeVar("M", bound=Message)
-ARRIVAL_S = 5.0
+CONNECT_TIMEOUT_S = 5.0
 """How long a build waits for its session, because both start at the same time."""
 HEALTH_INTERVAL_S, SILENCE_S = 5.0, 30.0
 """As in BuildKit, which gives up after two checks of 15 seconds."""
 AGENT_CONNECTIONS_MAX = 64
-LAST_WORDS_S = 0.5
+AGENT_GRACE_S = 0.5
 """How long an ssh agent is still served after the process has ended."""
 SECRET_BYTES_MAX = 500 << 10
 _HUB_HOST = "registry-1.docker.io"
@@ -57,7 +57,12 @@ _ALL_PLATFORMS = ("buildkit-exporter-multi-platform", "1")
 
 
 class Session(msgspec.Struct, frozen=True, kw_only=True):
-    """shared_key: the same for each build of one folder. methods: in lower case, those that the client serves."""
+    """A connected client.
+
+    Attributes:
+        shared_key: The same for each build of one folder.
+        methods: The gRPC methods that the client serves, in lower case.
+    """
 
     id: str
     shared_key: str
@@ -69,8 +74,11 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
     @contextmanager
     def calling(self, method: str, metadata: Headers = (), tolerated: int = grpc.OK) -> Iterator[Stream]:
-        """Yield the stream of a call. Raises DriverError if the client has gone, or ends the call with another error
-        than the tolerated one."""
+        """Yield the stream of a call to the client.
+
+        Raises:
+            DriverError: The client has disconnected, or ends the call with another error code than the tolerated one.
+        """
         try:
             stream = self.caller.open(method, metadata)
             try:
@@ -81,12 +89,12 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
                 raise
             finally:
                 stream.reset()
-        except StreamClosedError as gone:
-            raise DriverError("session", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
+        except StreamClosedError as error:
+            raise DriverError("session", f"the client has gone: {error}", kind=ErrorKind.UNAVAILABLE) from error
         except grpc.Status as status:
             if status.code != tolerated:
-                fault = ErrorKind.NOT_FOUND if status.code == grpc.NOT_FOUND else ErrorKind.SYSTEM
-                raise DriverError("session", status.message, kind=fault) from status
+                kind = ErrorKind.NOT_FOUND if status.code == grpc.NOT_FOUND else ErrorKind.SYSTEM
+                raise DriverError("session", status.message, kind=kind) from status
 
 
 def bare_id(session_id: str) -> str:
@@ -107,11 +115,13 @@ def check_named(build: Build, session_id: str) -> None:
 
 
 class Sessions:
-    def __init__(self, trees: BuildTrees, source_cache: KeptSources, clock: Clock, entropy: Entropy) -> None:
+    """The connected sessions, and the calls that builds make to them."""
+
+    def __init__(self, trees: BuildTrees, source_cache: SourceCache, clock: Clock, entropy: Entropy) -> None:
         self._trees = trees
         self._clock = clock
         self._entropy = entropy
-        self._here: dict[str, Session] = {}
+        self._connected: dict[str, Session] = {}
         self._arrived = Notifier()
         self._source_cache = source_cache
 
@@ -119,7 +129,7 @@ class Sessions:
         self, session_id: str, shared_key: str, methods: Sequence[str], transport: ByteStream, early: bytes = b""
     ) -> None:
         """Serve until the client disconnects or stops answering. Raises Rejected(CONFLICT) for an id that is in use."""
-        if session_id in self._here:
+        if session_id in self._connected:
             raise Rejected(Reason.CONFLICT, f"session {session_id} already exists")
         connection = Connection(transport, early=early)
         session = Session(
@@ -128,7 +138,7 @@ class Sessions:
             methods=frozenset(method.lower() for method in methods),
             caller=grpc.Caller(connection),
         )
-        self._here[session_id] = session
+        self._connected[session_id] = session
         self._arrived.notify()
         try:
             async with trio.open_nursery() as nursery:
@@ -136,24 +146,31 @@ class Sessions:
                 await connection.run()
                 nursery.cancel_scope.cancel()
         finally:
-            del self._here[session_id]
+            del self._connected[session_id]
 
     async def get(self, session_id: str) -> Session:
-        """Raises DriverError(UNAVAILABLE) if the session does not appear, DriverError(INVALID) if the client has named
-        none."""
+        """Return a session, and wait for it if it has not connected yet.
+
+        Raises:
+            DriverError: UNAVAILABLE if it does not connect in time, INVALID if the client has named none.
+        """
         if not session_id:
             raise DriverError("session", "the build has no session to read files from", kind=ErrorKind.INVALID)
         session_id = bare_id(session_id)
-        with trio.move_on_after(ARRIVAL_S):
-            while session_id not in self._here:
+        with trio.move_on_after(CONNECT_TIMEOUT_S):
+            while session_id not in self._connected:
                 await self._arrived.next.wait()
-        if session_id not in self._here:
+        if session_id not in self._connected:
             raise DriverError("session", f"no active session for {session_id}", kind=ErrorKind.UNAVAILABLE)
-        return self._here[session_id]
+        return self._connected[session_id]
 
     async def named(self, build: Build, session_id: str) -> Session:
-        """Return the session that a source names; the build's own for "". Raises Rejected(FORBIDDEN) if the client has
-        not named it, and the errors of `get`."""
+        """Return the session that a source names; the build's own for "".
+
+        Raises:
+            Rejected: The client has not named it.
+            DriverError: See `get`.
+        """
         check_named(build, session_id)
         return await self.get(session_id or build.session)
 
@@ -166,8 +183,8 @@ class Sessions:
             return None
         try:
             return await session.caller.call(method, request)
-        except StreamClosedError as gone:
-            raise DriverError("session", f"the client has gone: {gone}", kind=ErrorKind.UNAVAILABLE) from gone
+        except StreamClosedError as error:
+            raise DriverError("session", f"the client has gone: {error}", kind=ErrorKind.UNAVAILABLE) from error
 
     async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
         """Return the client's credentials for a registry, from its request or else from its session."""
@@ -178,12 +195,12 @@ class Sessions:
             answer = await self.call(build, _CREDENTIALS, encode(pb.CredentialsRequest(host=host)))
         except grpc.Status:
             return None  # the client has none, or its credential helper failed
-        found = answered(answer or b"", pb.CredentialsResponse)
-        if not found.secret:
+        response = decode_response(answer or b"", pb.CredentialsResponse)
+        if not response.secret:
             return None
-        if not found.username:
-            return Credentials(identity_token=found.secret)
-        return Credentials(username=found.username, password=found.secret)
+        if not response.username:
+            return Credentials(identity_token=response.secret)
+        return Credentials(username=response.username, password=response.secret)
 
     async def secret(self, build: Build, secret_id: str) -> bytes | None:
         """Return None for a secret that the client does not know."""
@@ -195,7 +212,7 @@ class Sessions:
             raise DriverError("secret", f"secret {secret_id}: {status.message}") from status
         if answer is None:
             return None
-        data = answered(answer, pb.Data).data
+        data = decode_response(answer, pb.Data).data
         if len(data) > SECRET_BYTES_MAX:
             raise DriverError("secret", f"invalid secret size {len(data)}", kind=ErrorKind.INVALID)
         return data
@@ -207,7 +224,7 @@ class Sessions:
             raise DriverError("session", "the client uploads nothing", kind=ErrorKind.INVALID)
         with session.calling(_UPLOAD, (("urlpath", path), ("urlhost", "buildkit-session"))) as stream:
             async for message in grpc.Messages(stream):
-                yield answered(message, pb.Data).data
+                yield decode_response(message, pb.Data).data
             await grpc.finish(stream)
 
     # -- ssh agents ----------------------------------------------------------------------------------------------------
@@ -238,22 +255,24 @@ class Sessions:
                 nursery.start_soon(accept, name="ssh agents")
                 yield
                 # The process has ended, but its last data may still be in transit.
-                accepting.deadline = trio.current_time() + LAST_WORDS_S / 10
-                nursery.cancel_scope.deadline = trio.current_time() + LAST_WORDS_S
+                accepting.deadline = trio.current_time() + AGENT_GRACE_S / 10
+                nursery.cancel_scope.deadline = trio.current_time() + AGENT_GRACE_S
 
     # -- received files ------------------------------------------------------------------------------------------------
 
     async def receive(self, build: Build, name: str, vertex: Vertex) -> Result:
-        """Return a folder of the client. Only files that changed since the last transfer of the same folder are
-        requested, unless the source (`local.differ=none`) or `--no-cache` asks for all: a change need not alter size or
-        time."""
+        """Receive a folder of the client.
+
+        Only files that changed since the last transfer of the same folder are requested, unless the source
+        (`local.differ=none`) or `--no-cache` asks for all: a change need not alter size or time.
+        """
         source = vertex.operation
         assert isinstance(source, Source), "only sources are received"
         session = await self.named(build, source.attributes.get("local.session", ""))
         fields = {
-            "include-patterns": listed(source, "local.includepattern"),
-            "exclude-patterns": listed(source, "local.excludepatterns"),
-            "followpaths": listed(source, "local.followpaths"),
+            "include-patterns": list_attribute(source, "local.includepattern"),
+            "exclude-patterns": list_attribute(source, "local.excludepatterns"),
+            "followpaths": list_attribute(source, "local.followpaths"),
         }
         hint = source.attributes.get("local.sharedkeyhint", name)
         key = "\0".join((session.shared_key, hint, name, msgspec.json.encode(fields).decode()))
@@ -261,38 +280,39 @@ class Sessions:
         for field, values in fields.items():
             metadata += grpc.strings(values, field)
         async with self._transfer(session, _FILES, metadata) as peer:
-            part, began = self._entropy.hex_id(), self._clock.now_ns()
+            snapshot = self._entropy.hex_id()
+            started_at = self._clock.now_ns()
             is_incremental = source.attributes.get("local.differ") != "none"
             last = self._source_cache.take(build, key) if is_incremental else None
             # Without a shared key, the last transfer may be of another folder. It is replaced, but not trusted.
             is_trusted = session.shared_key and build.options.get("no-cache") != ""
-            previous = last.part if last and is_trusted else None
-            build.parts.add(part)
+            previous = last.snapshot if last and is_trusted else None
+            build.snapshots.add(snapshot)
 
             def show(done: int, _total: int, completed: int = 0) -> None:
                 now = self._clock.now_ns()
                 build.progress.show(
-                    Transferred(
-                        id=f"transferring {name}:", vertex=vertex.digest, current=done, started_at=began, at=now,
+                    VertexTransfer(
+                        id=f"transferring {name}:", vertex=vertex.digest, current=done, started_at=started_at, at=now,
                         completed_at=completed, action="transferring",
                     )
                 )  # fmt: skip
 
             # Frontends ask in this way for the files that they read themselves: a Dockerfile, a .dockerignore.
             preload = () if is_incremental else fields["followpaths"]
-            received = await self._trees.synchronize(part, previous, peer, show, preload)
+            received = await self._trees.synchronize(snapshot, previous, peer, show, preload)
             if received.changed:
-                changed = ChangedFiles(folder=_short(key), count=received.changed, names=received.names)
+                changed = ChangedFiles(folder=_short_hash(key), count=received.changed, names=received.names)
                 build.changed.append(changed)
             if not is_incremental:
-                build.temporary_part(part)
+                build.temporary_snapshot(snapshot)
             elif received.is_new:
-                self._source_cache.keep(build, key, KeptSource(part=part))
+                self._source_cache.keep(build, key, CachedSource(snapshot=snapshot))
             else:
                 assert previous is not None, "only what was there can be unchanged"
-                part = previous
+                snapshot = previous
             show(received.size, 0, self._clock.now_ns())
-        return Result(outputs=((part,),))
+        return Result(outputs=((snapshot,),))
 
     # -- sent files ----------------------------------------------------------------------------------------------------
 
@@ -308,8 +328,8 @@ class Sessions:
         with session.calling(_SEND, _exporter(exporter)) as stream:
             async for chunk in chunks:
                 for position in range(0, len(chunk), _CHUNK_BYTES):
-                    part = chunk[position : position + _CHUNK_BYTES]
-                    await stream.send(grpc.framed(encode(pb.Data(data=part))))
+                    piece = chunk[position : position + _CHUNK_BYTES]
+                    await stream.send(grpc.framed(encode(pb.Data(data=piece))))
             await stream.send(b"", end=True)
             await grpc.finish(stream)
 
@@ -332,7 +352,7 @@ class Sessions:
                 await grpc.finish(stream)
 
 
-def answered(message: bytes, kind: type[M]) -> M:
+def decode_response(message: bytes, kind: type[M]) -> M:
     """Read a client's message. Raises DriverError(INVALID)."""
     try:
         return decode(message, kind)
@@ -341,8 +361,10 @@ def answered(message: bytes, kind: type[M]) -> M:
 
 
 async def _cancel_when_silent(caller: grpc.Caller, scope: trio.CancelScope) -> None:
-    """Cancel the scope when a client has sent nothing after a health check, for example because its process is stopped.
-    A PING would be simpler, but Go's gRPC servers close a connection that gets many."""
+    """Cancel the scope when a client has sent nothing after a health check, for example because it is stopped.
+
+    A PING would be simpler, but Go's gRPC servers close a connection that gets many.
+    """
     while True:
         await trio.sleep(HEALTH_INTERVAL_S)
         received_bytes = caller.connection.received_bytes
@@ -352,7 +374,7 @@ async def _cancel_when_silent(caller: grpc.Caller, scope: trio.CancelScope) -> N
             scope.cancel()
 
 
-def _short(text: str) -> str:
+def _short_hash(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
@@ -360,10 +382,10 @@ async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -
     """Forward one connection to the agent. An error ends only that connection."""
     broken = (StreamClosedError, grpc.Status, DriverError, trio.BrokenResourceError, trio.ClosedResourceError)
 
-    async def answer() -> None:
+    async def copy_replies() -> None:
         with suppress(*broken):
             async for message in grpc.Messages(stream):
-                await client.send_all(answered(message, pb.Data).data)
+                await client.send_all(decode_response(message, pb.Data).data)
         nursery.cancel_scope.cancel()
 
     async with client:
@@ -372,7 +394,7 @@ async def _forward(session: Session, agent_id: str, client: trio.SocketStream) -
             session.calling(_FORWARD_AGENT, grpc.strings((agent_id,), "buildkit.ssh.id")) as stream,
         ):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(answer)
+                nursery.start_soon(copy_replies)
                 with suppress(*broken):
                     while data := await client.receive_some(1 << 15):
                         await stream.send(grpc.framed(encode(pb.Data(data=bytes(data)))))
@@ -401,7 +423,7 @@ def _exporter(number: int) -> Sequence[tuple[str, str]]:
     return (("buildkit-attachable-exporter-id", str(number)),)
 
 
-def listed(source: Source, name: str) -> tuple[str, ...]:
+def list_attribute(source: Source, name: str) -> tuple[str, ...]:
     """Return an attribute that is a JSON list."""
     text = source.attributes.get(name, "")
     try:
@@ -412,8 +434,8 @@ def listed(source: Source, name: str) -> tuple[str, ...]:
 
 def _credentials_in_request(build: Build, reference: Reference) -> Credentials | None:
     """Return the credentials for the registry, by its host name; Docker Hub has three."""
-    given = build.settings.credentials
+    by_registry = build.settings.credentials
     names = [reference.domain]
     if reference.domain == "docker.io":
         names += ["https://index.docker.io/v1/", "index.docker.io"]
-    return next((given[name] for name in names if name in given), None)
+    return next((by_registry[name] for name in names if name in by_registry), None)

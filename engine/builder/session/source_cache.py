@@ -1,7 +1,7 @@
 """The last transfers of build contexts and downloads, so that the next build fetches only what has changed.
 
-Owns which part belongs to which source, and discards a replaced part when no build uses it any more. In memory only: a
-start discards all of these parts.
+Owns which snapshot belongs to which source, and discards a replaced snapshot when no build uses it any more. In memory
+only: a start discards all of these snapshots.
 """
 
 from __future__ import annotations
@@ -15,56 +15,66 @@ from engine.builder.build import Build
 from engine.clock import Clock
 from engine.drivers.interfaces.build_trees import BuildTrees, SnapshotID
 
-SOURCES_KEPT = 128
+SOURCES_MAX = 128
 """A build has one for each of its contexts and downloads."""
 
 
-class KeptSource(msgspec.Struct, frozen=True, kw_only=True):
-    """The other fields are those of a download. changed_at: ns."""
+class CachedSource(msgspec.Struct, frozen=True, kw_only=True):
+    """The snapshot of a build context or a download.
 
-    part: SnapshotID
+    The other fields are set only for a download; `changed_at` is a Unix time in ns.
+    """
+
+    snapshot: SnapshotID
     etag: str = ""
     digest: str = ""
     changed_at: int = 0
     filename: str = ""
 
 
-class KeptSources:
+class SourceCache:
+    """The latest snapshot of each source, and how many builds use it."""
+
     def __init__(self, trees: BuildTrees, clock: Clock) -> None:
         self._trees = trees
         self._clock = clock
-        self._latest: OrderedDict[str, KeptSource] = OrderedDict()
+        self._latest: OrderedDict[str, CachedSource] = OrderedDict()
         self._users: Counter[SnapshotID] = Counter()
         self.used_at: dict[SnapshotID, int] = {}
-        """The last use of each part that is not discarded yet, ns."""
+        """The last use of each snapshot that is not discarded yet, ns."""
 
-    def take(self, build: Build, key: str) -> KeptSource | None:
-        """Return the last transfer of a source. Its part stays until the build has ended."""
+    def take(self, build: Build, key: str) -> CachedSource | None:
+        """Return the last transfer of a source. Its snapshot stays until the build has ended."""
         if key in self._latest:
             self.keep(build, key, self._latest[key])
         return self._latest.get(key)
 
-    def keep(self, build: Build, key: str, source: KeptSource) -> None:
+    def keep(self, build: Build, key: str, source: CachedSource) -> None:
+        """Store the latest transfer of a source, and mark it as used by the build."""
         self._latest[key] = source
         self._latest.move_to_end(key)
-        while len(self._latest) > SOURCES_KEPT:
+        while len(self._latest) > SOURCES_MAX:
             self._latest.popitem(last=False)
-        self._users[source.part] += 1
-        self.used_at[source.part] = self._clock.now_ns()
-        build.parts.add(source.part)
-        build.contexts_used.append(source.part)
+        self._users[source.snapshot] += 1
+        self.used_at[source.snapshot] = self._clock.now_ns()
+        build.snapshots.add(source.snapshot)
+        build.contexts_used.append(source.snapshot)
 
     async def release(self, build: Build) -> None:
         """Call after a build. Raises DriverError."""
         self._users -= Counter(build.contexts_used)
         await self.forget(())
 
-    async def forget(self, parts: Iterable[SnapshotID]) -> None:
-        """Discard these parts and the replaced ones, as soon as no build uses them. Raises DriverError."""
-        unwanted = set(parts)
-        self._latest = OrderedDict(one for one in self._latest.items() if one[1].part not in unwanted)
-        gone = sorted(self.used_at.keys() - {one.part for one in self._latest.values()} - self._users.keys())
-        for part in gone:
-            del self.used_at[part]
-        for part in gone:
-            await self._trees.discard(part)
+    async def forget(self, snapshots: Iterable[SnapshotID]) -> None:
+        """Discard these snapshots and the replaced ones, as soon as no build uses them. Raises DriverError."""
+        unwanted = set(snapshots)
+        self._latest = OrderedDict(
+            (key, source) for key, source in self._latest.items() if source.snapshot not in unwanted
+        )
+        unused = sorted(
+            self.used_at.keys() - {source.snapshot for source in self._latest.values()} - self._users.keys()
+        )
+        for snapshot in unused:
+            del self.used_at[snapshot]
+        for snapshot in unused:
+            await self._trees.discard(snapshot)

@@ -1,1 +1,1 @@
-"""Executes the vertices of a graph, and the frontends that produce graphs."""
+"""Executes the steps of a graph."""

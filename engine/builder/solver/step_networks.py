@@ -1,7 +1,7 @@
-"""The network namespace of a build step. To plugins and to the cluster, a step is a container without any settings.
+"""The network namespace of a build step. To plugins and to the swarm, a step is a container without any settings.
 
-An address is in the log before it is used, so a crash leaks none. That on a network of this node is allocated in the
-transaction of the step's start. Those of the cluster and of the gateway network are known only later.
+An address is in the log before it is used, so a crash leaks none. One on a network of this node is allocated in the
+transaction of the step's start. Those of the swarm and of the gateway network are known only later.
 """
 
 from __future__ import annotations
@@ -43,38 +43,40 @@ class SwarmAttachments(Protocol):
         ...
 
 
-FindGuests = Callable[[], SwarmAttachments | None]
+FindAttachments = Callable[[], SwarmAttachments | None]
 """Returns None outside of a swarm."""
-Insist = Callable[[str, Callable[[], Awaitable[object]]], Awaitable[None]]
-"""Takes a key and some work, which is repeated later if it fails."""
+RunOrRetry = Callable[[str, Callable[[], Awaitable[object]]], Awaitable[None]]
+"""Takes a key and a clean-up, which is repeated later if it fails."""
 
 
 class StepNetworks:
-    """A mode is `host`, `none`, `container:ID` or a network's name."""
+    """Connects steps to networks. A mode is `host`, `none`, `container:ID` or a network's name."""
 
-    def __init__(self, context: EngineContext, network: ContainerNetwork, guests: FindGuests, insist: Insist) -> None:
+    def __init__(
+        self, context: EngineContext, network: ContainerNetwork, attachments: FindAttachments, run_or_retry: RunOrRetry
+    ) -> None:
         self._context = context
         self._networks = context.views.networks
-        self._shared = network
-        self._guests = guests
-        self._insist = insist
+        self._container_network = network
+        self._attachments = attachments
+        self._run_or_retry = run_or_retry
 
     def needs(self, step_id: str, mode: str) -> tuple[Command, ...]:
         """Return the commands for the transaction of the step's start. Raises Rejected(NOT_FOUND)."""
-        if self._is_foreign(mode) and self._guests() is None:
+        if self._is_swarm_network(mode) and self._attachments() is None:
             raise Rejected(Reason.NOT_FOUND, f"network {mode} not found")
-        found = self._own(mode)
-        return (self._allocation(ContainerID(step_id), found, EndpointConfig()),) if found else ()
+        network = self._local_network(mode)
+        return (self._allocation(ContainerID(step_id), network, EndpointConfig()),) if network else ()
 
     def releases(self, step_id: str, mode: str) -> tuple[Command, ...]:
         """Return the commands for the transaction of the step's end."""
-        found = self._own(mode)
-        return (ReleaseEndpoint(network_id=found.network_id, container_id=ContainerID(step_id)),) if found else ()
+        network = self._local_network(mode)
+        return (ReleaseEndpoint(network_id=network.network_id, container_id=ContainerID(step_id)),) if network else ()
 
     def has_resolver(self, endpoints: Sequence[Endpoint]) -> bool:
         """Whether one of the networks has DNS names, as every user-defined one."""
         default = self._networks.named(DEFAULT_NETWORK)
-        return any(default is None or each.network_id != default.network_id for each in endpoints)
+        return any(default is None or endpoint.network_id != default.network_id for endpoint in endpoints)
 
     @asynccontextmanager
     async def sandbox(
@@ -85,15 +87,16 @@ class StepNetworks:
             yield -1, "", ()
             return
         if mode.startswith("container:"):
-            donor = self._context.views.containers.find(mode.partition(":")[2])
-            if donor.status is not Status.RUNNING:
-                raise Rejected(Reason.CONFLICT, f"cannot join network of a non running container: {donor.container_id}")
-            yield -1, f"/proc/{donor.pid}/ns/net", ()
+            owner = self._context.views.containers.find(mode.partition(":")[2])
+            if owner.status is not Status.RUNNING:
+                raise Rejected(Reason.CONFLICT, f"cannot join network of a non running container: {owner.container_id}")
+            yield -1, f"/proc/{owner.pid}/ns/net", ()
             return
-        undo, sandboxes = AsyncExitStack(), self._context.drivers.sandboxes
+        undo = AsyncExitStack()
+        sandboxes = self._context.drivers.sandboxes
         try:
-            if self._is_foreign(mode) and (guests := self._guests()) is not None:
-                admitted = await undo.enter_async_context(guests.attaching(step_id, mode, EndpointConfig()))
+            if self._is_swarm_network(mode) and (attachments := self._attachments()) is not None:
+                admitted = await undo.enter_async_context(attachments.attaching(step_id, mode, EndpointConfig()))
                 for name, config in admitted.items():
                     await self._allocate(step_id, self._networks.find(name), config, undo)
             joined = bool(self._endpoints(step_id))
@@ -106,24 +109,26 @@ class StepNetworks:
                 os.close(netns_fd)
                 if joined:  # Registered last, so that it comes before the release of any address.
                     undo.push_async_callback(
-                        self._shared.disconnect, step_id, self._joins(step_id, hostname), sandbox_gone=True
+                        self._container_network.disconnect, step_id, self._joins(step_id, hostname), sandbox_gone=True
                     )
         finally:
             with trio.CancelScope(shield=True):
                 await undo.aclose()
 
     async def _connect(self, step_id: ContainerID, netns_fd: int, hostname: str, undo: AsyncExitStack) -> None:
-        context, shared, container = self._context, self._shared, CONTAINER.initial(step_id)
-        for endpoint in filter(shared.has_plugins, self._endpoints(step_id)):
-            await shared.plugin_networks.attach(container, endpoint, netns_fd, f"step:{step_id}")
+        context = self._context
+        container_network = self._container_network
+        container = CONTAINER.initial(step_id)
+        for endpoint in filter(container_network.has_plugins, self._endpoints(step_id)):
+            await container_network.plugin_networks.attach(container, endpoint, netns_fd, f"step:{step_id}")
         if needs_gateway(self._joins(step_id, hostname)):
-            await self._allocate(step_id, await shared.plugin_networks.gateway(), EndpointConfig(), undo)
+            await self._allocate(step_id, await container_network.plugin_networks.gateway(), EndpointConfig(), undo)
         endpoints = self._endpoints(step_id)
-        await shared.join(container, netns_fd, self._joins(step_id, hostname))
-        await shared.balance(netns_fd, endpoints)
+        await container_network.join(container, netns_fd, self._joins(step_id, hostname))
+        await container_network.balance(netns_fd, endpoints)
         if self.has_resolver(endpoints):
             upstreams = context.config.dns or context.host_profile.resolv_conf().nameservers
-            network_ids = [NetworkID(each.network_id) for each in endpoints]
+            network_ids = [NetworkID(endpoint.network_id) for endpoint in endpoints]
             await context.drivers.resolver.serve(step_id, netns_fd, network_ids, upstreams)
 
     async def _allocate(
@@ -131,40 +136,46 @@ class StepNetworks:
     ) -> None:
         report = partial(self._context.report, "build", f"step:{step_id}")
         release = ReleaseEndpoint(network_id=network.network_id, container_id=step_id)
-        undo.push_async_callback(self._insist, f"address {step_id} {network.network_id}", partial(report, release))
+        undo.push_async_callback(
+            self._run_or_retry, f"address {step_id} {network.network_id}", partial(report, release)
+        )
         await report(self._allocation(step_id, network, config))
 
     def _allocation(self, step_id: ContainerID, network: NetworkState, config: EndpointConfig) -> AllocateEndpoint:
-        given = config.ipam_config or EndpointIPAMConfig()
+        ipam = config.ipam_config or EndpointIPAMConfig()
         return AllocateEndpoint(
             network_id=network.network_id,
             endpoint_id=EndpointID(self._context.entropy.hex_id()),
             container_id=step_id,
             seed=self._context.entropy.token(6),
-            address=given.ipv4_address,
-            ipv6_address=given.ipv6_address,
+            address=ipam.ipv4_address,
+            ipv6_address=ipam.ipv6_address,
         )
 
     def _endpoints(self, step_id: ContainerID) -> tuple[Endpoint, ...]:
-        """That of the gateway network comes last."""
-        found = [each for each in self._networks if step_id in each.endpoints]
-        found.sort(key=lambda network: network.settings.name == GATEWAY_NETWORK)
-        return tuple(each.endpoints[step_id] for each in found)
+        """Return the step's endpoints; that of the gateway network comes last."""
+        networks = [network for network in self._networks if step_id in network.endpoints]
+        networks.sort(key=lambda network: network.settings.name == GATEWAY_NETWORK)
+        return tuple(network.endpoints[step_id] for network in networks)
 
     def _joins(self, step_id: ContainerID, hostname: str) -> tuple[Join, ...]:
         return joins(self._endpoints(step_id), (), (), self._networks, name=hostname)
 
-    def _own(self, mode: str) -> NetworkState | None:
+    def _local_network(self, mode: str) -> NetworkState | None:
         """Return the network of this node on which the step has an address, if there is one."""
-        found = self._networks.lookup(DEFAULT_NETWORK if mode in _DEFAULT else mode) if _is_network(mode) else None
-        return found if found and found.settings.driver_record.has_interfaces and not found.settings.of_swarm else None
+        network = self._networks.lookup(DEFAULT_NETWORK if mode in _DEFAULT else mode) if _is_network(mode) else None
+        return (
+            network
+            if network and network.settings.driver_record.has_interfaces and not network.settings.of_swarm
+            else None
+        )
 
-    def _is_foreign(self, mode: str) -> bool:
-        """Whether only the cluster can have this network. The default one is missing with `--bridge=none`."""
+    def _is_swarm_network(self, mode: str) -> bool:
+        """Whether only the swarm can have this network. The default one is missing with `--bridge=none`."""
         if mode in _DEFAULT or not _is_network(mode):
             return False
-        found = self._networks.lookup(mode)
-        return found is None or found.settings.of_swarm
+        network = self._networks.lookup(mode)
+        return network is None or network.settings.of_swarm
 
 
 def _is_network(mode: str) -> bool:

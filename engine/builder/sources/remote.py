@@ -1,9 +1,7 @@
-"""Remote sources of builds: files behind URLs, git repositories, and archives that a client uploads (`docker build - <
-context.tar`).
+"""Remote sources of builds: files behind URLs, git repositories, and archives that a client uploads.
 
-Owns the attributes of such sources. The keys of steps depend on the contents, so each build asks the server. A
-download is kept, and used again if its ETag or `--checksum` is the same. Source: moby/buildkit
-source/http/source.go, source/git/source.go, session/upload.
+The keys of steps depend on the contents, so each build asks the server. A download is kept, and used again if its ETag
+or `--checksum` is the same. Source: moby/buildkit source/http/source.go, source/git/source.go, session/upload.
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ from msgspec.structs import replace
 from engine.builder.build import Build
 from engine.builder.results import Pin, Result
 from engine.builder.session.sessions import Sessions
-from engine.builder.session.source_cache import KeptSource, KeptSources
+from engine.builder.session.source_cache import CachedSource, SourceCache
 from engine.clock import SECOND_NS
 from engine.drivers.interfaces.build_trees import BuildTrees, NewFile, Permissions
 from engine.drivers.interfaces.registry import Registry, WebContent, WebRequest, WebStatusError
@@ -39,11 +37,13 @@ _DEFAULT_MODE = 0o600
 
 
 class RemoteSources:
+    """Fetches URLs and git repositories."""
+
     def __init__(
         self,
         trees: BuildTrees,
         sessions: Sessions,
-        source_cache: KeptSources,
+        source_cache: SourceCache,
         registry: Registry,
         repositories: Repositories,
         entropy: Entropy,
@@ -61,7 +61,8 @@ class RemoteSources:
         """Return a tree with one file. Raises DriverError, also if the content does not match `--checksum`."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
-        url, attributes = source.identifier, source.attributes
+        url = source.identifier
+        attributes = source.attributes
         if urlsplit(url).hostname == UPLOADS:
             async with aclosing(self._sessions.uploaded(build, urlsplit(url).path)) as chunks:
                 file = await self._save(build, source, WebContent(size=0, chunks=chunks))
@@ -69,12 +70,12 @@ class RemoteSources:
             file = await self._download(build, source, await self._headers(build, url, attributes))
         expected = attributes.get("http.checksum", "")
         if expected and file.digest != expected:
-            words = f"digest mismatch for {url}: {file.digest} (expected: {expected})"
-            raise DriverError("download", words, kind=ErrorKind.INVALID)
+            message = f"digest mismatch for {url}: {file.digest} (expected: {expected})"
+            raise DriverError("download", message, kind=ErrorKind.INVALID)
         pin = Pin(vertex=vertex, digest=file.digest, changed_at=file.changed_at, filename=file.filename)
-        return Result(outputs=((file.part,),)), pin
+        return Result(outputs=((file.snapshot,),)), pin
 
-    async def _download(self, build: Build, source: Source, headers: Mapping[str, str]) -> KeptSource:
+    async def _download(self, build: Build, source: Source, headers: Mapping[str, str]) -> CachedSource:
         key = digest_of(repr((source, headers)).encode())
         last = self._source_cache.take(build, key)
         if last is not None and last.digest == source.attributes.get("http.checksum"):
@@ -101,12 +102,13 @@ class RemoteSources:
             message = f"failed to download {url}: invalid response status {error.status}"
             raise DriverError("download", message, kind=error.kind) from error
         if file.etag or file.digest == source.attributes.get("http.checksum"):
-            build.temporary.remove(file.part)
+            build.temporary.remove(file.snapshot)
             self._source_cache.keep(build, key, file)
         return file
 
-    async def _save(self, build: Build, source: Source, content: WebContent) -> KeptSource:
-        attributes, part = source.attributes, build.temporary_part(self._entropy.hex_id())
+    async def _save(self, build: Build, source: Source, content: WebContent) -> CachedSource:
+        attributes = source.attributes
+        snapshot = build.temporary_snapshot(self._entropy.hex_id())
         named_path = attributes.get("http.filename") or urlsplit(source.identifier).path
         is_suggested = not attributes.get("http.filename") and content.filename and not content.filename.endswith("/")
         file = NewFile(
@@ -116,14 +118,14 @@ class RemoteSources:
             gid=_number(attributes, "http.gid"),
             mtime_ns=content.modified_at_ns,
         )
-        digest = await self._trees.save(part, file, content.chunks)
-        return KeptSource(
-            part=part, etag=content.etag, digest=digest, changed_at=content.modified_at_ns, filename=file.name
+        digest = await self._trees.save(snapshot, file, content.chunks)
+        return CachedSource(
+            snapshot=snapshot, etag=content.etag, digest=digest, changed_at=content.modified_at_ns, filename=file.name
         )
 
     async def _headers(self, build: Build, url: str, attributes: Mapping[str, str]) -> dict[str, str]:
         """Return the headers in the source's attributes, and the client's secret for the server."""
-        asked = {
+        requested = {
             name.removeprefix(_HEADER).title(): value
             for name, value in attributes.items()
             if name.startswith(_HEADER) and name.removeprefix(_HEADER).lower() in ("accept", "user-agent")
@@ -132,7 +134,7 @@ class RemoteSources:
         return {
             "User-Agent": USER_AGENT,
             "Accept-Encoding": "gzip",
-            **asked,
+            **requested,
             **({"Authorization": authorization} if authorization else {}),
         }
 
@@ -154,41 +156,41 @@ class RemoteSources:
         """Return a repository's files, or those in one of its folders (`#reference:folder`)."""
         source = vertex.operation
         assert isinstance(source, Source), "only sources are fetched"
-        name, attributes = source.identifier.removeprefix("git://"), source.attributes
+        name = source.identifier.removeprefix("git://")
+        attributes = source.attributes
         reference, _, folder = name.partition("#")[2].partition(":")
         url = attributes.get("git.fullurl") or f"https://{name.partition('#')[0]}"
-        wanted = Checkout(
+        checkout = Checkout(
             reference=reference,
             checksum=attributes.get("git.checksum", ""),
             keep_git=attributes.get("git.keepgitdir") == "true",
             submodules=attributes.get("git.skipsubmodules") != "true",
             commit_times=attributes.get("git.mtime") == "commit",
         )
-        part = build.temporary_part(self._entropy.hex_id())
-        authorization = await self._authorization(build, url, attributes)
+        snapshot = build.temporary_snapshot(self._entropy.hex_id())
+        authorization = await self._git_authorization(build, url, attributes)
         async with self._agent(build, attributes.get("git.mountsshsock", "")) as agent:
             repository = Repository(url=url, authorization=authorization, agent=agent)
-            async with self._trees.populate(part) as directory:
-                commit = await self._repositories.check_out(repository, wanted, directory)
+            async with self._trees.populate(snapshot) as directory:
+                commit = await self._repositories.check_out(repository, checkout, directory)
         digest = f"{'sha1' if len(commit.id) == 40 else 'sha256'}:{commit.id}"
         pin = Pin(vertex=vertex, digest=digest, changed_at=commit.time_s * SECOND_NS, commit=commit)
         if folder.strip("/"):
-            return await self._folder(build, part, folder), pin
-        if not wanted.keep_git:
-            return Result(outputs=((part,),)), pin
+            return await self._folder(build, snapshot, folder), pin
+        if not checkout.keep_git:
+            return Result(outputs=((snapshot,),)), pin
         # The index and the packs in .git are different in each checkout of the same commit.
-        identity = repr((url, replace(wanted, checksum=""), commit.id, commit.tag_id, commit.reference))
-        return Result(outputs=((part,),), key=Key(digest_of(identity.encode())), is_volatile=True), pin
+        identity = repr((url, replace(checkout, checksum=""), commit.id, commit.tag_id, commit.reference))
+        return Result(outputs=((snapshot,),), key=Key(digest_of(identity.encode())), is_volatile=True), pin
 
-    async def _folder(self, build: Build, part: str, folder: str) -> Result:
-        inner = build.temporary_part(self._entropy.hex_id())
+    async def _folder(self, build: Build, snapshot: str, folder: str) -> Result:
+        inner = build.temporary_snapshot(self._entropy.hex_id())
         copy = Copy(src=folder, dest="/", mode=NONE, timestamp=NONE, dir_contents=True, create_dest=True)
-        await self._trees.edit(inner, (), [FileAction(input=NONE, copy=copy)], [(part,)])
+        await self._trees.edit(inner, (), [FileAction(input=NONE, copy=copy)], [(snapshot,)])
         return Result(outputs=((inner,),))
 
-    async def _authorization(self, build: Build, url: str, attributes: Mapping[str, str]) -> str:
-        """Return the header for a server, from the client's secrets: one for the host has priority over a general
-        one."""
+    async def _git_authorization(self, build: Build, url: str, attributes: Mapping[str, str]) -> str:
+        """Return the header for a git server from the client's secrets. One for the host wins over a general one."""
         host = urlsplit(url).netloc.rpartition("@")[2]
         header, token = attributes.get("git.authheadersecret", ""), attributes.get("git.authtokensecret", "")
         if not url.startswith(("http://", "https://")):
@@ -215,7 +217,7 @@ class RemoteSources:
 
 
 def _file_name(path: str) -> str:
-    """Return the last part of a path, as the name of a file."""
+    """Return the last component of a path, as the name of a file."""
     name = path.rstrip("/").rpartition("/")[2]
     has_controls = any(unicodedata.category(character) in ("Cc", "Cs") for character in name)
     return "download" if has_controls or name in ("", ".", "..") else name

@@ -18,10 +18,10 @@ from engine.aggregates.values.image.reference import parse as parse_reference
 from engine.builder.build import Build
 from engine.builder.concurrency import together
 from engine.builder.content.stores import ClientStore, Content, read_document
-from engine.builder.progress import Shown
-from engine.builder.results import Imported, Pin, Result
+from engine.builder.progress import VertexProgress
+from engine.builder.results import ImportedStep, Pin, Result
 from engine.builder.session.policy_sessions import allowed_source, check_meta_request, remote_meta
-from engine.builder.session.sessions import Sessions, listed
+from engine.builder.session.sessions import Sessions, list_attribute
 from engine.builder.sources.remote import RemoteSources
 from engine.dockerfile.interface import ImageQuery, ResolvedImage
 from engine.drivers.interfaces.build_trees import Tree
@@ -78,7 +78,7 @@ class Sources:
         """Return the tree of a source. Raises Rejected or DriverError."""
         source = vertex.operation
         assert isinstance(source, Source), "the solver tells sources from steps"
-        source = await self._allowed(source, vertex.platform, build)
+        source = await self._apply_policy(source, vertex.platform, build)
         for attribute in _UNSUPPORTED_ATTRIBUTES:
             if source.attributes.get(attribute, "") not in ("", "false"):
                 raise Rejected(Reason.NOT_IMPLEMENTED, f"sources with the attribute {attribute} are not supported")
@@ -99,7 +99,7 @@ class Sources:
             return await self._sessions.receive(build, name, vertex)
         raise Rejected(Reason.NOT_IMPLEMENTED, f"sources of the kind {kind}:// are not supported")
 
-    async def _allowed(self, source: Source, platform: WirePlatform | None, build: Build) -> Source:
+    async def _apply_policy(self, source: Source, platform: WirePlatform | None, build: Build) -> Source:
         return await allowed_source(self._sessions, build, source, platform, partial(self._describe, build))
 
     async def _describe(self, build: Build, source: Source, request: pb.SourceMetaRequest) -> pb.SourceMetaResponse:
@@ -107,7 +107,9 @@ class Sources:
         check_meta_request(request)
         kind, _, name = source.identifier.partition("://")
         response = pb.SourceMetaResponse(source=request.source)
-        async with build.showing(f"resolve {without_credentials(source.identifier)}", self._context.clock) as shown:
+        async with build.vertex_progress(
+            f"resolve {without_credentials(source.identifier)}", self._context.clock
+        ) as progress:
             if kind in REMOTE:
                 return remote_meta(source, (await self._download(source, build))[1], request)
             if kind in (IMAGE, LAYOUT):
@@ -119,7 +121,7 @@ class Sources:
                     name=request.name,
                     layout=layout_of(source),
                 )
-                image = await self._resolve(query, build, shown)
+                image = await self._resolve(query, build, progress)
                 response.image.CopyFrom(pb.ImageMeta(digest=image.digest, config=image.config))
         return response
 
@@ -134,26 +136,26 @@ class Sources:
 
     async def _from_request(self, tree: Tree, source: Source, build: Build) -> Result:
         """Return a context from the request, without the files that its `.dockerignore` excludes."""
-        excluded = listed(source, "local.excludepatterns")
+        excluded = list_attribute(source, "local.excludepatterns")
         if not excluded:
             return Result(outputs=(tree,))
-        part = build.temporary_part(self._context.entropy.hex_id())
+        snapshot = build.temporary_snapshot(self._context.entropy.hex_id())
         everything = Copy(
             src="/", dest="/", mode=NONE, timestamp=NONE, dir_contents=True, create_dest=True, exclude=excluded
         )
-        await self._trees.edit(part, (), [FileAction(input=NONE, copy=everything)], [tree])
-        return Result(outputs=((part,),))
+        await self._trees.edit(snapshot, (), [FileAction(input=NONE, copy=everything)], [tree])
+        return Result(outputs=((snapshot,),))
 
     async def _image(self, name: str, source: Source, build: Build, vertex: Vertex) -> Result:
         """An image is identified by the contents of its layers: its manifest does not affect a step."""
         if name == SCRATCH:
             return Result(outputs=((),), key=source_ingredients(vertex, "").key)
-        wanted = _own(vertex.platform or build.settings.platform)
-        shown = Shown(build.progress, vertex.digest, self._context.clock)
+        platform = _image_platform(vertex.platform or build.settings.platform)
+        progress = VertexProgress(build.progress, vertex.digest, self._context.clock)
         mode = source.attributes.get("image.resolvemode", "")
-        state, digest = await self._present(name, build, wanted, shown, mode)
+        state, digest = await self._ensure_image(name, build, platform, progress, mode)
         await build.hold.add(state.blobs, state.chain)
-        state, digest = await self._present(name, build, wanted, shown, mode)  # a removal may have come first
+        state, digest = await self._ensure_image(name, build, platform, progress, mode)  # a removal may have come first
         digest = digest or state.image_id
         expected = source.attributes.get("image.checksum", digest)
         if digest != expected:
@@ -161,7 +163,7 @@ class Sources:
                 Reason.INVALID, f"image digest {digest} for {name} does not match expected checksum {expected}"
             )
         build.keys[vertex.digest] = state.image_id
-        return _stacked(build, vertex, state.layers, digest)
+        return _layers_result(build, vertex, state.layers, digest)
 
     async def _from_layout(self, name: str, layout: tuple[str, str], build: Build, vertex: Vertex) -> Result:
         """The layers belong to no image, so they are discarded after the build unless its result has them."""
@@ -174,63 +176,65 @@ class Sources:
             layers.append(
                 await self._content.unpack(blob, diff_id, layers[-1].chain_id if layers else None, build.hold)
             )
-        return _stacked(build, vertex, tuple(layers), parse_reference(name).digest)
+        return _layers_result(build, vertex, tuple(layers), parse_reference(name).digest)
 
     async def _in_layout(
         self, name: str, layout: tuple[str, str], build: Build, platform: WirePlatform
     ) -> tuple[ClientStore, Manifest, bytes]:
-        """Return an image's manifest and configuration. name: with a digest."""
+        """Return the store, the manifest and the configuration of an image whose name has a digest."""
         store = ClientStore(await self._sessions.named(build, layout[0]), f"oci:{layout[1]}")
         digest: str = parse_reference(name).digest
         for _ in range(INDEXES_MAX):
-            found = parse_manifest(await store.manifest(digest))
-            if isinstance(found, Manifest):
-                return store, found, await read_document(store, found.config.digest)
-            digest = choose(found, _own(platform)).descriptor.digest
+            manifest = parse_manifest(await store.manifest(digest))
+            if isinstance(manifest, Manifest):
+                return store, manifest, await read_document(store, manifest.config.digest)
+            digest = choose(manifest, _image_platform(platform)).descriptor.digest
         raise Rejected(Reason.INVALID, f"{name} has too many indexes inside each other")
 
-    async def cached_layers(self, build: Build, imported: Imported, name: str) -> tuple[tuple[ImageLayer, ...], ...]:
+    async def cached_layers(
+        self, build: Build, imported: ImportedStep, name: str
+    ) -> tuple[tuple[ImageLayer, ...], ...]:
         """Return the layers of an imported step, verified and unpacked, for each output. Raises DriverError."""
 
         async def fetch(diff_id: DiffID) -> ImageLayer:
             await imported.fetch(imported.blobs[diff_id])
             return await self._content.unpack(imported.blobs[diff_id], diff_id, None, build.hold)
 
-        async with build.showing(f"loading cached layers of {name}", self._context.clock):
+        async with build.vertex_progress(f"loading cached layers of {name}", self._context.clock):
             return tuple([tuple(await together(fetch, output)) for output in imported.step.layers])
 
-    async def resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
-        """Return an image's configuration for a frontend. Afterwards an image of a registry is present. Raises Rejected
-        or DriverError."""
+    async def resolve(self, query: ImageQuery, build: Build, progress: VertexProgress) -> ResolvedImage:
+        """Return an image's configuration for a frontend.
+
+        An image of a registry is present afterwards. Raises Rejected or DriverError.
+        """
         scheme = f"{LAYOUT if query.layout else IMAGE}://"
         store = dict(zip(("oci.session", "oci.store"), query.layout or (), strict=False))
-        source = await self._allowed(
+        source = await self._apply_policy(
             Source(identifier=scheme + query.reference, attributes=store), query.platform, build
         )
         kind, _, name = source.identifier.partition("://")
         if kind not in (IMAGE, LAYOUT):
             raise NotAnImageError(query.reference, source)
-        return await self._resolve(replace(query, reference=name, layout=layout_of(source)), build, shown)
+        return await self._resolve(replace(query, reference=name, layout=layout_of(source)), build, progress)
 
-    async def _resolve(self, query: ImageQuery, build: Build, shown: Shown) -> ResolvedImage:
+    async def _resolve(self, query: ImageQuery, build: Build, progress: VertexProgress) -> ResolvedImage:
         name = query.reference
         if query.layout is not None:
             *_, config = await self._in_layout(name, query.layout, build, query.platform)
             return ResolvedImage(reference=name, digest=parse_reference(name).digest, config=config)
-        state, digest = await self._present(name, build, _own(query.platform), shown, query.mode)
+        state, digest = await self._ensure_image(name, build, _image_platform(query.platform), progress, query.mode)
         assert state.config is not None, "an image that is there has a configuration"
         config = await self._content.blobs.read(state.config.digest)
         return ResolvedImage(reference=name, digest=digest, config=config)
 
-    async def _present(
-        self, name: str, build: Build, platform: Platform, shown: Shown, mode: str
+    async def _ensure_image(
+        self, name: str, build: Build, platform: Platform, progress: VertexProgress, mode: str
     ) -> tuple[ImageState, str]:
         """Return the image for a name, and its digest in the name's repository ("" if it was never in a registry).
 
-        An image to which the user has given the name wins. Otherwise the registry decides.
-
-        Args:
-            mode: BuildKit's resolve mode. `pull` asks the registry in any case; the others mean the same here.
+        An image to which the user has given the name wins. Otherwise the registry decides. BuildKit's resolve `mode`
+        `pull` asks the registry in any case; the other modes mean the same here.
         """
         if mode not in ("", "default", "pull", "local"):
             raise Rejected(Reason.INVALID, f"invalid resolvemode: {mode}")
@@ -242,13 +246,13 @@ class Sources:
         if not must_ask and (state := self._local(name, platform)) is not None:
             digest = _digest_in(state, reference)
         else:
-            current = await self._last_base(reference, build, platform, shown, must_ask)
-            state, digest = current or await self._pull(reference, build, platform, shown, must_ask)
+            current = await self._last_base(reference, build, platform, progress, must_ask)
+            state, digest = current or await self._pull(reference, build, platform, progress, must_ask)
         build.resolved[name, platform, must_ask] = state.image_id, digest
         return state, digest
 
     async def _last_base(
-        self, reference: Reference, build: Build, platform: Platform, shown: Shown, must_ask: bool
+        self, reference: Reference, build: Build, platform: Platform, progress: VertexProgress, must_ask: bool
     ) -> tuple[ImageState, str] | None:
         """Return what an earlier build has fetched, if the registry still has the same or cannot be reached."""
         last = self._context.views.images.last_base(reference, platform)
@@ -264,12 +268,12 @@ class Sources:
             if error.kind is not ErrorKind.UNAVAILABLE or must_ask:
                 return None  # the pull reports it, with the registry's message
             warning = f"WARNING: using the {reference.familiar} that an earlier build has fetched: {error.message}\n"
-            shown.write(2, warning.encode())
+            progress.write(2, warning.encode())
             return state, base.digest
         return (state, base.digest) if digest == base.digest else None
 
     async def _pull(
-        self, reference: Reference, build: Build, platform: Platform, shown: Shown, must_ask: bool
+        self, reference: Reference, build: Build, platform: Platform, progress: VertexProgress, must_ask: bool
     ) -> tuple[ImageState, str]:
         images = self._context.views.images
         request = PullRequest(
@@ -280,7 +284,7 @@ class Sources:
             is_base=not build.settings.is_classic,
         )
         try:
-            state = images.get(await self._images.pull(request, shown.transfer, build.cause))
+            state = images.get(await self._images.pull(request, progress.transfer, build.cause))
         except DriverError as error:
             if must_ask or images.lookup(str(reference)) is None:
                 raise
@@ -299,10 +303,10 @@ class Sources:
             if not _ID.fullmatch(name):
                 return None
         try:
-            found = images.for_platform(name, platform)
+            image = images.for_platform(name, platform)
         except Rejected:
             return None
-        return found if found.status is ImageStatus.READY else None
+        return image if image.status is ImageStatus.READY else None
 
 
 def layout_of(source: Source) -> tuple[str, str] | None:
@@ -312,7 +316,7 @@ def layout_of(source: Source) -> tuple[str, str] | None:
     return source.attributes.get("oci.session", ""), source.attributes.get("oci.store", "")
 
 
-def _stacked(build: Build, vertex: Vertex, layers: tuple[ImageLayer, ...], digest: str) -> Result:
+def _layers_result(build: Build, vertex: Vertex, layers: tuple[ImageLayer, ...], digest: str) -> Result:
     layers = layers[: _layer_limit(vertex, len(layers))]
     build.layers |= {layer.chain_id: layer for layer in layers}
     build.pins[vertex.digest] = Pin(vertex=vertex, digest=digest)
@@ -335,7 +339,7 @@ def _layer_limit(vertex: Vertex, layer_count: int) -> int:
     return int(limit)
 
 
-def _own(platform: WirePlatform) -> Platform:
+def _image_platform(platform: WirePlatform) -> Platform:
     return Platform(os=platform.os or "linux", architecture=platform.architecture, variant=platform.variant)
 
 

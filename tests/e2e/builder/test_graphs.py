@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.ids import Digest
 from engine.builder.documents.frontend_results import platform_warning
-from engine.builder.progress import Transferred
+from engine.builder.progress import VertexTransfer
 from engine.builder.server.bridge import SERVICE, status_of
 from engine.builder.server.statuses import status_response
 from engine.dockerfile.steps import Output, assemble
@@ -271,7 +271,7 @@ async def test_a_policy_may_replace_the_image_of_a_named_context_by_files(engine
 
 
 def test_a_transfer_says_what_kind_of_action_it_is() -> None:
-    transfer = Transferred(id="transferring context:", vertex=Digest("sha256:0"), action="transferring")
+    transfer = VertexTransfer(id="transferring context:", vertex=Digest("sha256:0"), action="transferring")
     assert status_response([transfer]).statuses[0].name == "transferring"
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from engine.builder.frontends.builtin import Frontend
+from engine.builder.frontends.builtin import FrontendRunner
 from engine.dockerfile.interface import Request
 from engine.llb.operations import Platform
 
@@ -39,7 +39,7 @@ async def test_a_long_dockerfile_delays_nothing_else() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(work)
         request = Request(options={}, session="s", platform=Platform(os="linux", architecture="amd64"))
-        outcome = await Frontend(solver, nothing, trees, nothing).run(build, request)
+        outcome = await FrontendRunner(solver, nothing, trees, nothing).run(build, request)
         nursery.cancel_scope.cancel()
     assert b"a999=" in outcome.images[0].config
     assert turns > 5

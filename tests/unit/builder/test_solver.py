@@ -10,10 +10,10 @@ import trio
 from trio.testing import MockClock
 
 from engine.builder.results import Result
-from engine.builder.solver.solver import Failed, Solver
+from engine.builder.solver.solver import SolveError, Solver
 
 STEP: Any = SimpleNamespace(key="k" * 20, run="")
-TASK: Any = SimpleNamespace(inputs=(), instead=None)
+REQUEST: Any = SimpleNamespace(inputs=(), restore=None)
 VERTEX: Any = SimpleNamespace(digest="sha256:" + "1" * 64, inputs=(), operation=None)
 CONTEXT: Any = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 0))
 
@@ -21,7 +21,13 @@ CONTEXT: Any = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 0))
 def build(build_id: str) -> Any:
     progress = SimpleNamespace(show=lambda *_: None)
     return SimpleNamespace(
-        build_id=build_id, parts=set(), progress=progress, vertices={}, cleared=set(), found=[], changed=[]
+        build_id=build_id,
+        snapshots=set(),
+        progress=progress,
+        vertices={},
+        cleared_mounts=set(),
+        cache_hits=[],
+        changed=[],
     )
 
 
@@ -40,11 +46,11 @@ async def test_a_build_that_is_repeated_right_after_its_cancellation_works(autoj
         return Result(outputs=())
 
     async with trio.open_nursery() as nursery:
-        tried = solver(nursery)
-        tried._execute_step = perform
+        under_test = solver(nursery)
+        under_test._execute_step = perform
         with trio.move_on_after(0.1):
-            await tried._join_run(build("first"), VERTEX, STEP, TASK)
-        assert await tried._join_run(build("second"), VERTEX, STEP, TASK) == Result(outputs=())
+            await under_test._join_run(build("first"), VERTEX, STEP, REQUEST)
+        assert await under_test._join_run(build("second"), VERTEX, STEP, REQUEST) == Result(outputs=())
 
 
 async def test_an_unexpected_error_ends_each_request_for_the_step(
@@ -60,11 +66,11 @@ async def test_an_unexpected_error_ends_each_request_for_the_step(
     )
     monkeypatch.setattr("engine.builder.solver.solver.cleared_caches", lambda _: set())
     async with trio.open_nursery() as nursery:
-        tried, wanted = solver(nursery), build("one")
-        tried._source_or_step = solved
+        under_test, only_build = solver(nursery), build("one")
+        under_test._source_or_step = solved
         for _ in range(2):
-            with trio.fail_after(1), pytest.raises(Failed, match="out of the blue"):
-                await tried.solve(wanted, graph)
+            with trio.fail_after(1), pytest.raises(SolveError, match="out of the blue"):
+                await under_test.solve(only_build, graph)
 
 
 @pytest.mark.parametrize(("inputs", "starters"), [((), ["first"]), ((("other context",),), ["first", "second"])])
@@ -80,12 +86,12 @@ async def test_a_shared_step_outlives_its_starter_only_with_its_inputs(
 
     async def leave_early() -> None:
         with trio.move_on_after(2):
-            await tried._join_run(build("first"), VERTEX, STEP, TASK)
+            await under_test._join_run(build("first"), VERTEX, STEP, REQUEST)
 
     async with trio.open_nursery() as nursery:
-        tried = solver(nursery)
-        tried._execute_step = perform
+        under_test = solver(nursery)
+        under_test._execute_step = perform
         nursery.start_soon(leave_early)
         await trio.sleep(1)
-        await tried._join_run(build("second"), VERTEX, STEP, SimpleNamespace(inputs=inputs, instead=None))
+        await under_test._join_run(build("second"), VERTEX, STEP, SimpleNamespace(inputs=inputs, restore=None))
     assert started == starters

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from engine.builder.cache.input_digests import Readings, announce_readings
+from engine.builder.cache.input_digests import InputDigests, announce_readings
 from engine.builder.concurrency import together
 from engine.builder.results import Result
 from engine.errors import DriverError
@@ -28,7 +28,7 @@ class Project:
         copies = {path: FileAction(input=-1, secondary_input=0, copy=Copy(src=path, dest="/")) for path in paths}
         self._steps = {path: vertex(File(actions=(action,)), (CONTEXT,)) for path, action in copies.items()}
         self._build: Any = SimpleNamespace(build_id="build", selections={}, pins={})
-        self._readings = Readings(self)  # type: ignore[arg-type]
+        self._readings = InputDigests(self)  # type: ignore[arg-type]
         announce_readings(self._build, self._steps.values())
 
     async def digests(self, tree: object, selections: Sequence[Selection]) -> list[str]:
@@ -41,7 +41,7 @@ class Project:
 
     async def read(self, path: str) -> str:
         (reading,) = recipe(self._steps[path]).readings
-        return await self._readings.of(self._build, reading, Result(outputs=(("part",),)), CONTEXT, {})
+        return await self._readings.digest(self._build, reading, Result(outputs=(("part",),)), CONTEXT, {})
 
 
 async def test_all_digests_of_a_context_take_one_task() -> None:

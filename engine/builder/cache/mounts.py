@@ -1,0 +1,82 @@
+"""Cache mounts (`RUN --mount=type=cache`): directories that are kept between builds."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import count
+
+from engine.concurrency.keyed_tasks import Turns
+from engine.drivers.interfaces.build_trees import BuildTrees, Tree
+from engine.llb.graph import Graph
+from engine.llb.operations import (
+    CacheOptions,
+    Exec,
+    Mount,
+    MountType,
+    Sharing,
+)
+
+
+class CacheMounts:
+    """Tracks the users of cache mounts. With `sharing=locked` a step waits; with `private` it gets another one."""
+
+    def __init__(self, trees: BuildTrees) -> None:
+        self._trees = trees
+        self._locks = Turns()
+        self._users: Counter[str] = Counter()
+
+    def names(self) -> tuple[str, ...]:
+        """Return the names of those in use."""
+        return tuple(name for name, users in self._users.items() if users)
+
+    async def clear(self, name: str) -> None:
+        """Empty it for the next process. If another build uses it now, nothing happens."""
+        private = (_private(name, number) for number in count())
+        if not self._users[name]:
+            await self._trees.discard_cache(name)
+        for private_name in private:
+            if self._users[private_name] or not await self._trees.discard_cache(private_name):
+                break
+
+    @asynccontextmanager
+    async def locked(self, mounts: Sequence[Mount]) -> AsyncIterator[None]:
+        """Wait for those with `sharing=locked`, in the order of their names, so that two steps cannot deadlock."""
+        names = {
+            mount.cache.id or mount.dest for mount in mounts if mount.cache and mount.cache.sharing == Sharing.LOCKED
+        }
+        async with AsyncExitStack() as stack:
+            for name in sorted(names):
+                await stack.enter_async_context(self._locks.turn(name))
+            yield
+
+    @asynccontextmanager
+    async def mounted(self, mount: Mount, tree: Tree) -> AsyncIterator[str]:
+        """Yield its path during the block."""
+        options = mount.cache or CacheOptions()
+        name = options.id or mount.dest
+        if options.sharing == Sharing.PRIVATE:
+            name = next(
+                candidate for candidate in (_private(name, number) for number in count()) if not self._users[candidate]
+            )
+        self._users[name] += 1
+        try:
+            yield await self._trees.cache_directory(name, tree, mount.selector)
+        finally:
+            self._users[name] -= 1
+
+
+def _private(name: str, number: int) -> str:
+    return f"{name} private {number}"
+
+
+def cleared_caches(graph: Graph) -> frozenset[str]:
+    """Return the cache mounts of steps that must run again (`--no-cache`): they are emptied, as in BuildKit."""
+    return frozenset(
+        (mount.cache.id if mount.cache is not None else "") or mount.dest
+        for digest, vertex in graph.vertices.items()
+        if isinstance(vertex.operation, Exec) and digest in graph.metadata and graph.metadata[digest].ignore_cache
+        for mount in vertex.operation.mounts
+        if mount.type == MountType.CACHE
+    )
