@@ -31,7 +31,7 @@ from engine.aggregates.values.container.config import ContainerConfig, HostConfi
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment
 from engine.clock import SystemClock
-from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.codec import EventCodec
 from engine.eventlog.write.application import Application
 from engine.projections.containers import Containers
@@ -146,9 +146,9 @@ async def build(folder: Path, events: int, containers: int) -> None:
         written = application.position - before
         show(f"{WRITERS} concurrent commands", written / (time.perf_counter() - began), "events/s acknowledged")
         show("  CPU an event", (time.process_time() - cpu) / written * 1e6, "us")
-        keeper = Keeper(application, folder / "events.db", Policy(low_days=0), clock)
+        keeper = Archiver(application, folder / "events.db", Policy(low_days=0), clock)
         began = time.perf_counter()
-        await keeper.look()
+        await keeper.run_once()
         segments = application.archive.segments
         sealed = sum(segment.events for segment in segments)
         show("sealing", sealed / (time.perf_counter() - began), "events/s")

@@ -32,8 +32,8 @@ from engine.peers.frames import (
     HEARTBEAT_S,
     JOIN_REPLY,
     SESSION_MESSAGE,
-    AskToJoin,
     Frames,
+    JoinRequest,
     Report,
     SessionHello,
     TasksHello,
@@ -178,7 +178,7 @@ async def many_workers(managers: Hosts) -> None:
 
     async def join(token: str) -> None:
         async with contextlib.aclosing((await stranger()).frames) as frames:
-            await frames.send(AskToJoin(token, certificates.request_of(key), addresses, Availability.ACTIVE))
+            await frames.send(JoinRequest(token, certificates.request_of(key), addresses, Availability.ACTIVE))
             joined = await frames.receive(JOIN_REPLY)
         workers.append(Worker(Credentials(joined.roots, key, joined.certificate), ports))
         await workers[-1].introduce()

@@ -100,11 +100,11 @@ class _Forgiving:
 
     def __init__(self, vault: Any) -> None:
         self._vault = vault
-        self.open_if_possible = vault.open_if_possible
+        self.decrypt_if_possible = vault.decrypt_if_possible
 
-    def open(self, sealed: EncryptedValue) -> bytes:
+    def decrypt(self, sealed: EncryptedValue) -> bytes:
         try:
-            return bytes(self._vault.open(sealed))
+            return bytes(self._vault.decrypt(sealed))
         except DriverError as error:
             if error.kind is not ErrorKind.NOT_FOUND:
                 raise

@@ -46,7 +46,7 @@ from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.interfaces.plugins import LOG, NETWORK, VOLUME
 from engine.entropy import Entropy
 from engine.errors import LogDamaged
-from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.disk_space import require_room
 from engine.eventlog.interfaces import EventLog
 from engine.eventlog.salvage import ReadOnlyLog, salvage
@@ -282,7 +282,7 @@ class Engine:
             kept_events=config.history_events, low_days=config.history_low_days, bytes_max=config.history_bytes_max
         )
         log = Path(config.data_root) / "events.db"
-        await Keeper(self._application, log, policy, self._clock).run()
+        await Archiver(self._application, log, policy, self._clock).run()
 
     async def _create_container(self, container_id: ContainerID, name: str, request: Request, cause: Cause) -> None:
         async with erased_on_failure(self._context, container_id):

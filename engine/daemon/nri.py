@@ -14,7 +14,7 @@ from engine.api.serializers.containers import status_of
 from engine.config.daemon import NriConfig
 from engine.daemon.listeners import close_listeners, open_listeners
 from engine.drivers.interfaces.nri import NriContainer, NriPlugins
-from engine.eventlog.vault import open_strings
+from engine.eventlog.vault import decrypt_strings
 
 
 class _Task:
@@ -84,7 +84,7 @@ class NriManager:
         return [
             replace(
                 _shown(state.container_id, state.name, state.config, state.host),
-                env=tuple(open_strings(self._context.vault, state.env) or ()),
+                env=tuple(decrypt_strings(self._context.vault, state.env) or ()),
                 status=status_of(state),
                 pid=state.pid,
             )

@@ -26,7 +26,7 @@ def leaf(stream: bytes, version: int, topic: bytes, state: bytes) -> bytes:
     return hashlib.sha256(_LEAF.pack(version, len(stream), len(topic)) + stream + topic + state).digest()
 
 
-def seal(previous: bytes, first: int, last: int, leaves: bytes) -> bytes:
+def next_hash(previous: bytes, first: int, last: int, leaves: bytes) -> bytes:
     """Return the hash of one commit: positions first..last, with their concatenated leaves."""
     return hashlib.sha256(previous + _SPAN.pack(first, last) + leaves).digest()
 

@@ -61,7 +61,7 @@ class _File(msgspec.Struct, frozen=True, array_like=True):
     keys: bytes
 
 
-class Locked(DriverError):  # noqa: N818 - it says what the keys are
+class KeysLockedError(DriverError):
     """The keys are locked, and the unlock key is missing or wrong."""
 
     def __init__(self) -> None:
@@ -76,7 +76,7 @@ class KeyFile:
         self._entropy = entropy
 
     def read(self, unlock_key: bytes = b"") -> NodeKeys:
-        """Raises Locked, and DriverError if the file is missing or damaged."""
+        """Raises KeysLockedError, and DriverError if the file is missing or damaged."""
         try:
             file = msgspec.msgpack.decode(self._path.read_bytes(), type=_File)
             keys = _decrypted(unlock_key, file.keys) if file.locked else file.keys
@@ -99,21 +99,23 @@ class KeyFile:
             raise DriverError("store the cluster's keys", f"{self._path}: {error.strerror}", kind=fault) from error
 
 
-class Sealer:
+class ValueCipher:
     """Encrypts and decrypts the values of a cluster's log."""
 
     def __init__(self, key: bytes, entropy: Entropy) -> None:
         self._cipher = AESGCM(key)
         self._entropy = entropy
 
-    def seal(self, value: bytes) -> EncryptedValue:
+    def encrypt(self, value: bytes) -> EncryptedValue:
         nonce = self._entropy.token(NONCE_BYTES)
         return EncryptedValue(owner=OWNER, box=nonce + self._cipher.encrypt(nonce, value, OWNER.encode()))
 
-    def open(self, sealed: EncryptedValue) -> bytes:
+    def decrypt(self, encrypted: EncryptedValue) -> bytes:
         """Raises DriverError SYSTEM if the value was encrypted with another key or was changed."""
         try:
-            return self._cipher.decrypt(sealed.box[:NONCE_BYTES], sealed.box[NONCE_BYTES:], sealed.owner.encode())
+            return self._cipher.decrypt(
+                encrypted.box[:NONCE_BYTES], encrypted.box[NONCE_BYTES:], encrypted.owner.encode()
+            )
         except (InvalidTag, ValueError) as error:
             raise DriverError("open a sealed value", "a sealed value of the cluster's log is damaged") from error
 
@@ -137,11 +139,11 @@ def parse_unlock_key(text: str) -> bytes:
 
 def _decrypted(unlock_key: bytes, box: bytes) -> bytes:
     if not unlock_key:
-        raise Locked
+        raise KeysLockedError
     try:
         return AESGCM(unlock_key).decrypt(box[:NONCE_BYTES], box[NONCE_BYTES:], None)
     except (InvalidTag, ValueError) as error:
-        raise Locked from error
+        raise KeysLockedError from error
 
 
 def _replace(path: Path, data: bytes) -> None:

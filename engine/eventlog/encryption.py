@@ -13,6 +13,6 @@ def encrypt(key: bytes, nonce: bytes, owner: str, value: bytes) -> EncryptedValu
     return EncryptedValue(owner=owner, box=nonce + AESGCM(key).encrypt(nonce, value, owner.encode()))
 
 
-def decrypt(key: bytes, sealed: EncryptedValue) -> bytes:
+def decrypt(key: bytes, encrypted: EncryptedValue) -> bytes:
     """Raises InvalidTag or ValueError if the key is wrong or the value was changed."""
-    return AESGCM(key).decrypt(sealed.box[:NONCE_BYTES], sealed.box[NONCE_BYTES:], sealed.owner.encode())
+    return AESGCM(key).decrypt(encrypted.box[:NONCE_BYTES], encrypted.box[NONCE_BYTES:], encrypted.owner.encode())

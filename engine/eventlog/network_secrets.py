@@ -24,7 +24,7 @@ async def encrypt_settings(vault: Vault, entropy: Entropy, settings: NetworkSett
     public, secrets = settings.split_secrets()
     if not secrets:
         return settings
-    return replace(public, secrets=await vault.seal(NETWORK.stream(entropy.hex_id()), secrets))
+    return replace(public, secrets=await vault.encrypt(NETWORK.stream(entropy.hex_id()), secrets))
 
 
 async def encrypt_attachment(vault: Vault, container_id: str, attachment: NetworkAttachment) -> NetworkAttachment:
@@ -36,5 +36,5 @@ async def encrypt_attachment(vault: Vault, container_id: str, attachment: Networ
     options = attachment.config.driver_opts or {}
     if masked(options) == options:
         return attachment
-    secrets = await vault.seal(CONTAINER.stream(container_id), msgspec.json.encode(options))
+    secrets = await vault.encrypt(CONTAINER.stream(container_id), msgspec.json.encode(options))
     return replace(attachment, config=replace(attachment.config, driver_opts=masked(options)), secrets=secrets)

@@ -91,30 +91,30 @@ def _commits(folder: Path) -> Iterator[Commit]:
         connection.execute("BEGIN")  # an engine may be archiving
         archive.read_manifest(connection)
         yield from _sealed(archive)
-        seal = archive.seal
+        chain_hash = archive.chain_hash
         statement = "SELECT first, last, leaves, seal FROM chain WHERE first>? ORDER BY first"
         expected = archive.floor + 1
         for first, last, leaves, sealed in connection.execute(statement, (archive.floor,)):
             rows = connection.execute(_ROWS, (first, last)).fetchall()
             actual = b"".join(leaf_of(row) for row in rows)
-            seal = chain.seal(seal, first, last, actual)
-            if first != expected or actual != leaves or seal != sealed:
+            chain_hash = chain.next_hash(chain_hash, first, last, actual)
+            if first != expected or actual != leaves or chain_hash != sealed:
                 raise LogError(f"positions {first} to {last} are not what was recorded")
             yield Commit(first, last, rows, leaves)
             expected = last + 1
 
 
 def _sealed(archive: Archive) -> Iterator[Commit]:
-    seal = chain.GENESIS
+    chain_hash = chain.GENESIS
     for segment in archive.segments:
         for place in archive.file(segment).index.blocks:
             commits = archive.file(segment).commits(place)
-            if place.seal != seal:
+            if place.chain_hash != chain_hash:
                 raise SegmentError(f"{archive.path(segment)} does not go on where the one before it ends")
             for commit in commits:
-                seal = chain.seal(seal, commit.first, commit.last, commit.leaves)
+                chain_hash = chain.next_hash(chain_hash, commit.first, commit.last, commit.leaves)
             yield from commits
-        if seal != segment.seal:
+        if chain_hash != segment.chain_hash:
             raise SegmentError(f"{archive.path(segment)} is not what was sealed")
 
 

@@ -24,8 +24,9 @@ from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID
 from engine.entropy import Entropy
 from engine.errors import DriverError, ErrorKind
+from engine.eventlog import encryption
 from engine.eventlog.disk_space import require_room
-from engine.eventlog.encryption import KEY_BYTES, NONCE_BYTES, decrypt, encrypt
+from engine.eventlog.encryption import KEY_BYTES, NONCE_BYTES
 from engine.eventlog.sqlite import SMALL_CACHE, create_private, translated
 
 CACHED_KEYS_MAX = 4096
@@ -68,12 +69,12 @@ class Vault:
                     connection.close()
             self._reader = self._connection = None
 
-    async def seal(self, owner: str, value: bytes) -> EncryptedValue:
+    async def encrypt(self, owner: str, value: bytes) -> EncryptedValue:
         """Encrypt with the owner's key, which is created on first use. Concurrent callers share one write. Raises
         DriverError if a new key cannot be stored."""
         while (key := self._key(owner)) is None:
             await self._make_keys(owner)
-        return encrypt(key, self._entropy.token(NONCE_BYTES), owner, value)
+        return encryption.encrypt(key, self._entropy.token(NONCE_BYTES), owner, value)
 
     async def new_container_id(self) -> ContainerID:
         """Return a random id whose key is on disk already, so that most creations need no write here. The caller erases
@@ -99,19 +100,21 @@ class Vault:
                 self._unsaved.pop(owner, None)
             raise
 
-    def open(self, sealed: EncryptedValue) -> bytes:
+    def decrypt(self, encrypted: EncryptedValue) -> bytes:
         """Decrypt. Raises DriverError NOT_FOUND if the key was erased, SYSTEM if the value was changed."""
-        key = self._key(sealed.owner)
+        key = self._key(encrypted.owner)
         if key is None:
-            raise DriverError("open a sealed value", f"the key of {sealed.owner} is erased", kind=ErrorKind.NOT_FOUND)
+            raise DriverError(
+                "open a sealed value", f"the key of {encrypted.owner} is erased", kind=ErrorKind.NOT_FOUND
+            )
         try:
-            return decrypt(key, sealed)
+            return encryption.decrypt(key, encrypted)
         except (InvalidTag, ValueError) as error:
-            raise DriverError("open a sealed value", f"a sealed value of {sealed.owner} is damaged") from error
+            raise DriverError("open a sealed value", f"a sealed value of {encrypted.owner} is damaged") from error
 
-    def open_if_possible(self, sealed: EncryptedValue) -> bytes | None:
-        """Like `open`, but return None if the key was erased or lost. For values that are only displayed."""
-        return None if self._key(sealed.owner) is None else self.open(sealed)
+    def decrypt_if_possible(self, encrypted: EncryptedValue) -> bytes | None:
+        """Like `decrypt`, but return None if the key was erased or lost. For values that are only displayed."""
+        return None if self._key(encrypted.owner) is None else self.decrypt(encrypted)
 
     async def erase(self, *owners: str) -> None:
         """Destroy the owners' keys, also in the file. Idempotent; concurrent callers share one write."""
@@ -236,6 +239,6 @@ def _check(connection: sqlite3.Connection) -> None:
         raise sqlite3.DatabaseError(found)
 
 
-def open_strings(vault: Vault, sealed: EncryptedValue | None) -> tuple[str, ...]:
+def decrypt_strings(vault: Vault, encrypted: EncryptedValue | None) -> tuple[str, ...]:
     """Decrypt a list of strings, such as a container's environment; () for None. Raises DriverError."""
-    return () if sealed is None else msgspec.json.decode(vault.open(sealed), type=tuple[str, ...])
+    return () if encrypted is None else msgspec.json.decode(vault.decrypt(encrypted), type=tuple[str, ...])

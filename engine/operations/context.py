@@ -27,7 +27,7 @@ from engine.drivers.interfaces.runtime import Exit
 from engine.entropy import Entropy
 from engine.eventlog.interfaces import EventLog
 from engine.eventlog.pump import Pump
-from engine.eventlog.vault import Vault, open_strings
+from engine.eventlog.vault import Vault, decrypt_strings
 from engine.eventlog.write.application import Committed
 from engine.operations.host_profile import HostProfile
 from engine.projections.views import Views
@@ -61,7 +61,7 @@ class EngineContext(msgspec.Struct, frozen=True, kw_only=True):
 
     def env(self, state: ContainerState) -> tuple[str, ...]:
         """Return a container's decrypted environment."""
-        return open_strings(self.vault, state.env)
+        return decrypt_strings(self.vault, state.env)
 
     def end_of_exec(self, report: ReportExecExited, container_id: str) -> tuple[Command, ...]:
         """Return the commands for an exec's end. After the removal of its container, the exec is removed, too."""

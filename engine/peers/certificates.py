@@ -65,7 +65,7 @@ _MAY_BE_CRITICAL = (
 _SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
-class BadCertificate(ValueError):  # noqa: N818 - it says what the certificate is
+class InvalidCertificateError(ValueError):
     """An invalid certificate, key or request; the text is the reason."""
 
 
@@ -108,30 +108,31 @@ def new_root(now: datetime.datetime) -> Root:
 
 
 def root_of(certificate: str, key: str, now: datetime.datetime) -> Root:
-    """Return the user's root (PEM), or a new one if there is none. Raises BadCertificate with Docker's message."""
+    """Return the user's root (PEM), or a new one if there is none. Raises InvalidCertificateError with Docker's
+    message."""
     if not certificate and not key:
         return new_root(now)
     if not certificate:
-        raise BadCertificate("if a signing CA key is provided, the signing CA cert must also be provided")
+        raise InvalidCertificateError("if a signing CA key is provided, the signing CA cert must also be provided")
     try:
         read = x509.load_pem_x509_certificates(certificate.encode())
         flaw = _flaw_of_root(read[0], now)
         trust = TrustRoot() if flaw else _trust(read[0])
         private = _brought_key(key) if key and not flaw else None
     except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension) as error:
-        raise BadCertificate("could not parse the desired CA certificate") from error
+        raise InvalidCertificateError("could not parse the desired CA certificate") from error
     if len(read) != 1:
-        raise BadCertificate("the desired CA certificate cannot contain multiple certificates")
+        raise InvalidCertificateError("the desired CA certificate cannot contain multiple certificates")
     if read[0].not_valid_after_utc < now + datetime.timedelta(days=ROOT_DAYS_MIN):
-        raise BadCertificate("CA certificate expires too soon")
+        raise InvalidCertificateError("CA certificate expires too soon")
     if flaw:
-        raise BadCertificate(f"the desired CA certificate {flaw}")
+        raise InvalidCertificateError(f"the desired CA certificate {flaw}")
     if not key:
         return Root(trust, b"")
     if private is None:
-        raise BadCertificate("the key of the desired CA certificate must be an ECDSA or RSA key")
+        raise InvalidCertificateError("the key of the desired CA certificate must be an ECDSA or RSA key")
     if _public(private.public_key()) != trust.public_key or not _is_consistent(private):
-        raise BadCertificate("certificate key mismatch")
+        raise InvalidCertificateError("certificate key mismatch")
     return Root(trust, _pem(private))
 
 
@@ -247,7 +248,7 @@ def sign(
     expiry_s: float,
     peer: int = 0,
 ) -> bytes:
-    """Return a node's certificate (PEM). Raises BadCertificate for an invalid request."""
+    """Return a node's certificate (PEM). Raises InvalidCertificateError for an invalid request."""
     public_key = _key_of_request(request)
     signer = x509.load_pem_x509_certificate(root.trust.certificate.encode())
     subject = x509.Name(
@@ -279,7 +280,7 @@ def sign(
 
 def _key_of_request(request: bytes) -> ec.EllipticCurvePublicKey:
     """The kind is checked before the key is loaded, which takes minutes for a Diffie-Hellman key. Raises
-    BadCertificate."""
+    InvalidCertificateError."""
     try:
         asked = x509.load_pem_x509_csr(request)
         kind = asked.public_key_algorithm_oid  # type: ignore[attr-defined]  # missing in the library's stubs
@@ -287,38 +288,38 @@ def _key_of_request(request: bytes) -> ec.EllipticCurvePublicKey:
         if is_of_curve and asked.is_signature_valid:
             return cast(ec.EllipticCurvePublicKey, asked.public_key())
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise BadCertificate("the certificate request can not be read") from error
+        raise InvalidCertificateError("the certificate request can not be read") from error
     if is_of_curve:
-        raise BadCertificate("the certificate request is not signed by its key")
-    raise BadCertificate("the key of a certificate request must be one of an elliptic curve")
+        raise InvalidCertificateError("the certificate request is not signed by its key")
+    raise InvalidCertificateError("the key of a certificate request must be one of an elliptic curve")
 
 
 def check_request(request: bytes) -> None:
-    """Check a node's request before an external CA sees it. Raises BadCertificate if it asks for any name or
+    """Check a node's request before an external CA sees it. Raises InvalidCertificateError if it asks for any name or
     extension, which that CA might grant."""
     _key_of_request(request)
     try:
         asked = x509.load_pem_x509_csr(request)
         plain = request.isascii() and request.count(b"-----BEGIN") == 1 and not asked.subject and not asked.attributes
     except (ValueError, TypeError, KeyError) as error:
-        raise BadCertificate("the certificate request can not be read") from error
+        raise InvalidCertificateError("the certificate request can not be read") from error
     if not plain:
-        raise BadCertificate("a certificate request must not ask for names or extensions")
+        raise InvalidCertificateError("a certificate request must not ask for names or extensions")
 
 
 def checked_reply(certificate: str, request: bytes, root: str) -> bytes:
-    """Return the first certificate (PEM) of an external CA's reply. Raises BadCertificate unless the root has signed it
-    for the request's key."""
+    """Return the first certificate (PEM) of an external CA's reply. Raises InvalidCertificateError unless the root has
+    signed it for the request's key."""
     try:
         signed = x509.load_pem_x509_certificate(certificate.encode())
         signed.verify_directly_issued_by(x509.load_pem_x509_certificate(root.encode()))
         fits = _has_key(signed, x509.load_pem_x509_csr(request).public_key())
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise BadCertificate("its reply is no certificate of the swarm's root") from error
+        raise InvalidCertificateError("its reply is no certificate of the swarm's root") from error
     if not fits:
-        raise BadCertificate("its certificate is for another key")
+        raise InvalidCertificateError("its certificate is for another key")
     if not _serves_both_sides(signed):
-        raise BadCertificate("its certificates must allow server and client authentication")
+        raise InvalidCertificateError("its certificates must allow server and client authentication")
     return signed.public_bytes(Encoding.PEM)
 
 
@@ -337,7 +338,7 @@ def _has_key(certificate: x509.Certificate, key: PublicKeyTypes) -> bool:
 
 def identity_of(certificate: bytes) -> Identity:
     """Return the contents of a node's certificate (DER or PEM). TLS has checked its signature. Raises
-    BadCertificate."""
+    InvalidCertificateError."""
     try:
         pem = certificate.startswith(b"-----")
         read = x509.load_pem_x509_certificate(certificate) if pem else x509.load_der_x509_certificate(certificate)
@@ -352,11 +353,11 @@ def identity_of(certificate: bytes) -> Identity:
             int(values.get(NameOID.SERIAL_NUMBER, 0)),
         )
     except (ValueError, TypeError, KeyError, StopIteration, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise BadCertificate("this is no certificate of a node") from error
+        raise InvalidCertificateError("this is no certificate of a node") from error
 
 
 def signer_of(certificate: bytes, roots: Sequence[str]) -> TrustRoot | None:
-    """Return the root that signed a node's certificate. Raises BadCertificate."""
+    """Return the root that signed a node's certificate. Raises InvalidCertificateError."""
     signed = x509.load_pem_x509_certificate(certificate)
     for root in roots:
         with contextlib.suppress(ValueError, TypeError, InvalidSignature):
@@ -366,11 +367,11 @@ def signer_of(certificate: bytes, roots: Sequence[str]) -> TrustRoot | None:
 
 
 def trust_in(certificate: str) -> TrustRoot:
-    """Return a root certificate (PEM) with the parts of it that clients show. Raises BadCertificate."""
+    """Return a root certificate (PEM) with the parts of it that clients show. Raises InvalidCertificateError."""
     try:
         return _trust(x509.load_pem_x509_certificate(certificate.encode()))
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise BadCertificate("this is no root certificate") from error
+        raise InvalidCertificateError("this is no root certificate") from error
 
 
 # -- join tokens -------------------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from engine.aggregates.values.swarm.cluster import ClusterID, NodeID, Role
 from engine.drivers.interfaces.peers import Credentials, PeerGone, PeerNetwork
 from engine.errors import DriverError
 from engine.peers import certificates
-from engine.peers.certificates import ROLE_NAMES, BadCertificate, Root
+from engine.peers.certificates import ROLE_NAMES, InvalidCertificateError, Root
 from engine.planning.swarm.membership import ca_address, join_address
 
 ANSWER_S = 5.0
@@ -47,14 +47,14 @@ class ExternalSigner:
         self._credentials = own._replace(roots=(root,))
 
     async def sign(self, request: bytes, node_id: NodeID, peer: int, cluster_id: ClusterID) -> bytes:
-        """Return a node's certificate (PEM). The server decides its lifetime. Also raises BadCertificate."""
+        """Return a node's certificate (PEM). The server decides its lifetime. Also raises InvalidCertificateError."""
         certificates.check_request(request)
         role = Role.MANAGER if peer else Role.WORKER
         subject = {"CN": node_id, "names": [{"OU": ROLE_NAMES[role], "O": cluster_id}], "SerialNumber": str(peer)}
         certificate = await self._ask(request, {"subject": subject, "hosts": [ROLE_NAMES[role], node_id]})
         signed = certificates.identity_of(certificate)
         if (signed.node_id, signed.role, signed.cluster_id, signed.peer) != (node_id, role, cluster_id, peer):
-            raise BadCertificate("the external CA has changed the subject's CN, OU, O or serial number")
+            raise InvalidCertificateError("the external CA has changed the subject's CN, OU, O or serial number")
         return certificate
 
     async def cross_sign(self, new: Root) -> str:

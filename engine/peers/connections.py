@@ -20,8 +20,8 @@ from engine.errors import DriverError, ungrouped
 from engine.peers.frames import (
     CALL_REPLY,
     REFUSAL,
-    Answer,
     Call,
+    CallReply,
     CallsHello,
     ExcludedError,
     Exclusion,
@@ -31,7 +31,7 @@ from engine.peers.frames import (
 )
 from engine.peers.secure import SecureStream
 from engine.raft.core.messages import AnyMessage, PeerID
-from engine.raft.node import NotLeading
+from engine.raft.node import NotLeaderError
 
 QUEUE_MAX = 10_000
 """The maximal number of messages that wait for one connection; with more, it is treated as lost."""
@@ -177,7 +177,7 @@ class PeerConnections:
         return await calls.ask(request)
 
     async def _connect(self, manager: PeerID) -> _Calls:
-        """Raises NotLeading: the request was not delivered."""
+        """Raises NotLeaderError: the request was not delivered."""
         nursery = self._nursery
         assert nursery is not None, "the connections are not running"
         try:
@@ -185,7 +185,7 @@ class PeerConnections:
             calls = _Calls(connection.frames)
             await calls.send(CallsHello(self._directory.history))
         except PeerGone as gone:
-            raise NotLeading("ask the leader", gone.message, retriable=True) from gone
+            raise NotLeaderError("ask the leader", gone.message, retriable=True) from gone
         self._calls[manager] = calls
         nursery.start_soon(self._keep_calls, manager, calls, name=f"calls to manager {manager}")
         return calls
@@ -243,10 +243,10 @@ class _Calls:
     async def listen(self) -> None:
         """Receive replies until the connection ends. Then all pending calls fail."""
         try:
-            while isinstance(reply := await self._frames.receive(CALL_REPLY), Answer):
+            while isinstance(reply := await self._frames.receive(CALL_REPLY), CallReply):
                 if reply.number in self._replies:
                     self._replies.pop(reply.number).send_nowait(reply.reply)
-            logger.warning("the leader refuses commands from this manager: %s", reply.words)
+            logger.warning("the leader refuses commands from this manager: %s", reply.message)
         except PeerGone as gone:
             logger.debug("calls to a manager: %s", gone.message)
         finally:

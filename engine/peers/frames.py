@@ -5,15 +5,15 @@ small. `send` and `receive` have no deadline; their callers set one. Does not kn
 
 | first frame | sender | then |
 |---|---|---|
-| `AskRoot` | a node that wants to join, without a certificate | `RootIs` |
-| `AskToJoin` | the same, on a connection that it has verified | `Joined` or `Refused` |
+| `RootRequest` | a node that wants to join, without a certificate | `RootReply` |
+| `JoinRequest` | the same, on a connection that it has verified | `JoinReply` or `Refusal` |
 | `RaftHello` | a manager | lists of Raft's messages, one way |
-| `CallsHello` | a manager | `Call` one way, `Answer` the other, in any order |
-| `SessionHello` | each node, to the leader | `Report` one way, `SessionMessage` or `Heard` back; `Refused` names the
-leader |
+| `CallsHello` | a manager | `Call` one way, `CallReply` the other, in any order |
+| `SessionHello` | each node, to the leader | `Report` one way, `SessionMessage` or `ReportAck` back; `Refusal` names
+the leader |
 | `RelayHello` | a follower, to the leader | the frames of another node's session |
 | `TasksHello` | each node, to any manager | assignments one way, reports of tasks the other (task_frames.py) |
-| `LogsWanted` | a manager | nothing |
+| `LogsRequest` | a manager | nothing |
 | `LogsHello` | a node, to the manager that wants its logs | `LogLines` one way, receipts the other |
 """
 
@@ -37,7 +37,7 @@ from engine.drivers.interfaces.peers import PeerGone as PeerGone
 from engine.errors import DriverError, ErrorKind
 from engine.raft.core.messages import AnyMessage, PeerID
 
-STRANGER_BYTES_MAX = 64 << 10
+UNAUTHENTICATED_BYTES_MAX = 64 << 10
 FRAME_BYTES_MAX = 64 << 20
 """A group of events is one frame. The largest ones contain a config of 1 MB for each of several concurrent calls."""
 WORKER_BYTES_MAX = 1 << 20
@@ -52,15 +52,15 @@ HEAD_BYTES = 4
 READ_BYTES = 64 << 10
 
 
-class AskRoot(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class RootRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskRoot"):
     """Requests the cluster's root certificate."""
 
 
-class RootIs(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class RootReply(msgspec.Struct, frozen=True, array_like=True, tag="RootIs"):
     certificate: str
 
 
-class AskToJoin(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskToJoin"):
     """request: for a certificate, PEM. cannot_listen: why the node's port is not free, which a manager needs."""
 
     token: str
@@ -70,7 +70,7 @@ class AskToJoin(msgspec.Struct, frozen=True, array_like=True, tag=True):
     cannot_listen: str = ""
 
     def __repr__(self) -> str:
-        return "AskToJoin(***)"
+        return "JoinRequest(***)"
 
 
 class ManagerKeys(msgspec.Struct, frozen=True, array_like=True):
@@ -85,7 +85,7 @@ class ManagerKeys(msgspec.Struct, frozen=True, array_like=True):
         return "ManagerKeys(***)"
 
 
-class Joined(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag="Joined"):
     """roots: certificates to trust. managers: addresses. manager: None for a worker. history: of the cluster, see
     `ClusterState`."""
 
@@ -122,7 +122,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=True):
     request: bytes
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class CallReply(msgspec.Struct, frozen=True, array_like=True, tag="Answer"):
     number: int
     reply: bytes
 
@@ -153,7 +153,7 @@ class TasksHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Asks for the sender's assignments."""
 
 
-class LogsWanted(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class LogsRequest(msgspec.Struct, frozen=True, array_like=True, tag="LogsWanted"):
     """Asks nodes to send the logs of a service, or of one task, to the manager at the address."""
 
     subscription: str
@@ -171,7 +171,7 @@ class LogsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
     subscription: str
 
 
-class Heard(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class ReportAck(msgspec.Struct, frozen=True, array_like=True, tag="Heard"):
     """The reply to a report if the orders are unchanged. The kernel of a frozen leader would still accept reports.
     next_s: the next report is due after this time, if that is less than a period. forked: one of the leader's managers
     has gone on alone."""
@@ -245,32 +245,40 @@ class ExcludedError(DriverError):
         self.exclusion = exclusion
 
 
-class Refused(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="Refused"):
     """leader: the address to ask instead, "" when there is none. code: gRPC's word for the reason, which Docker's users
     read in front of the words."""
 
-    words: str
+    message: str
     leader: str = ""
     code: str = "Unavailable"
     exclusion: Exclusion | None = None
 
     def as_error(self) -> DriverError:
         """Return the error that the receiver raises."""
-        return PeerGone(self.words) if self.exclusion is None else ExcludedError(self.exclusion, self.words)
+        return PeerGone(self.message) if self.exclusion is None else ExcludedError(self.exclusion, self.message)
 
 
 FirstFrame = (
-    AskRoot | AskToJoin | RaftHello | CallsHello | SessionHello | RelayHello | TasksHello | LogsWanted | LogsHello
+    RootRequest
+    | JoinRequest
+    | RaftHello
+    | CallsHello
+    | SessionHello
+    | RelayHello
+    | TasksHello
+    | LogsRequest
+    | LogsHello
 )
 FIRST_FRAME: msgspec.msgpack.Decoder[FirstFrame] = msgspec.msgpack.Decoder(FirstFrame)
-ROOT_REPLY: msgspec.msgpack.Decoder[RootIs | Refused] = msgspec.msgpack.Decoder(RootIs | Refused)
-REFUSAL: msgspec.msgpack.Decoder[Refused] = msgspec.msgpack.Decoder(Refused)
-JOIN_REPLY: msgspec.msgpack.Decoder[Joined | Refused] = msgspec.msgpack.Decoder(Joined | Refused)
+ROOT_REPLY: msgspec.msgpack.Decoder[RootReply | Refusal] = msgspec.msgpack.Decoder(RootReply | Refusal)
+REFUSAL: msgspec.msgpack.Decoder[Refusal] = msgspec.msgpack.Decoder(Refusal)
+JOIN_REPLY: msgspec.msgpack.Decoder[JoinReply | Refusal] = msgspec.msgpack.Decoder(JoinReply | Refusal)
 CALL: msgspec.msgpack.Decoder[Call] = msgspec.msgpack.Decoder(Call)
-CALL_REPLY: msgspec.msgpack.Decoder[Answer | Refused] = msgspec.msgpack.Decoder(Answer | Refused)
+CALL_REPLY: msgspec.msgpack.Decoder[CallReply | Refusal] = msgspec.msgpack.Decoder(CallReply | Refusal)
 REPORT: msgspec.msgpack.Decoder[Report] = msgspec.msgpack.Decoder(Report)
-SESSION_MESSAGE: msgspec.msgpack.Decoder[SessionMessage | Heard | Relayed | Refused] = msgspec.msgpack.Decoder(
-    SessionMessage | Heard | Relayed | Refused
+SESSION_MESSAGE: msgspec.msgpack.Decoder[SessionMessage | ReportAck | Relayed | Refusal] = msgspec.msgpack.Decoder(
+    SessionMessage | ReportAck | Relayed | Refusal
 )
 RAFT_MESSAGES: msgspec.msgpack.Decoder[list[AnyMessage]] = msgspec.msgpack.Decoder(list[AnyMessage])
 

@@ -12,7 +12,7 @@ import trio
 
 from engine.aggregates.values.swarm.cluster import Role
 from engine.drivers.interfaces.peers import Channel, Credentials, PeerGone, PeerNetwork
-from engine.peers.certificates import BadCertificate, Identity, identity_of
+from engine.peers.certificates import Identity, InvalidCertificateError, identity_of
 from engine.peers.frames import WORKER_BYTES_MAX, Frames
 
 CONNECT_S = 5.0
@@ -34,7 +34,7 @@ async def identified(channel: Channel) -> SecureStream:
     frames = Frames(channel.stream)
     try:
         identity = identity_of(channel.certificate) if channel.certificate else None
-    except BadCertificate as error:
+    except InvalidCertificateError as error:
         await frames.aclose()
         raise PeerGone(f"no secure connection: {error}") from error
     remote = channel.remote.removeprefix(_MAPPED_PREFIX) if "." in channel.remote else channel.remote

@@ -22,21 +22,21 @@ from engine.errors import DriverError, ungrouped
 from engine.peers.frames import (
     FIRST_FRAME,
     FRAME_BYTES_MAX,
-    STRANGER_BYTES_MAX,
+    UNAUTHENTICATED_BYTES_MAX,
     WORKER_BYTES_MAX,
     ExcludedError,
     FirstFrame,
     PeerGone,
-    Refused,
+    Refusal,
 )
 from engine.peers.secure import SecureStream, identified
 
 GREETING_S = 5.0
-BYTES_MAX = {Role.MANAGER: FRAME_BYTES_MAX, Role.WORKER: WORKER_BYTES_MAX, None: STRANGER_BYTES_MAX}
+BYTES_MAX = {Role.MANAGER: FRAME_BYTES_MAX, Role.WORKER: WORKER_BYTES_MAX, None: UNAUTHENTICATED_BYTES_MAX}
 """The maximal length of a frame after the first, by the role in the certificate."""
 CONNECTIONS_MAX = 64
 """Of one node with a certificate."""
-STRANGERS_MAX = 64
+UNAUTHENTICATED_MAX = 64
 """The maximal number of connections without a first frame or a certificate. A further one ends another of them."""
 
 logger = logging.getLogger("ishmael.swarm")
@@ -96,7 +96,7 @@ class PeerServer:
     def _make_room(self) -> None:
         """End the oldest connection of the host that has most, and rather one that has not asked for anything. So a
         host with many connections, silent or not, cannot lock the others out."""
-        if len(self._strangers) < STRANGERS_MAX:
+        if len(self._strangers) < UNAUTHENTICATED_MAX:
             return
         counts = Counter(each.host for each in self._strangers)
         ended = max(self._strangers, key=lambda each: (counts[each.host], not each.has_asked))
@@ -109,7 +109,7 @@ class PeerServer:
             connection = await identified(await caller.handshake(self._credentials()))
             frames = connection.frames
             role = connection.identity.role if connection.identity is not None else None
-            frames.bytes_max = STRANGER_BYTES_MAX
+            frames.bytes_max = UNAUTHENTICATED_BYTES_MAX
             try:
                 first = await frames.receive(FIRST_FRAME)
             except BaseException:
@@ -124,7 +124,7 @@ class PeerServer:
         self._open.append(node_id)
         try:
             if node_id and self._open.count(node_id) > CONNECTIONS_MAX:
-                await connection.frames.send(Refused(f"this node has {CONNECTIONS_MAX} connections already"))
+                await connection.frames.send(Refusal(f"this node has {CONNECTIONS_MAX} connections already"))
                 return
             with ungrouped():
                 await self._handler.handle(first, connection)
@@ -133,7 +133,7 @@ class PeerServer:
         except DriverError as error:
             exclusion = error.exclusion if isinstance(error, ExcludedError) else None
             with trio.move_on_after(GREETING_S):
-                await connection.frames.send(Refused(error.message, exclusion=exclusion))
+                await connection.frames.send(Refusal(error.message, exclusion=exclusion))
         finally:
             self._open.remove(node_id)
             await connection.frames.aclose()

@@ -1,4 +1,4 @@
-"""The messages about tasks, after the first frames `TasksHello`, `LogsWanted` and `LogsHello` (frames.py)."""
+"""The messages about tasks, after the first frames `TasksHello`, `LogsRequest` and `LogsHello` (frames.py)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 from engine.aggregates.swarm.task import Observation
 from engine.aggregates.values.swarm.service import TaskID
 from engine.errors import Reason
-from engine.peers.frames import LogsWanted, Refused
+from engine.peers.frames import LogsRequest, Refusal
 from engine.planning.swarm.assignment.items import AnyItem
 
 QUIET_S = 5.0
@@ -20,8 +20,8 @@ ERROR_LENGTH_MAX = 1024
 ShortText = Annotated[str, msgspec.Meta(max_length=255)]
 NAMES_MAX, NAME_LENGTH_MAX, ADDRESS_LENGTH_MAX = 16, 128, 45
 """Every node of a network gets all its guests in one item."""
-GuestName = Annotated[str, msgspec.Meta(max_length=NAME_LENGTH_MAX, pattern="^[ -~]*$")]
-GuestAddress = Annotated[str, msgspec.Meta(max_length=ADDRESS_LENGTH_MAX)]
+AttachmentName = Annotated[str, msgspec.Meta(max_length=NAME_LENGTH_MAX, pattern="^[ -~]*$")]
+AttachmentAddress = Annotated[str, msgspec.Meta(max_length=ADDRESS_LENGTH_MAX)]
 
 
 class ItemChanges(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -36,24 +36,24 @@ class TaskReports(msgspec.Struct, frozen=True, array_like=True, tag=True):
     seen: Annotated[dict[TaskID, Observation], msgspec.Meta(max_length=REPORTS_MAX)]
 
 
-class GuestReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class AttachmentReport(msgspec.Struct, frozen=True, array_like=True, tag="GuestReport"):
     """A plain container is on a network, or has left it. network: its name or id. See `Guest` for the rest."""
 
     network: ShortText
-    container_id: GuestName
-    wanted: Annotated[tuple[GuestAddress, ...], msgspec.Meta(max_length=2)] = ()
-    names: Annotated[tuple[GuestName, ...], msgspec.Meta(max_length=NAMES_MAX)] = ()
+    container_id: AttachmentName
+    wanted: Annotated[tuple[AttachmentAddress, ...], msgspec.Meta(max_length=2)] = ()
+    names: Annotated[tuple[AttachmentName, ...], msgspec.Meta(max_length=NAMES_MAX)] = ()
     has_left: bool = False
-    mac_address: GuestAddress = ""
+    mac_address: AttachmentAddress = ""
 
 
-class GuestAnswer(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class AttachmentReply(msgspec.Struct, frozen=True, array_like=True, tag="GuestAnswer"):
     """network_id: "" if the report was refused."""
 
-    report: GuestReport
+    report: AttachmentReport
     network_id: str = ""
     reason: Reason = Reason.SYSTEM
-    words: str = ""
+    message: str = ""
 
 
 class VolumeReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -73,9 +73,9 @@ class LogLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
     error: str = ""
 
 
-ToNode = ItemChanges | GuestAnswer | LogsWanted | Refused
+ToNode = ItemChanges | AttachmentReply | LogsRequest | Refusal
 TO_NODE: msgspec.msgpack.Decoder[ToNode] = msgspec.msgpack.Decoder(ToNode)
-FromNode = TaskReports | GuestReport | VolumeReport
+FromNode = TaskReports | AttachmentReport | VolumeReport
 FROM_NODE: msgspec.msgpack.Decoder[FromNode] = msgspec.msgpack.Decoder(FromNode)
 LOG_LINES: msgspec.msgpack.Decoder[LogLines | None] = msgspec.msgpack.Decoder(LogLines | None)
 RECEIPT = msgspec.msgpack.Decoder(bool)

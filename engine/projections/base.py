@@ -54,11 +54,11 @@ class SelectiveProjection(Protocol):
     """A projection that receives only some events of its kinds."""
 
     @property
-    def chosen(self) -> Collection[type[Event]]: ...
+    def event_types(self) -> Collection[type[Event]]: ...
 
 
 def follows(projection: Projection, kind: str, event: type[Event]) -> bool:
     """Whether the projection receives this event of this aggregate."""
     if projection.kinds and kind not in projection.kinds:
         return False
-    return not isinstance(projection, SelectiveProjection) or event in projection.chosen
+    return not isinstance(projection, SelectiveProjection) or event in projection.event_types

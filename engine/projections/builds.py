@@ -39,7 +39,7 @@ class Builds:
 
     name = "builds"
     kinds = frozenset(("build", "build_cache"))
-    chosen = (BuildStarted, BuildStepDone, BuildFinished, BuildFailed, BuildCancelled, BuildsForgotten)
+    event_types = (BuildStarted, BuildStepDone, BuildFinished, BuildFailed, BuildCancelled, BuildsForgotten)
 
     def __init__(self) -> None:
         self._builds: dict[str, PastBuild] = {}

@@ -32,7 +32,7 @@ class Steps:
 
     name = "steps"
     kinds = frozenset(("build", "build_cache", "image"))
-    chosen = (BuildStepDone, BuildFinished, BuildFailed, BuildCancelled, ResultsDiscarded, ImageRemoved)
+    event_types = (BuildStepDone, BuildFinished, BuildFailed, BuildCancelled, ResultsDiscarded, ImageRemoved)
 
     def __init__(self) -> None:
         self._kept: dict[str, KeptStep] = {}

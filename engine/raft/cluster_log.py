@@ -31,7 +31,7 @@ from engine.eventlog.write.recorder import LogRecorder
 from engine.projections.base import Projection
 from engine.raft.core.messages import NOBODY, Change, ChangeKind, PeerID
 from engine.raft.core.ready import Options
-from engine.raft.node import Node, NotLeading, OutcomeUnknown
+from engine.raft.node import Node, NotLeaderError, OutcomeUnknownError
 from engine.raft.notices import LazyNotices
 from engine.raft.snapshots import Compaction, Piece, PieceRequest, Snapshots
 from engine.raft.storage import ClusterRecorder
@@ -58,8 +58,8 @@ class Calls(Protocol):
     """Sends a call to another manager, whose `ClusterLog.answer` makes the reply."""
 
     async def call(self, manager: PeerID, request: bytes) -> bytes:
-        """Return the reply. Raises NotLeading if the request was certainly not delivered, another DriverError if that
-        is unknown."""
+        """Return the reply. Raises NotLeaderError if the request was certainly not delivered, another DriverError if
+        that is unknown."""
         ...
 
 
@@ -87,7 +87,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     transport: Transport
     calls: Calls
     draw: Callable[[int], int]
-    found: bool = False
+    bootstrap: bool = False
     options: Options = Options()
     compaction: Callable[[], Compaction] = Compaction
     rules: Rules | None = None
@@ -183,8 +183,8 @@ class ClusterLog:
 
     def _make_node(self, recorder: LogRecorder, file: LogFile) -> Committer:
         assert isinstance(recorder, ClusterRecorder)
-        if self._me.found and recorder.is_new:
-            recorder.found(self.id)
+        if self._me.bootstrap and recorder.is_new:
+            recorder.bootstrap(self.id)
         self.node = Node(
             self.id,
             recorder,
@@ -236,7 +236,7 @@ class ClusterLog:
     async def execute(self, *commands: Command, cause: Cause, term: int | None = None) -> Committed:
         """Like `Application.execute`, on the manager that leads. When it returns, the events are in this manager's
         projections. term: for duties of the leader of this term only. Such commands are never sent to another manager;
-        NotLeading is raised when the term has ended.
+        NotLeaderError is raised when the term has ended.
 
         Raises Rejected, and DriverError UNAVAILABLE if there is no leader for 20 s (nothing was appended) or if the
         outcome is unknown.
@@ -252,14 +252,14 @@ class ClusterLog:
                     if self.node.leader not in (NOBODY, self.id):
                         proposed = True
                         return await self._execute_there(self.node.leader, commands, cause)
-                except NotLeading:
+                except NotLeaderError:
                     if term is not None:
                         raise
                     proposed = False
                 with trio.move_on_after(RETRY_S):
                     await changed.wait()
         words = STOPPED if self._stopped else NO_LEADER
-        raise OutcomeUnknown if proposed else DriverError("change the swarm", words, kind=ErrorKind.UNAVAILABLE)
+        raise OutcomeUnknownError if proposed else DriverError("change the swarm", words, kind=ErrorKind.UNAVAILABLE)
 
     async def _execute_here(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Committed:
         decided_in = self.node.term
@@ -285,7 +285,7 @@ class ClusterLog:
 
     async def _confirm(self, term: int) -> None:
         """A result without events is a read. It is valid only if this manager still led at that time. Raises
-        NotLeading."""
+        NotLeaderError."""
         await self.node.read_index()
         refusal = self.node.refusal(term)
         if refusal is not None:
@@ -295,7 +295,7 @@ class ClusterLog:
         named = tuple((self._names[type(one)], msgspec.Raw(msgspec.msgpack.encode(one))) for one in commands)
         reply = await self._ask(leader, _Request(named, cause))
         if not reply.leads:
-            raise NotLeading("change the swarm", reply.refusal, retriable=True)
+            raise NotLeaderError("change the swarm", reply.refusal, retriable=True)
         if reply.reason is not None:
             raise Rejected(reply.reason, reply.refusal)
         if reply.kind is not None:
@@ -304,9 +304,10 @@ class ClusterLog:
         return Committed(recorded=recorded if reply.first else (), position=reply.position)
 
     async def _ask(self, leader: PeerID, request: _Request) -> _Reply:
-        """Return the leader's reply. Raises NotLeading, and OutcomeUnknown, also after another manager has led for a
+        """Return the leader's reply. Raises NotLeaderError, and OutcomeUnknownError, also after another manager has led
+        for a
         second: a connection to a machine without power does not fail by itself."""
-        outcome: _Reply | DriverError = OutcomeUnknown()
+        outcome: _Reply | DriverError = OutcomeUnknownError()
 
         async def watch() -> None:
             while self.node.leader in (leader, NOBODY):
@@ -318,7 +319,7 @@ class ClusterLog:
             nursery.start_soon(watch, name="watch the leader")
             try:
                 outcome = await self._call(leader, request)
-            except NotLeading as error:
+            except NotLeaderError as error:
                 outcome = error
             except DriverError:
                 pass  # It is unknown whether the request arrived.
@@ -362,7 +363,7 @@ class ClusterLog:
             words = f"the leader runs another version, which has no {unknown[0]}: upgrade all managers"
             return msgspec.msgpack.encode(_Reply(refusal=words, kind=ErrorKind.NOT_IMPLEMENTED))
         commands = [msgspec.msgpack.decode(raw, type=self._types[name]) for name, raw in asked.commands]
-        reply = _Reply(refusal=OutcomeUnknown().message, kind=ErrorKind.UNAVAILABLE)
+        reply = _Reply(refusal=OutcomeUnknownError().message, kind=ErrorKind.UNAVAILABLE)
         with self._deadline():
             reply = await self._reply(commands, asked.cause)
         return msgspec.msgpack.encode(reply)
@@ -374,7 +375,7 @@ class ClusterLog:
             committed = await self._execute_here(commands, cause, None)
         except Rejected as no:
             return _Reply(refusal=no.message, reason=no.reason)
-        except NotLeading as error:
+        except NotLeaderError as error:
             return _Reply(leads=False, refusal=error.message)
         except DriverError as error:
             return _Reply(refusal=error.message, kind=error.kind)
@@ -415,7 +416,7 @@ class ClusterLog:
         await self.node.change(Change(ChangeKind.ADD_VOTER, peer))
 
     async def remove(self, peer: PeerID) -> None:
-        """The member is gone for good; its number is never used again. A leader hands over first, and NotLeading is
+        """The member is gone for good; its number is never used again. A leader hands over first, and NotLeaderError is
         raised. Only if nobody takes over, it removes itself."""
         if peer == self.id:
             await self.node.hand_over()

@@ -25,7 +25,7 @@ class Fork(msgspec.Struct, frozen=True, kw_only=True):
     position + 1 if all were. lost: the removed members."""
 
     position: int
-    seal: bytes
+    chain_hash: bytes
     uncertain_from: int
     lost: tuple[PeerID, ...]
 
@@ -46,15 +46,15 @@ def force_new_cluster(directory: Path, me: PeerID) -> Fork:
 
 def _fork(recorder: ClusterRecorder, me: PeerID) -> Fork:
     uncertain_from = recorder.position + 1
-    for entry in range(recorder.shown + 1, recorder.tail.entry + 1):
-        recorder.show(entry)
+    for entry in range(recorder.applied + 1, recorder.tail.entry + 1):
+        recorder.mark_applied(entry)
     configuration = recorder.configuration()
     changes = [Change(ChangeKind.ADD_VOTER, me)] if me not in configuration.voters else []
     lost = tuple(peer for peer in configuration.members if peer != me)
     changes += [Change(ChangeKind.REMOVE, peer) for peer in lost]
-    position, seal = recorder.position, recorder.seal
+    position, chain_hash = recorder.position, recorder.chain_hash
     term = recorder.hard_state.term + 1
     first = recorder.tail.entry + 1
     entries = [Entry(term, index, b"", (change,)) for index, change in enumerate(changes, first)]
     recorder.write(entries, HardState(term, me, first + len(entries) - 1))
-    return Fork(position=position, seal=seal, uncertain_from=uncertain_from, lost=lost)
+    return Fork(position=position, chain_hash=chain_hash, uncertain_from=uncertain_from, lost=lost)

@@ -25,7 +25,7 @@ from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.mapper import Stored
 from engine.eventlog.write.committer import Settle
 from engine.eventlog.write.log_file import LogFile
-from engine.raft.core.confchange import ChangeRefused
+from engine.raft.core.confchange import InvalidChangeError
 from engine.raft.core.messages import (
     NOBODY,
     AnyMessage,
@@ -39,7 +39,7 @@ from engine.raft.core.messages import (
     Snapshot,
 )
 from engine.raft.core.progress import Sending
-from engine.raft.core.ready import Options, ProposalDropped, Ready, Role
+from engine.raft.core.ready import Options, ProposalDroppedError, Ready, Role
 from engine.raft.core.state_machine import Raft
 from engine.raft.read_waits import ReadWaits
 from engine.raft.storage import ClusterRecorder, EventRow, decode_rows, encode_rows
@@ -66,26 +66,27 @@ T = TypeVar("T")
 _LOGGER = logging.getLogger("ishmael.raft")
 
 
-class NotLeading(DriverError):  # noqa: N818 - it says what is the case
+class NotLeaderError(DriverError):
     """Nothing was appended, because this member may not decide, or no longer. Another one may."""
 
 
-class OutcomeUnknown(DriverError):  # noqa: N818 - it says what is the case
+class OutcomeUnknownError(DriverError):
     """It is unknown whether the events are committed."""
 
     def __init__(self) -> None:
         words = "the swarm lost its leader during this request: whether it was carried out is not known"
         super().__init__("change the swarm", words, kind=ErrorKind.UNAVAILABLE)
 
-    def again(self) -> OutcomeUnknown:
-        return OutcomeUnknown()
+    def again(self) -> OutcomeUnknownError:
+        return OutcomeUnknownError()
 
 
 class State(Protocol):
     """The state to which committed entries are applied."""
 
-    def follow(self, rows: Sequence[EventRow], show: Callable[[], None]) -> None:
-        """Apply the events of an entry that another member proposed, and call `show` before notifying subscribers."""
+    def follow(self, rows: Sequence[EventRow], mark_applied: Callable[[], None]) -> None:
+        """Apply the events of an entry that another member proposed, and call `mark_applied` before notifying
+        subscribers."""
         ...
 
     def abandon_queue(self, error: DriverError) -> None:
@@ -225,7 +226,7 @@ class Node:
 
     def refusal(self, term: int | None) -> DriverError | None:
         if self._stopped or not self.may_decide or (term is not None and term != self._raft.term):
-            return NotLeading("append to the cluster's log", "this node does not lead the swarm", retriable=True)
+            return NotLeaderError("append to the cluster's log", "this node does not lead the swarm", retriable=True)
         return None
 
     async def commit(self, events: Sequence[Stored], settle: Settle, segments: Sequence[SegmentEntry] = ()) -> None:
@@ -243,7 +244,7 @@ class Node:
         rows = [(str(one.originator_id), one.originator_version, one.topic, one.state) for one in events]
         try:
             self._propose(encode_rows(rows), (), finish)
-        except NotLeading as error:
+        except NotLeaderError as error:
             settle(error)
             return
         await done.wait()
@@ -251,8 +252,8 @@ class Node:
     def _propose(self, data: bytes, changes: Sequence[Change], settle: Settle) -> None:
         try:
             index = self._raft.propose(data, changes)
-        except ProposalDropped as dropped:
-            raise NotLeading("append to the cluster's log", str(dropped), retriable=True) from dropped
+        except ProposalDroppedError as dropped:
+            raise NotLeaderError("append to the cluster's log", str(dropped), retriable=True) from dropped
         self._proposals[index] = _Proposal(self._raft.term, settle)
         self._wake.set()
 
@@ -270,7 +271,7 @@ class Node:
     async def change(self, *changes: Change) -> None:
         """Change the membership, on the leader. Return when the change is in effect here. One voter at a time.
 
-        Raises NotLeading if nothing has changed, DriverError INVALID for an impossible change.
+        Raises NotLeaderError if nothing has changed, DriverError INVALID for an impossible change.
         """
         done = trio.Event()
         outcome: list[DriverError | None] = []
@@ -281,7 +282,7 @@ class Node:
 
         try:
             self._propose(b"", changes, finish)
-        except ChangeRefused as refused:
+        except InvalidChangeError as refused:
             raise DriverError("change the managers", str(refused), kind=ErrorKind.INVALID) from refused
         await done.wait()
         if outcome[0] is not None:
@@ -370,8 +371,8 @@ class Node:
         """Return whether the events before a leader's entries are the same here. If not, one of the logs is damaged;
         this member stops, so that it neither becomes the leader nor spreads the damage."""
         index = message.previous_index
-        own = self._recorder.seal_of(index, message.previous_term) if message.seal else b""
-        if not own or own == message.seal:
+        own = self._recorder.chain_hash_of(index, message.previous_term) if message.chain_hash else b""
+        if not own or own == message.chain_hash:
             return True
         self._damage = LogDamaged(
             "follow the leader",
@@ -411,7 +412,7 @@ class Node:
     def _give_up_proposals(self) -> None:
         proposals, self._proposals = self._proposals, {}
         for proposal in proposals.values():
-            proposal.settle(OutcomeUnknown())
+            proposal.settle(OutcomeUnknownError())
 
     async def _tick_forever(self) -> None:
         while True:
@@ -459,11 +460,11 @@ class Node:
         self._give_up_proposals()  # the snapshot may contain them or not
         install = partial(recorder.install, snapshot=snapshot, hard_state=self._hard_state)
         await self._persist(install, self._fetched, recorder.tail.position - recorder.archive.floor)
-        runs = recorder.unshown_sealed()
+        runs = recorder.unapplied_archived()
         while (run := await trio.to_thread.run_sync(lambda: next(runs, None))) is not None:
-            rows, position, seal = run
-            self._state.follow(rows, partial(recorder.show_sealed, position, seal))
-        recorder.show(snapshot.index)
+            rows, position, chain_hash = run
+            self._state.follow(rows, partial(recorder.mark_archived_applied, position, chain_hash))
+        recorder.mark_applied(snapshot.index)
 
     async def _settle_changes(self, indexes: Sequence[int]) -> None:
         if self.id in self._raft.configuration.voters:
@@ -478,7 +479,7 @@ class Node:
         if not isinstance(message, Append) or not message.entries:
             return message
         return msgspec.structs.replace(
-            message, seal=self._recorder.seal_of(message.previous_index, message.previous_term)
+            message, chain_hash=self._recorder.chain_hash_of(message.previous_index, message.previous_term)
         )
 
     async def _write(self, entries: Sequence[Entry]) -> None:
@@ -500,22 +501,22 @@ class Node:
                     _LOGGER.warning("this manager cannot write its log, and takes no part until it can: %s", error)
                 self.disk_trouble = str(error)
             await trio.sleep(TICK_S * self._options.election_ticks)
-        if self._file.wants_rewind:
+        if self._file.wal_restart_due:
             await self._file.restart_wal()
 
     def _apply(self, entry: Entry) -> None:
         # Terms only increase along the log, so proposals of an earlier term that are not before this entry can no
         # longer be committed.
         for index in [index for index, one in self._proposals.items() if one.term < entry.term]:
-            error = NotLeading("append to the cluster's log", "another manager leads now", retriable=True)
+            error = NotLeaderError("append to the cluster's log", "another manager leads now", retriable=True)
             self._proposals.pop(index).settle(error)
-        show = partial(self._recorder.show, entry.index)
+        mark_applied = partial(self._recorder.mark_applied, entry.index)
         if not entry.data:
-            show()
+            mark_applied()
         elif entry.index not in self._proposals:
-            self._state.follow(decode_rows(entry.data), show)
+            self._state.follow(decode_rows(entry.data), mark_applied)
         else:
-            show()
+            mark_applied()
             self._proposals.pop(entry.index).settle(None)
 
     def _note_status(self) -> None:
@@ -524,7 +525,7 @@ class Node:
         term = raft.term if raft.leads and raft.log.term(raft.log.applied) == raft.term else 0
         if term != self._deciding_term:
             if self._deciding_term:
-                error = NotLeading("append to the cluster's log", "another manager leads now", retriable=True)
+                error = NotLeaderError("append to the cluster's log", "another manager leads now", retriable=True)
                 self._state.abandon_queue(error)
             self._deciding_term = term
         status = (raft.leader, raft.term, term, raft.configuration, raft.recovering)

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from engine.eventlog import chain
-from engine.eventlog.archive import sealing
+from engine.eventlog.archive import worker
 from engine.eventlog.archive.retention import Level
 from engine.eventlog.archive.segment import Commit, SegmentError, SegmentFile
 from engine.eventlog.archive.store import Archive, SegmentEntry
@@ -25,44 +25,44 @@ FOREIGN_BYTES_MAX = 128 << 20
 _SIZES = "SELECT rowid, length(state) FROM stored_events WHERE rowid>? AND rowid<=? ORDER BY rowid"
 
 
-class Diverged(SegmentError):  # noqa: N818 - it says what the logs have done
+class DivergedError(SegmentError):
     """The file is intact, but its history is not the expected one."""
 
 
-def seal(archive: Archive, upto: int) -> SegmentEntry:
+def archive_events(archive: Archive, upto: int) -> SegmentEntry:
     """Write the segment that follows the archive, up to the commit with the position `upto` at most. A later commit
     must exist. Raises SegmentError for damaged rows, OSError, sqlite3.Error."""
-    with sealing.opened(archive.folder.with_name("events.db")) as connection:
+    with worker.opened(archive.folder.with_name("events.db")) as connection:
         size = 0
         for position, length in connection.execute(_SIZES, (archive.floor, upto)):
             size += length
             if size >= SEGMENT_BYTES:
                 upto = position
                 break
-        commits = list(sealing.next_commits(connection, archive.floor, upto - archive.floor))
+        commits = list(worker.next_commits(connection, archive.floor, upto - archive.floor))
     if not commits:
         raise SegmentError(f"the chain ends before position {upto}")
-    return sealing.write_segment(archive, commits, archive.seal, Level.EVERYTHING)
+    return worker.write_segment(archive, commits, archive.chain_hash, Level.EVERYTHING)
 
 
-def adopt(archive: Archive, path: Path, after: int, upto: int, seals: Mapping[int, bytes]) -> SegmentEntry:
+def adopt(archive: Archive, path: Path, after: int, upto: int, chain_hashes: Mapping[int, bytes]) -> SegmentEntry:
     """Write a file's commits after one position, and at most up to another, as a segment beside the archive.
 
-    seals: the known seals by position, among them those of `after` and `upto`. Raises Diverged if the file contradicts
-    one, SegmentError if it is damaged or lacks the position after `after`, and OSError.
+    seals: the known seals by position, among them those of `after` and `upto`. Raises DivergedError if the file
+    contradicts one, SegmentError if it is damaged or lacks the position after `after`, and OSError.
     """
     wanted: list[Commit] = []
     for before, commit, behind in _proven(SegmentFile(path, FOREIGN_BYTES_MAX)):
         found = {commit.first - 1: before, commit.last: behind}
-        for position, known in seals.items():
+        for position, known in chain_hashes.items():
             if commit.first - 1 <= position <= commit.last and found.get(position) != known:
-                raise Diverged(f"the seal at position {position} differs")
+                raise DivergedError(f"the seal at position {position} differs")
         if after < commit.first <= upto:
             wanted.append(commit)
     if not wanted or wanted[0].first != after + 1:
         raise SegmentError(f"the segment does not have position {after + 1}")
     try:
-        return sealing.write_segment(archive, wanted, seals[after], Level.EVERYTHING)
+        return worker.write_segment(archive, wanted, chain_hashes[after], Level.EVERYTHING)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise SegmentError(f"an event can not be read: {error}") from error
 
@@ -72,7 +72,7 @@ def _proven(file: SegmentFile) -> Iterator[tuple[bytes, Commit, bytes]]:
     index, length = file.index, file.path.stat().st_size
     if not index.blocks or not 0 < index.first <= index.last < 1 << 62:
         raise SegmentError("the segment has no positions")
-    position, before, size = index.first - 1, index.blocks[0].seal, 0
+    position, before, size = index.first - 1, index.blocks[0].chain_hash, 0
     for place in index.blocks:
         if not 0 <= place.offset < place.offset + place.length <= length:
             raise SegmentError("a block is outside the segment")
@@ -83,10 +83,10 @@ def _proven(file: SegmentFile) -> Iterator[tuple[bytes, Commit, bytes]]:
             whole = commit.first == position + 1 <= commit.last == position + len(commit.rows)
             if not whole or any(row[0] != at for at, row in enumerate(commit.rows, commit.first)):
                 raise SegmentError(f"events are missing after position {position}")
-            behind = chain.seal(before, commit.first, commit.last, commit.leaves)
+            behind = chain.next_hash(before, commit.first, commit.last, commit.leaves)
             yield before, commit, behind
             position, before = commit.last, behind
-    if (position, before) != (index.last, index.seal):
+    if (position, before) != (index.last, index.chain_hash):
         raise SegmentError("the events are not those that were sealed")
 
 

@@ -16,10 +16,10 @@ POSITION_BYTES = 8
 
 def head_of(segment: SegmentEntry) -> bytes:
     """Return the data of the snapshot at the end of a segment."""
-    return segment.last.to_bytes(POSITION_BYTES, "big") + segment.seal
+    return segment.last.to_bytes(POSITION_BYTES, "big") + segment.chain_hash
 
 
-def sealed_head(snapshot: Snapshot) -> tuple[int, bytes]:
+def decode_head(snapshot: Snapshot) -> tuple[int, bytes]:
     """Return the position and the seal at the end of a snapshot."""
     return int.from_bytes(snapshot.data[:POSITION_BYTES], "big"), snapshot.data[POSITION_BYTES:]
 
@@ -35,5 +35,5 @@ def replace_log(cursor: sqlite3.Cursor, snapshot: Snapshot, segments: Sequence[S
     cursor.execute("DELETE FROM stored_events")
     cursor.execute("DELETE FROM chain")
     cursor.execute("DELETE FROM entries")
-    cursor.execute("INSERT INTO entries VALUES (?,?,?,NULL)", (snapshot.index, snapshot.term, sealed_head(snapshot)[0]))
+    cursor.execute("INSERT INTO entries VALUES (?,?,?,NULL)", (snapshot.index, snapshot.term, decode_head(snapshot)[0]))
     save(cursor, snapshot, segments)

@@ -28,7 +28,7 @@ from engine.eventlog.write.log_file import LogFile
 from engine.raft import segments
 from engine.raft.core.messages import InstallSnapshot, PeerID
 from engine.raft.node import Node
-from engine.raft.snapshot_rows import sealed_head
+from engine.raft.snapshot_rows import decode_head
 from engine.raft.storage import ClusterRecorder
 
 LOOK_S = 1.0
@@ -101,11 +101,11 @@ class Snapshots:
         recorder, policy = self._recorder, self._policy()
         events = max(policy.segment_events, SEGMENT_EVENTS_MIN)
         while (upto := self._archive.floor + events) < recorder.position:
-            if upto > recorder.sealable(policy.kept_entries):
+            if upto > recorder.last_archivable(policy.kept_entries):
                 return
-            segment = await trio.to_thread.run_sync(segments.seal, self._archive, upto)
+            segment = await trio.to_thread.run_sync(segments.archive_events, self._archive, upto)
             self._node.compact(await self._file.run(partial(recorder.compact, segment)))
-            while await self._file.run(recorder.delete_sealed_rows):
+            while await self._file.run(recorder.delete_archived_rows):
                 pass
             await trio.to_thread.run_sync(segments.tidy, self._archive)
 
@@ -128,11 +128,11 @@ class Snapshots:
         followers = [peer for peer in offer.snapshot.configuration.voters if peer not in (self._node.id, offer.sender)]
         try:
             fetched = await self._gather(offer, [*followers, offer.sender])
-        except segments.Diverged:
+        except segments.DivergedError:
             await trio.to_thread.run_sync(segments.tidy, self._archive)
             try:
                 fetched = await self._gather(offer, [offer.sender])
-            except segments.Diverged as error:
+            except segments.DivergedError as error:
                 words = f"the log is damaged: {error} from that of the leader"
                 raise LogDamaged("follow the leader", words) from error
         if await self._node.install(offer, fetched):
@@ -141,20 +141,20 @@ class Snapshots:
 
     async def _gather(self, offer: InstallSnapshot, sources: list[PeerID]) -> Sequence[SegmentEntry]:
         """Return the segments from the end of the archive to the offered position. Their files are on disk."""
-        upto, seal = sealed_head(offer.snapshot)
-        known = {self._recorder.position: self._recorder.seal, upto: seal}
-        after, before = self._archive.floor, self._archive.seal
+        upto, chain_hash = decode_head(offer.snapshot)
+        known = {self._recorder.position: self._recorder.chain_hash, upto: chain_hash}
+        after, before = self._archive.floor, self._archive.chain_hash
         fetched: list[SegmentEntry] = []
         while after < upto:
             fetched.append(await self._next_segment(sources, after, upto, {**known, after: before}))
-            after, before = fetched[-1].last, fetched[-1].seal
+            after, before = fetched[-1].last, fetched[-1].chain_hash
         return fetched
 
     async def _next_segment(
-        self, sources: list[PeerID], after: int, upto: int, seals: Mapping[int, bytes]
+        self, sources: list[PeerID], after: int, upto: int, chain_hashes: Mapping[int, bytes]
     ) -> SegmentEntry:
         """A source that fails moves to the end of the list, so that a dead one delays only one segment."""
-        adopt = partial(segments.adopt, self._archive, after=after, upto=upto, seals=seals)
+        adopt = partial(segments.adopt, self._archive, after=after, upto=upto, chain_hashes=chain_hashes)
         for path in segments.fetched_earlier(self._archive, after + 1):
             try:
                 return await trio.to_thread.run_sync(adopt, path)
@@ -164,7 +164,7 @@ class Snapshots:
         for source in tuple(sources):
             try:
                 return await trio.to_thread.run_sync(adopt, await self._download(source, after + 1))
-            except segments.Diverged:
+            except segments.DivergedError:
                 raise
             except (DriverError, SegmentError) as error:
                 failures.append(str(error))

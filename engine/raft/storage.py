@@ -76,7 +76,7 @@ class _End(msgspec.Struct, frozen=True):
     entry: int
     term: int
     position: int
-    seal: bytes
+    chain_hash: bytes
 
 
 class ClusterRecorder(LogRecorder):
@@ -98,10 +98,10 @@ class ClusterRecorder(LogRecorder):
         self.snapshot = msgspec.msgpack.decode(saved[0][0], type=Snapshot) if saved else Snapshot(0, 0, Configuration())
         last = self._ask("SELECT MAX(entry) FROM entries")[0] or 0
         self.tail = self._end_of(last)
-        self._shown = self._end_of(self.hard_state.commit)
+        self._applied = self._end_of(self.hard_state.commit)
         """The last committed entry that readers see."""
-        self._unshown = {entry: self._end_of(entry) for entry in range(self._shown.entry + 1, last + 1)}
-        self.position, self.seal = self._shown.position, self._shown.seal
+        self._unapplied = {entry: self._end_of(entry) for entry in range(self._applied.entry + 1, last + 1)}
+        self.position, self.chain_hash = self._applied.position, self._applied.chain_hash
 
     def _ask(self, statement: str, *parameters: object) -> tuple[int, ...]:
         """Return the first row; zeros if there is none."""
@@ -116,27 +116,27 @@ class ClusterRecorder(LogRecorder):
         if not entry:
             return _End(0, 0, 0, chain.GENESIS)
         term, position, _ = self._ask("SELECT term, last, 0 FROM entries WHERE entry=?", entry)
-        seal = self.seal_at(position)
-        assert seal is not None, f"entry {entry} does not end with a commit"
-        return _End(entry, term, position, seal)
+        chain_hash = self.chain_hash_at(position)
+        assert chain_hash is not None, f"entry {entry} does not end with a commit"
+        return _End(entry, term, position, chain_hash)
 
     @property
     def is_new(self) -> bool:
         """Whether there is no entry at all."""
         return self.tail.entry == 0
 
-    def found(self, me: PeerID) -> None:
+    def bootstrap(self, me: PeerID) -> None:
         """Create a cluster with one member. Its first entry records this, and every later member receives it.
         Blocking."""
         assert self.is_new, "this log has a history"
         change = Change(ChangeKind.ADD_VOTER, me)
         self.write((Entry(1, 1, b"", (change,)),), HardState(1, NOBODY, 1))
-        self.show(1)
+        self.mark_applied(1)
 
     def configuration(self, entry: int = 0) -> Configuration:
         """Return the members as of an entry; by default the last committed one."""
         statement = "SELECT changes FROM entries WHERE changes IS NOT NULL AND entry>? AND entry<=? ORDER BY entry"
-        rows = self._rows(statement, self.snapshot.index, entry or self._shown.entry)
+        rows = self._rows(statement, self.snapshot.index, entry or self._applied.entry)
         configuration = self.snapshot.configuration
         for (changes,) in rows:
             configuration = changed(configuration, _CHANGES.decode(changes))
@@ -144,17 +144,17 @@ class ClusterRecorder(LogRecorder):
 
     def log(self) -> Log:
         """Return the log for the core: all terms, and only the data of uncommitted entries."""
-        shown, last = self._shown.entry, self.tail.entry
+        applied, last = self._applied.entry, self.tail.entry
         runs: list[Run] = []
         first = self.snapshot.index + 1
-        while first <= shown:
+        while first <= applied:
             term = self._term_of(first)
             runs.append((first, term))
-            first = bisect_right(range(shown + 1), term, lo=first, key=self._term_of)
-        entries = self.entries(shown + 1, last, 0) if shown < last else ()
-        log = Log(self.snapshot.index, self.snapshot.term, entries, runs=runs, past=self.entries, last=shown)
+            first = bisect_right(range(applied + 1), term, lo=first, key=self._term_of)
+        entries = self.entries(applied + 1, last, 0) if applied < last else ()
+        log = Log(self.snapshot.index, self.snapshot.term, entries, runs=runs, past=self.entries, last=applied)
         log.snapshot = self.snapshot if self.snapshot.index else None
-        log.committed = log.applying = log.applied = shown
+        log.committed = log.applying = log.applied = applied
         return log
 
     def _term_of(self, entry: int) -> int:
@@ -165,7 +165,7 @@ class ClusterRecorder(LogRecorder):
 
     def _entry_of(self, position: int) -> int:
         """Return the committed entry that has a position after the snapshot."""
-        return bisect_left(range(self.shown + 1), position, lo=self.snapshot.index, key=self._position_of)
+        return bisect_left(range(self.applied + 1), position, lo=self.snapshot.index, key=self._position_of)
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -193,13 +193,15 @@ class ClusterRecorder(LogRecorder):
             cursor.execute(_SAVE_STATE, (hard_state.term, hard_state.vote, hard_state.commit))
         if entries:
             for taken in range(entries[0].index, self.tail.entry + 1):
-                self._unshown.pop(taken, None)
-            self._unshown.update(ends)
+                self._unapplied.pop(taken, None)
+            self._unapplied.update(ends)
         self.tail, self.hard_state = tail, hard_state
 
     def _append(self, cursor: sqlite3.Cursor, entry: Entry, tail: _End) -> _End:
         events = [Stored(*row) for row in decode_rows(entry.data)]
-        chain_hash = self._insert_commit(cursor, events, tail.position + 1, tail.seal) if events else tail.seal
+        chain_hash = (
+            self._insert_commit(cursor, events, tail.position + 1, tail.chain_hash) if events else tail.chain_hash
+        )
         end = _End(entry.index, entry.term, tail.position + len(events), chain_hash)
         changes = msgspec.msgpack.encode(entry.changes) if entry.changes else None
         cursor.execute("INSERT INTO entries VALUES (?,?,?,?)", (entry.index, entry.term, end.position, changes))
@@ -207,36 +209,36 @@ class ClusterRecorder(LogRecorder):
 
     def _take_back(self, cursor: sqlite3.Cursor, entry: int) -> _End:
         """Delete an entry that another leader replaced, and all later ones. Return the new end of the log."""
-        assert entry > self._shown.entry, "a committed entry would change"
-        end = self._unshown.get(entry - 1, self._shown)
+        assert entry > self._applied.entry, "a committed entry would change"
+        end = self._unapplied.get(entry - 1, self._applied)
         cursor.execute("DELETE FROM stored_events WHERE rowid>?", (end.position,))
         cursor.execute("DELETE FROM chain WHERE first>?", (end.position,))
         cursor.execute("DELETE FROM entries WHERE entry>=?", (entry,))
         return end
 
     @property
-    def shown(self) -> int:
+    def applied(self) -> int:
         """The last entry that readers see."""
-        return self._shown.entry
+        return self._applied.entry
 
-    def show(self, entry: int) -> None:
+    def mark_applied(self, entry: int) -> None:
         """An entry is committed: its events are now visible to all readers."""
-        self._shown = self._unshown.pop(entry)
-        self.position, self.seal = self._shown.position, self._shown.seal
+        self._applied = self._unapplied.pop(entry)
+        self.position, self.chain_hash = self._applied.position, self._applied.chain_hash
 
     def confirm(self, position: int) -> None:
         """Write the commit index. Otherwise the next start could find projections ahead of the log."""
-        shown = self._shown
+        applied = self._applied
         assert self.position >= position
         with translated("checkpoint the log"), contextlib.closing(sqlite3.connect(self._path, timeout=5)) as other:
             with other:
-                other.execute("UPDATE raft_state SET committed=MAX(committed, ?)", (shown.entry,))
+                other.execute("UPDATE raft_state SET committed=MAX(committed, ?)", (applied.entry,))
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def sealable(self, kept_entries: int) -> int:
+    def last_archivable(self, kept_entries: int) -> int:
         """Return the last position that may be sealed. The last commit stays, because each start checks it."""
-        return self._position_of(max(min(self.shown - kept_entries, self._entry_of(self.position) - 1), 0))
+        return self._position_of(max(min(self.applied - kept_entries, self._entry_of(self.position) - 1), 0))
 
     def compact(self, segment: SegmentEntry) -> Snapshot:
         """Add the next segment of committed events, and return the snapshot at its end. Raises DriverError."""
@@ -245,14 +247,14 @@ class ClusterRecorder(LogRecorder):
         snapshot = Snapshot(entry, self._term_of(entry), self.configuration(entry), head)
         with self._transaction("seal history") as cursor:
             snapshot_rows.save(cursor, snapshot, (segment,))
-            cursor.execute("UPDATE raft_state SET committed=MAX(committed, ?)", (self.shown,))
+            cursor.execute("UPDATE raft_state SET committed=MAX(committed, ?)", (self.applied,))
         self.archive.use((*self.archive.segments, segment))
         self.snapshot = snapshot
         return snapshot
 
-    def delete_sealed_rows(self) -> bool:
+    def delete_archived_rows(self) -> bool:
         """Also deletes the entries before the snapshot, which the core must have forgotten."""
-        if super().delete_sealed_rows():
+        if super().delete_archived_rows():
             return True
         with self._transaction("delete sealed rows") as cursor:
             cursor.execute("DELETE FROM entries WHERE entry<?", (self.snapshot.index,))
@@ -260,34 +262,35 @@ class ClusterRecorder(LogRecorder):
 
     def install(self, segments: Sequence[SegmentEntry], snapshot: Snapshot, hard_state: HardState) -> None:
         """Replace all entries with a leader's snapshot, in one transaction. segments: from the end of the archive to
-        that of the snapshot. Readers see the new events after `show_sealed`. Raises DriverError; then call it again."""
-        end = _End(snapshot.index, snapshot.term, *snapshot_rows.sealed_head(snapshot))
+        that of the snapshot. Readers see the new events after `mark_archived_applied`. Raises DriverError; then call it
+        again."""
+        end = _End(snapshot.index, snapshot.term, *snapshot_rows.decode_head(snapshot))
         if self.archive.floor < end.position:
             self.archive.use((*self.archive.segments, *segments))  # first, so that readers never miss the rows
         with self._transaction("install a snapshot") as cursor:
             snapshot_rows.replace_log(cursor, snapshot, segments)
             cursor.execute(_SAVE_STATE, (hard_state.term, hard_state.vote, end.entry))
-        self.snapshot, self.tail, self._unshown = snapshot, end, {end.entry: end}
+        self.snapshot, self.tail, self._unapplied = snapshot, end, {end.entry: end}
 
-    def unshown_sealed(self) -> Iterator[tuple[list[EventRow], int, bytes]]:
+    def unapplied_archived(self) -> Iterator[tuple[list[EventRow], int, bytes]]:
         """Yield the installed events that readers do not see yet, in runs of whole commits, each with the position and
         the seal at its end. Blocking. Raises LogDamaged."""
-        after, seal, floor = self.position, self.seal, self.archive.floor
+        after, chain_hash, floor = self.position, self.chain_hash, self.archive.floor
         rows: list[EventRow] = []
         try:
             commits = (one for file, place in self.archive.places(after + 1, floor) for one in file.commits(place))
             for commit in (one for one in commits if one.first > after):
                 rows += [row[1:] for row in commit.rows]
-                seal = chain.seal(seal, commit.first, commit.last, commit.leaves)
+                chain_hash = chain.next_hash(chain_hash, commit.first, commit.last, commit.leaves)
                 if len(rows) >= RUN_EVENTS or commit.last == floor:
-                    yield rows, commit.last, seal
+                    yield rows, commit.last, chain_hash
                     rows = []
         except SegmentError as error:
             raise LogDamaged("install a snapshot", f"the log is damaged: {error}") from error
 
-    def show_sealed(self, position: int, seal: bytes) -> None:
-        """Make one run of `unshown_sealed` visible. After the last one, `show` the snapshot's entry."""
-        self.position, self.seal = position, seal
+    def mark_archived_applied(self, position: int, chain_hash: bytes) -> None:
+        """Make one run of `unapplied_archived` visible. After the last one, `mark_applied` the snapshot's entry."""
+        self.position, self.chain_hash = position, chain_hash
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -315,14 +318,14 @@ class ClusterRecorder(LogRecorder):
             (str(event.originator_id), event.originator_version, event.topic, event.state) for event in notifications
         ]
 
-    def seal_of(self, entry: int, term: int) -> bytes:
+    def chain_hash_of(self, entry: int, term: int) -> bytes:
         """Return the seal of all events up to an entry of a term; empty if another entry, or none, is on disk."""
         if entry < self.snapshot.index:
             return b""
-        if entry == self._shown.entry:
-            end = self._shown
-        elif entry > self._shown.entry:
-            end = self._unshown.get(entry, self._shown)
+        if entry == self._applied.entry:
+            end = self._applied
+        elif entry > self._applied.entry:
+            end = self._unapplied.get(entry, self._applied)
         else:
             end = self._end_of(entry)
-        return end.seal if (end.entry, end.term) == (entry, term) else b""
+        return end.chain_hash if (end.entry, end.term) == (entry, term) else b""

@@ -166,7 +166,7 @@ def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int
     state snapshot before), so that earlier events need not be folded. Names are those at that moment."""
     # Snapshots have only the aggregates of their own kind of log. Asking for another one would fold the whole archive.
     own = CLUSTER_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
-    living = states.living_at(reader.archive, [each for each in deciders if each in own], position)
+    living = states.live_states_at(reader.archive, [each for each in deciders if each in own], position)
     engine_state = StateAt({decider.name: decider for decider in deciders})
     engine_state.states = living.states
     engine_state.names = {

@@ -23,7 +23,7 @@ from engine.eventlog.archive.segment import Row
 from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from engine.eventlog.derived.catch_up import catch_up
-from engine.eventlog.derived.fingerprint import fingerprint_of
+from engine.eventlog.fingerprint import fingerprint_of
 from engine.eventlog.mapper import EventMapper, to_notifications
 from engine.projections.base import Projection
 from engine.projections.events.feed import EventsFeed

@@ -19,9 +19,9 @@ import msgspec
 from engine.aggregates.decider import Event, Recorded
 from engine.eventlog.archive.segment import Row
 from engine.projections.events.messages import (
+    MESSAGE_KINDS,
     MESSAGE_MAKERS,
     MESSAGES_PER_EVENT_MAX,
-    TOLD_KINDS,
     EventTranslator,
     FeedMessage,
 )
@@ -36,7 +36,7 @@ class FeedComparison:
     position and the reason of the first wrong message. gap: the first missing position, or 0."""
 
     name = "feed"
-    kinds = TOLD_KINDS
+    kinds = MESSAGE_KINDS
     chosen: Sequence[type[Event]] = tuple(MESSAGE_MAKERS)
 
     def __init__(self, path: Path, stack: contextlib.ExitStack) -> None:

@@ -142,7 +142,7 @@ class _Checker:
             self.find(0, "segment", str(error))
             return
         walked = segments.walk(archive, self.find, wanted=wanted, processes=processes)
-        self._floor, self._floor_seal = archive.floor, archive.seal
+        self._floor, self._floor_seal = archive.floor, archive.chain_hash
         self._sealed_events, self._sealed_commits = walked.events, walked.commits
         self._seals.update(walked.seals)
         self._segments, self._missing = archive.segments, walked.missing
@@ -249,8 +249,12 @@ class _Checker:
                 continue
             span = range(commit.first, commit.last + 1)
             actual = b"".join(self._actual.get(position, b"") for position in span)
-            fits = [p for p in candidates if chain.seal(p, commit.first, commit.last, commit.leaves) == commit.seal]
-            fits_actual = [p for p in candidates if chain.seal(p, commit.first, commit.last, actual) == commit.seal]
+            fits = [
+                p for p in candidates if chain.next_hash(p, commit.first, commit.last, commit.leaves) == commit.seal
+            ]
+            fits_actual = [
+                p for p in candidates if chain.next_hash(p, commit.first, commit.last, actual) == commit.seal
+            ]
             self._seals[commit.last] = commit.seal
             if fits:
                 candidates = (commit.seal,)
@@ -262,7 +266,7 @@ class _Checker:
             else:
                 self.find(commit.first, "chain", f"the seal over {commit.first} to {commit.last} does not fit")
                 rebuilt = [
-                    chain.seal(p, commit.first, commit.last, leaves)
+                    chain.next_hash(p, commit.first, commit.last, leaves)
                     for p in candidates
                     for leaves in (commit.leaves, actual)
                 ]

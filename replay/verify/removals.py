@@ -16,9 +16,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import msgspec
 
 from engine.aggregates.system.segment import SegmentChange, SegmentRecorded
-from engine.eventlog.archive import records
 from engine.eventlog.archive.segment import Row
-from engine.eventlog.archive.store import SegmentEntry
+from engine.eventlog.archive.store import RECORD_CODEC, SegmentEntry, manifest_hash
 from engine.eventlog.codec import LogError
 
 Find = Callable[[int, str, str], None]
@@ -39,7 +38,7 @@ def read(rows: Iterable[Row]) -> tuple[Record, ...]:
     found = []
     for position, stream, _, topic, state in rows:
         try:
-            event, first = records.CODEC.decode(topic, state)[2], int(stream.partition(":")[2])
+            event, first = RECORD_CODEC.decode(topic, state)[2], int(stream.partition(":")[2])
         except (LogError, ValueError):
             continue
         if isinstance(event, SegmentRecorded):
@@ -63,7 +62,7 @@ def check(
     if not recorded:
         _check_unrecorded(missing, heads, find, note)
         return
-    if recorded[-1].event.manifest != records.manifest_hash(segments):
+    if recorded[-1].event.manifest != manifest_hash(segments):
         find(
             segments[0].first,
             "manifest",

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from engine.eventlog.archive import store
 from engine.eventlog.archive.retention import Level
-from engine.eventlog.archive.sealing import write_segment
 from engine.eventlog.archive.segment import Commit
+from engine.eventlog.archive.worker import write_segment
 from engine.eventlog.codec import EventCodec, LogError
 from engine.raft import snapshot_rows
 from engine.raft.core.messages import Configuration, Snapshot
@@ -47,5 +47,5 @@ def _sealed(path: Path, position: int) -> store.Archive:
         spans = [span for span in reader.commits(position) if span[0] > archive.floor]
         commits = [Commit(first, last, list(islice(rows, last - first + 1)), leaves) for first, last, leaves in spans]
     if commits:
-        archive.use([*archive.segments, write_segment(archive, commits, archive.seal, Level.EVERYTHING)])
+        archive.use([*archive.segments, write_segment(archive, commits, archive.chain_hash, Level.EVERYTHING)])
     return archive

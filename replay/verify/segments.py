@@ -45,7 +45,7 @@ def walk(archive: Archive, find: Find, *, wanted: frozenset[int], processes: int
     parts = processes if len(segments) >= SHARED_FROM else 1
     bounds = [len(segments) * part // parts for part in range(parts + 1)]
     shares = [segments[begin:end] for begin, end in itertools.pairwise(bounds)]
-    seals = [chain.GENESIS, *(share[-1].seal for share in shares[:-1])]
+    seals = [chain.GENESIS, *(share[-1].chain_hash for share in shares[:-1])]
     work = partial(_walk, archive.folder, wanted)
     if parts == 1:
         walked = [work(segments, chain.GENESIS)]
@@ -108,12 +108,14 @@ class _Walk:
             return self._bridge(segment)
         commits, events, findings = self.commits, self.events, len(self.findings)
         for number, place in enumerate(file.index.blocks):
-            after = file.index.blocks[number + 1].seal if place is not file.index.blocks[-1] else segment.seal
-            if place.seal != seal:
+            after = (
+                file.index.blocks[number + 1].chain_hash if place is not file.index.blocks[-1] else segment.chain_hash
+            )
+            if place.chain_hash != seal:
                 self._find(place.first, "chain", f"the seal before {place.first} does not fit")
-                seal = place.seal
+                seal = place.chain_hash
             seal = self._block(file, place, seal, after)
-        if seal != segment.seal or commits == self.commits:
+        if seal != segment.chain_hash or commits == self.commits:
             self._find(segment.last, "chain", f"the seal at {segment.last} is not the one that the manifest has")
         if len(self.findings) == findings:
             self.missing[segment.first] = segment.last - segment.first + 1 - (self.events - events)
@@ -125,8 +127,8 @@ class _Walk:
         self.findings.append((position, kind, message))
 
     def _bridge(self, segment: SegmentEntry) -> bytes:
-        self.seals[segment.last] = segment.seal
-        return segment.seal
+        self.seals[segment.last] = segment.chain_hash
+        return segment.chain_hash
 
     def _block(self, file: SegmentFile, place: BlockPlace, seal: bytes, after: bytes) -> bytes:
         try:
@@ -135,7 +137,7 @@ class _Walk:
             self._find(place.first, "segment", str(error))
             return after
         for first, last, leaves in proof.commits:
-            seal = chain.seal(seal, first, last, leaves)
+            seal = chain.next_hash(seal, first, last, leaves)
             if last in self._wanted:
                 self.seals[last] = seal
         self.events += proof.events

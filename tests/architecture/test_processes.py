@@ -22,7 +22,7 @@ EXCEPTIONS = {
     f"{LINUX}.host.rootless": "runs the engine again in a user namespace",
     f"{LINUX}.host.user_namespaces": "adds the user for userns-remap, and creates namespaces",
     "engine.drivers.plugins.nri": "starts plugins that the administrator has installed",
-    "engine.eventlog.archive.keeper": "compresses the engine's own log",
+    "engine.eventlog.archive.archiver": "compresses the engine's own log",
     "engine.cli.restore": "syncs a restored backup",
     "replay.verify.segments": "verifies the engine's own log on several processors",
 }

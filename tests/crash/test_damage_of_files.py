@@ -18,7 +18,7 @@ import trio
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.clock import SystemClock
-from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.write.application import Application
 from tests.crash.test_damage import damage
 from tests.support.engine import Engine, running_engine
@@ -63,7 +63,7 @@ async def seal(root: Path) -> None:
     """Archive old events, which normally happens after about ten thousand events."""
     log = Application(root, deciders=ALL_DECIDERS, clock=SystemClock())
     async with log.running():
-        await Keeper(log, root / "events.db", Policy(kept_events=10, segment_events=15), SystemClock()).look()
+        await Archiver(log, root / "events.db", Policy(kept_events=10, segment_events=15), SystemClock()).run_once()
 
 
 def copy(root: Path, to: Path) -> None:

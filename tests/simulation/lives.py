@@ -287,7 +287,7 @@ class Lives:
         """A client that got a reply may rely on all earlier events."""
         assert self.engine is not None
         recorder = self.engine.reactor_context.application._recorder
-        self.promised[recorder.position] = recorder.seal
+        self.promised[recorder.position] = recorder.chain_hash
 
     async def _handle(self, request: _Request, app: EngineApp) -> None:
         status, headers, pieces, asked = 0, {}, [], False

@@ -12,7 +12,7 @@ import trio
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.container.health import HealthStatus
-from engine.eventlog.archive.keeper import DAY_NS, SteadyTime
+from engine.eventlog.archive.archiver import DAY_NS, SteadyTime
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour

@@ -171,11 +171,11 @@ class NewContainer:
         public, secret = split_secrets(log.config or {})
         if secret:
             host = replace(command.host, log_config=replace(log, config=public))
-            sealed = await context.vault.seal(owner, msgspec.json.encode(secret))
+            sealed = await context.vault.encrypt(owner, msgspec.json.encode(secret))
             command = replace(command, host=host, log_secrets=sealed)
         if not plan.env:
             return command
-        env = await context.vault.seal(owner, msgspec.json.encode(plan.env))
+        env = await context.vault.encrypt(owner, msgspec.json.encode(plan.env))
         return replace(command, env=env)
 
     def _may_fill(self, command: CreateContainer, point: MountPoint) -> bool:
@@ -237,7 +237,7 @@ class NewContainer:
         mounts, secrets = split_mounts(command.host.mounts or ())
         if not secrets:
             return command
-        sealed = await self._context.vault.seal(f"container:{command.container_id}", msgspec.json.encode(secrets))
+        sealed = await self._context.vault.encrypt(f"container:{command.container_id}", msgspec.json.encode(secrets))
         points = tuple(
             replace(point, volume_options=point.volume_options and masked(point.volume_options))
             for point in command.mounts

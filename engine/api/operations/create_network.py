@@ -45,7 +45,7 @@ class NetworkCreation:
             context.config,
             host_routes=routes,
             host_id=context.engine_id,
-            decrypt=context.vault.open,
+            decrypt=context.vault.decrypt,
         )
         planning.check(body)
         whole = planning.configured(body)

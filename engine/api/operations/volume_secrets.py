@@ -48,4 +48,4 @@ async def _encrypted(context: ApiContext, command: CreateVolume) -> CreateVolume
     if public == command:
         return command
     secrets = msgspec.json.encode(VolumeSecrets(command.options, command.mount_options))
-    return replace(public, secrets=await context.vault.seal(VOLUME.stream(context.entropy.hex_id()), secrets))
+    return replace(public, secrets=await context.vault.encrypt(VOLUME.stream(context.entropy.hex_id()), secrets))

@@ -174,7 +174,7 @@ class NetworkRoutes:
 
     def opened(self, state: NetworkState) -> NetworkState:
         """Return the network with its secret options, unless their key is lost."""
-        return replace(state, settings=state.settings.opened(self._context.vault.open_if_possible))
+        return replace(state, settings=state.settings.opened(self._context.vault.decrypt_if_possible))
 
     def inspected(self, state: NetworkState, elsewhere: Iterable[str] = ()) -> dict[str, object]:
         containers = self._context.views.containers

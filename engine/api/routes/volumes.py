@@ -106,7 +106,7 @@ class VolumeRoutes:
         self._context = context
 
     def shown(self, state: VolumeState) -> dict[str, object]:
-        state = state.opened(self._context.vault.open_if_possible)
+        state = state.opened(self._context.vault.decrypt_if_possible)
         return shapes.volume(state, shapes.mountpoint(self._context.config.data_root, state.name))
 
     def find(self, name: str) -> VolumeState:

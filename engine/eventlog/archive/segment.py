@@ -80,7 +80,7 @@ class BlockPlace(msgspec.Struct, frozen=True, array_like=True):
     events: int
     first_ns: int
     last_ns: int
-    seal: bytes
+    chain_hash: bytes
     streams: bytes
 
 
@@ -90,7 +90,7 @@ class Index(msgspec.Struct, frozen=True, array_like=True):
     first: int
     last: int
     events: int
-    seal: bytes
+    chain_hash: bytes
     blocks: tuple[BlockPlace, ...]
 
 
@@ -121,18 +121,20 @@ class _Names(msgspec.Struct, frozen=True, array_like=True):
     stream_names: tuple[str, ...]
 
 
-def encode(commits: Iterable[Commit], seal: bytes) -> tuple[bytes, Index]:
+def encode(commits: Iterable[Commit], chain_hash: bytes) -> tuple[bytes, Index]:
     """Return the file's bytes and its index. commits: consecutive, at least one. seal: the log's before them."""
     parts, places, offset = [MAGIC], [], len(MAGIC)
     for group in _blocks(commits):
         data = _compressed(msgspec.msgpack.encode(_columns(group)))
-        places.append(_place(group, offset, len(data), seal))
+        places.append(_place(group, offset, len(data), chain_hash))
         for commit in group:
-            seal = chain.seal(seal, commit.first, commit.last, commit.leaves)
+            chain_hash = chain.next_hash(chain_hash, commit.first, commit.last, commit.leaves)
         parts.append(data)
         offset += len(data)
     events = sum(place.events for place in places)
-    index = Index(first=places[0].first, last=places[-1].last, events=events, seal=seal, blocks=tuple(places))
+    index = Index(
+        first=places[0].first, last=places[-1].last, events=events, chain_hash=chain_hash, blocks=tuple(places)
+    )
     packed = _compressed(msgspec.msgpack.encode(index))
     parts += [packed, _TRAILER.pack(offset, len(packed), MAGIC)]
     return b"".join(parts), index
@@ -256,7 +258,7 @@ def _columns(group: Sequence[Commit]) -> _Columns:
     )
 
 
-def _place(group: Sequence[Commit], offset: int, length: int, seal: bytes) -> BlockPlace:
+def _place(group: Sequence[Commit], offset: int, length: int, chain_hash: bytes) -> BlockPlace:
     rows = [row for commit in group for row in commit.rows]
     times = [time_of(rows[0][4]), time_of(rows[-1][4])] if rows else [0, 0]
     hashes = sorted({_hash(row[1]) for row in rows})
@@ -268,7 +270,7 @@ def _place(group: Sequence[Commit], offset: int, length: int, seal: bytes) -> Bl
         events=len(rows),
         first_ns=times[0],
         last_ns=times[1],
-        seal=seal,
+        chain_hash=chain_hash,
         streams=b"".join(value.to_bytes(4, "big") for value in hashes),
     )
 

@@ -21,7 +21,7 @@ from engine.aggregates.decider import Decider, Event
 from engine.eventlog.archive.segment import Row
 from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.codec import EventCodec, UnknownEventError
-from engine.eventlog.derived.fingerprint import fingerprint_of
+from engine.eventlog.fingerprint import fingerprint_of
 
 NEWEST_KEPT, EVERY_KEPT = 4, 4
 """The newest NEWEST_KEPT segments keep their snapshots; of the older ones, every fourth does."""
@@ -31,19 +31,19 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """fingerprints: of the code that made the states, by aggregate."""
 
     position: int
-    seal: bytes
+    chain_hash: bytes = msgspec.field(name="seal")
     fingerprints: dict[str, str]
     states: dict[str, dict[str, msgspec.Raw]]
 
 
-class Kept(msgspec.Struct, frozen=True, kw_only=True):
+class AggregateSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a snapshot for one aggregate: encoded states by key, in the order in which their streams began."""
 
     position: int
     states: Mapping[str, msgspec.Raw]
 
 
-class Living:
+class LiveStates:
     """The states of all living streams of some aggregates, by stream, in the order in which the streams of an aggregate
     began. since: the position up to which each aggregate is folded already."""
 
@@ -54,7 +54,7 @@ class Living:
         self.states: dict[str, object] = {}
         self.since = dict.fromkeys(self.deciders, 0)
 
-    def use(self, kind: str, kept: Kept) -> None:
+    def use(self, kind: str, kept: AggregateSnapshot) -> None:
         """Start from a snapshot's states of one aggregate. Raises msgspec.MsgspecError."""
         decoder = msgspec.msgpack.Decoder(type(self.deciders[kind].initial("")))
         self.states.update({f"{kind}:{key}": decoder.decode(state) for key, state in kept.states.items()})
@@ -81,11 +81,11 @@ class Living:
             self.states[stream] = after
 
 
-def living_at(archive: Archive, deciders: Sequence[Decider[object]], position: int) -> Living:
+def live_states_at(archive: Archive, deciders: Sequence[Decider[object]], position: int) -> LiveStates:
     """Return the living states of some aggregates at a position, at most the end of the archive. Blocking; raises
     LogError."""
-    living = Living(deciders)
-    for kind, kept in kept_before(archive, deciders, position).items():
+    living = LiveStates(deciders)
+    for kind, kept in snapshots_before(archive, deciders, position).items():
         with contextlib.suppress(msgspec.MsgspecError):
             living.use(kind, kept)
     living.fold(archive.rows(min(living.since.values(), default=0) + 1, position))
@@ -93,10 +93,12 @@ def living_at(archive: Archive, deciders: Sequence[Decider[object]], position: i
     return living
 
 
-def kept_before(archive: Archive, deciders: Sequence[Decider[object]], position: int) -> dict[str, Kept]:
+def snapshots_before(
+    archive: Archive, deciders: Sequence[Decider[object]], position: int
+) -> dict[str, AggregateSnapshot]:
     """Return the newest valid snapshot of each aggregate at or before a position. Blocking."""
     wanted = {decider.name: fingerprint_of(decider) for decider in deciders}
-    found: dict[str, Kept] = {}
+    found: dict[str, AggregateSnapshot] = {}
     for segment in reversed(archive.segments):
         if len(found) == len(wanted):
             break
@@ -104,7 +106,7 @@ def kept_before(archive: Archive, deciders: Sequence[Decider[object]], position:
         if snapshot is not None:
             for kind in wanted.keys() - found.keys():
                 if snapshot.fingerprints.get(kind) == wanted[kind]:
-                    found[kind] = Kept(position=segment.last, states=snapshot.states.get(kind, {}))
+                    found[kind] = AggregateSnapshot(position=segment.last, states=snapshot.states.get(kind, {}))
     return found
 
 
@@ -113,11 +115,11 @@ def outdated(archive: Archive, deciders: Sequence[Decider[object]]) -> bool:
     Blocking."""
     if not archive.segments:
         return False
-    kept = kept_before(archive, deciders, archive.floor)
+    kept = snapshots_before(archive, deciders, archive.floor)
     return any(decider.name not in kept or kept[decider.name].position < archive.floor for decider in deciders)
 
 
-def save(living: Living, segment: SegmentEntry, folder: Path, deciders: Sequence[Decider[object]]) -> SegmentEntry:
+def save(living: LiveStates, segment: SegmentEntry, folder: Path, deciders: Sequence[Decider[object]]) -> SegmentEntry:
     """Write the snapshot of a segment's end beside it. Returns the segment with the snapshot's hash. The file need not
     be durable, because it can be made again."""
     states: dict[str, dict[str, object]] = {}
@@ -127,7 +129,7 @@ def save(living: Living, segment: SegmentEntry, folder: Path, deciders: Sequence
     encode = msgspec.msgpack.encode
     document = {
         "position": segment.last,
-        "seal": segment.seal,
+        "seal": segment.chain_hash,
         "fingerprints": {decider.name: fingerprint_of(decider) for decider in deciders},
         "states": states,
     }
@@ -154,4 +156,4 @@ def read(archive: Archive, segment: SegmentEntry) -> Snapshot | None:
         snapshot = msgspec.msgpack.decode(zstandard.ZstdDecompressor().decompress(packed), type=Snapshot)
     except (OSError, ValueError, zstandard.ZstdError, msgspec.MsgspecError):
         return None
-    return snapshot if (snapshot.position, snapshot.seal) == (segment.last, segment.seal) else None
+    return snapshot if (snapshot.position, snapshot.chain_hash) == (segment.last, segment.chain_hash) else None

@@ -15,14 +15,15 @@ import sqlite3
 import threading
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
 
+from engine.aggregates.system.segment import DECIDER, SegmentRecorded
 from engine.eventlog import chain
-from engine.eventlog.archive import records
 from engine.eventlog.archive.segment import BlockPlace, Row, SegmentError, SegmentFile, has_stream
+from engine.eventlog.codec import EventCodec, LogError
 
 FOLDER = "archive"
 BLOCKS_CACHED = 4
@@ -46,6 +47,15 @@ _SELECT_OLD = "SELECT first, last, events, size, seal, digest, thinned, x'' FROM
 """For a file that only release 0.1.0 has written."""
 
 
+RECORD_CODEC = EventCodec(DECIDER.events)
+
+# "+rowid" makes SQLite use the index of streams, whose range is short, instead of scanning the whole table backwards.
+_SELECT_NEWEST_RECORD = (
+    "SELECT CAST(topic AS BLOB), state FROM stored_events WHERE originator_id>='segment:' AND originator_id<'segment;'"
+    " ORDER BY +rowid DESC LIMIT 1"
+)
+
+
 class SegmentEntry(msgspec.Struct, frozen=True, kw_only=True):
     """A segment in the manifest. events: how many still exist. size: of the file in bytes. seal: the log's after the
     segment. digest: SHA-256 of the file. thinned: what retention removed so far (a level of retention.py). states:
@@ -55,7 +65,7 @@ class SegmentEntry(msgspec.Struct, frozen=True, kw_only=True):
     last: int
     events: int
     size: int
-    seal: bytes
+    chain_hash: bytes = msgspec.field(name="seal")
     digest: bytes
     thinned: int = 0
     states: bytes = b""
@@ -74,7 +84,7 @@ class SegmentEntry(msgspec.Struct, frozen=True, kw_only=True):
     def of(cls, row: Sequence[object]) -> SegmentEntry:
         """Convert a row of the manifest. Raises SegmentError."""
         try:
-            return msgspec.convert(dict(zip(cls.__struct_fields__, row, strict=True)), cls)
+            return msgspec.convert(dict(zip(cls.__struct_encode_fields__, row, strict=True)), cls)
         except msgspec.ValidationError as error:
             raise SegmentError(f"the list of segments is damaged: {error}") from error
 
@@ -93,10 +103,28 @@ def manifest(connection: sqlite3.Connection) -> list[SegmentEntry]:
     )
 
 
+def manifest_hash(segments: Iterable[SegmentEntry]) -> str:
+    """Return the hash over all fields of all segments, in order, as hexadecimal."""
+    return hashlib.sha256(
+        msgspec.msgpack.encode([msgspec.structs.astuple(segment) for segment in segments])
+    ).hexdigest()
+
+
+def recorded_manifest_hash(connection: sqlite3.Connection) -> str | None:
+    """Return the last recorded hash of the manifest; None if the log has none, or if the record is unreadable. The
+    newest record is never in the archive, because archiving it writes a newer one. Raises sqlite3.Error."""
+    row = connection.execute(_SELECT_NEWEST_RECORD).fetchone()
+    try:
+        event = RECORD_CODEC.decode(row[0].decode(), row[1])[2] if row is not None else None
+    except (LogError, UnicodeDecodeError, TypeError, AttributeError):
+        return None
+    return event.manifest if isinstance(event, SegmentRecorded) else None
+
+
 def is_recorded(connection: sqlite3.Connection, segments: Sequence[SegmentEntry]) -> bool:
     """Whether the log's newest record matches this manifest. An empty manifest needs no record. Raises
     sqlite3.Error."""
-    return not segments or records.newest(connection) == records.manifest_hash(segments)
+    return not segments or recorded_manifest_hash(connection) == manifest_hash(segments)
 
 
 class Archive:
@@ -117,9 +145,9 @@ class Archive:
         return self.segments[-1].last if self.segments else 0
 
     @property
-    def seal(self) -> bytes:
+    def chain_hash(self) -> bytes:
         """The log's seal at the floor."""
-        return self.segments[-1].seal if self.segments else chain.GENESIS
+        return self.segments[-1].chain_hash if self.segments else chain.GENESIS
 
     def read_manifest(self, connection: sqlite3.Connection) -> None:
         """Load the manifest from the log's file. Raises SegmentError, sqlite3.Error."""
@@ -207,17 +235,17 @@ class Archive:
             if has_stream(place, stream):
                 yield from (row for row in reversed(self._rows(file, place)) if row[1] == stream and row[0] <= last)
 
-    def seal_at(self, position: int) -> bytes | None:
+    def chain_hash_at(self, position: int) -> bytes | None:
         """Return the seal of the commit that ended at a sealed position; None if there is no such commit."""
         for segment in self.segments:
             if segment.last == position:
-                return segment.seal
+                return segment.chain_hash
         for file, place in self.places(position, position):
-            seal = place.seal
+            chain_hash = place.chain_hash
             for commit in file.commits(place):
-                seal = chain.seal(seal, commit.first, commit.last, commit.leaves)
+                chain_hash = chain.next_hash(chain_hash, commit.first, commit.last, commit.leaves)
                 if commit.last == position:
-                    return seal
+                    return chain_hash
         return None
 
     def drop_cache(self) -> None:

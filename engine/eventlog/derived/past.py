@@ -13,7 +13,7 @@ import msgspec
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Recorded
-from engine.eventlog.archive.states import Living, living_at
+from engine.eventlog.archive.states import LiveStates, live_states_at
 from engine.eventlog.archive.store import Archive
 from engine.projections.events.feed import EventsFeed
 from engine.projections.states import States
@@ -25,7 +25,7 @@ _DECIDERS = tuple(each for each in ALL_DECIDERS if each.name in ("container", "i
 
 def views_at(archive: Archive, read: Callable[[int, int], Sequence[Recorded]], position: int) -> Views:
     """Return the projections at a position, inclusive. The feed stays empty. Raises LogError, DriverError."""
-    living = living_at(archive, _DECIDERS, position)
+    living = live_states_at(archive, _DECIDERS, position)
     after = living.position
     while after < position and (page := read(after, min(PAGE_EVENTS, position - after))):
         for recorded in page:
@@ -38,7 +38,7 @@ def views_at(archive: Archive, read: Callable[[int, int], Sequence[Recorded]], p
     return views
 
 
-def _fill(view: States[Any], living: Living) -> None:
+def _fill(view: States[Any], living: LiveStates) -> None:
     kind = view.name.removesuffix("s")
     own = [(key, state) for stream, state in living.states.items() for key in _key(stream, kind)]
     view.restore(msgspec.msgpack.encode(own))

@@ -18,13 +18,13 @@ import msgspec
 from engine.aggregates.decider import Decider, Recorded
 from engine.aggregates.system import segment
 from engine.eventlog.archive.retention import MORTAL
-from engine.eventlog.archive.states import kept_before
+from engine.eventlog.archive.states import snapshots_before
 from engine.eventlog.archive.store import Archive
 from engine.eventlog.codec import LogError
 from engine.eventlog.derived.catch_up import Batches, catch_up
-from engine.eventlog.derived.fingerprint import fingerprint_of
 from engine.eventlog.derived.folds import Fold, Folds, key_of, kind_of
-from engine.eventlog.derived.view_store import Checkpoint, Head, SavedState, SealAt, ViewStore, restore
+from engine.eventlog.derived.view_store import ChainHashAt, Head, SavedState, Snapshots, ViewStore, restore
+from engine.eventlog.fingerprint import fingerprint_of
 from engine.eventlog.mapper import EventMapper
 from engine.projections.base import Projection
 from engine.projections.states import States
@@ -32,7 +32,7 @@ from engine.projections.states import States
 _LOGGER = logging.getLogger("ishmael.log")
 
 
-class Checkpoints:
+class DerivedState:
     """views.db for the application. `open`, `save` and `close` block; the other methods run on the event loop."""
 
     def __init__(
@@ -62,7 +62,14 @@ class Checkpoints:
         """The position at which each projection was restored at this start; 0 if it was folded from the beginning."""
 
     def open(
-        self, folds: Folds, archive: Archive, *, head: int, mapper: EventMapper, batches: Batches, seal_at: SealAt
+        self,
+        folds: Folds,
+        archive: Archive,
+        *,
+        head: int,
+        mapper: EventMapper,
+        batches: Batches,
+        chain_hash_at: ChainHashAt,
     ) -> None:
         """Bring all projections to the end of the log."""
         self._views.open()
@@ -73,7 +80,7 @@ class Checkpoints:
             raise LogError(
                 f"it is empty, and views.db has seen position {seen.position} of it (delete views.db to begin anew)"
             )
-        if seen is not None and seal_at(seen.position) != seen.seal:
+        if seen is not None and chain_hash_at(seen.position) != seen.chain_hash:
             _LOGGER.error(
                 "views.db belongs to position %d of another log, this one ends at %d: the log was replaced or "
                 "lost its last events; all projections are rebuilt",
@@ -81,7 +88,9 @@ class Checkpoints:
                 head,
             )
             self._views.clear()
-        self.restored = restore(self._projections, self._views, fingerprints=self._views_fingerprints, seal_at=seal_at)
+        self.restored = restore(
+            self._projections, self._views, fingerprints=self._views_fingerprints, chain_hash_at=chain_hash_at
+        )
         self._restore_from(archive)
         catch_up([(each, self.restored[each.name]) for each in self._projections], mapper, batches)
         self._live.ask(lambda stream: folds.ended(stream, folds.get(stream).state))
@@ -94,7 +103,7 @@ class Checkpoints:
         kinds = frozenset[str]().union(*(view.kinds for view in lost))
         if not kinds or not archive.segments:
             return
-        kept = kept_before(archive, [self._deciders[kind] for kind in kinds], archive.floor)
+        kept = snapshots_before(archive, [self._deciders[kind] for kind in kinds], archive.floor)
         for view in lost:
             own = {kind: kept[kind] for kind in view.kinds if kind in kept}
             if own.keys() == view.kinds and len(positions := {each.position for each in own.values()}) == 1:
@@ -156,14 +165,14 @@ class Checkpoints:
             self._due[stream] = fold
             self._ended.discard(stream)
 
-    def take(self, head: Head) -> Checkpoint:
+    def take(self, head: Head) -> Snapshots:
         """Return the current state of everything, to be saved in another thread. Call it between two commits."""
-        checkpoint = Checkpoint(
+        snapshots = Snapshots(
             head=head,
             views={
                 each.name: SavedState(0, self._views_fingerprints[each.name], each.dump()) for each in self._projections
             },
-            snapshots={
+            streams={
                 stream: SavedState(fold.version, self._fingerprints[kind_of(stream)], fold.state)
                 for stream, fold in self._due.items()
             },
@@ -172,12 +181,12 @@ class Checkpoints:
         self._due = {}
         self._ended = set()
         self.position = head.position
-        return checkpoint
+        return snapshots
 
-    def save(self, checkpoint: Checkpoint) -> None:
+    def save(self, snapshots: Snapshots) -> None:
         """Write a checkpoint. If that fails, only the next start takes longer."""
         try:
-            self._views.save(checkpoint)
+            self._views.save(snapshots)
         except sqlite3.Error as error:
             _LOGGER.warning("cannot save a checkpoint, the next start takes longer: %s", error)
 

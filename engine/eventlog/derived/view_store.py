@@ -29,12 +29,12 @@ KEY_BYTES = 32
 _DELETE_BATCH = 500
 
 
-class ProjectionCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
+class ProjectionSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The checkpoint of one projection. seal: the log's at `position`. fingerprint: of the code that made it."""
 
     name: str
     position: int
-    seal: bytes
+    chain_hash: bytes
     fingerprint: str
     data: bytes
 
@@ -43,7 +43,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     """The last position of the log when views.db was written."""
 
     position: int
-    seal: bytes
+    chain_hash: bytes
 
 
 class SavedState(NamedTuple):
@@ -54,13 +54,13 @@ class SavedState(NamedTuple):
     state: object
 
 
-class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
+class Snapshots(msgspec.Struct, frozen=True, kw_only=True):
     """Everything to save in views.db, as of `head`. views: by projection. snapshots: by stream. ended: streams whose
     snapshots are no longer needed."""
 
     head: Head
     views: Mapping[str, SavedState]
-    snapshots: Mapping[str, SavedState]
+    streams: Mapping[str, SavedState]
     ended: tuple[str, ...]
 
 
@@ -96,11 +96,17 @@ class ViewStore:
                 database.close()
         self._database = self._reader = None
 
-    def views(self) -> dict[str, ProjectionCheckpoint]:
+    def views(self) -> dict[str, ProjectionSnapshot]:
         """Return all undamaged checkpoints by name."""
         rows = self._select("views")
         return {
-            row["name"]: ProjectionCheckpoint(**{key: row[key] for key in ProjectionCheckpoint.__struct_fields__})
+            row["name"]: ProjectionSnapshot(
+                name=row["name"],
+                position=row["position"],
+                chain_hash=row["seal"],
+                fingerprint=row["fingerprint"],
+                data=row["data"],
+            )
             for row in rows
             if _is_whole(row, _VIEWS) and self._digest(row["name"], row["position"], row["data"]) == row["digest"]
         }
@@ -118,31 +124,31 @@ class ViewStore:
     def head(self) -> Head | None:
         for row in self._select("head"):
             if _is_whole(row, _HEAD):
-                return Head(position=row["position"], seal=row["seal"])
+                return Head(position=row["position"], chain_hash=row["seal"])
         return None
 
-    def save(self, checkpoint: Checkpoint) -> None:
+    def save(self, snapshots: Snapshots) -> None:
         """Encode and store everything in one transaction. Blocking, to be run in a thread. Raises sqlite3.Error."""
         encode = msgspec.msgpack.Encoder().encode
-        head = checkpoint.head
+        head = snapshots.head
         views = []
-        for name, view in checkpoint.views.items():
+        for name, view in snapshots.views.items():
             data = encode(view.state)
             digest = self._digest(name, head.position, data)
-            views.append((name, head.position, head.seal, view.fingerprint, data, digest))
-        snapshots = []
-        for stream, fold in checkpoint.snapshots.items():
+            views.append((name, head.position, head.chain_hash, view.fingerprint, data, digest))
+        stream_rows = []
+        for stream, fold in snapshots.streams.items():
             data = encode(fold.state)
-            snapshots.append((stream, fold.version, fold.fingerprint, data, self._digest(stream, fold.version, data)))
-        self._snapshotted.update(checkpoint.snapshots)
+            stream_rows.append((stream, fold.version, fold.fingerprint, data, self._digest(stream, fold.version, data)))
+        self._snapshotted.update(snapshots.streams)
         with self._opened.atomic():
             self._replace("views", views)
-            self._replace("state_snapshots", snapshots)
-            for batch in chunks(checkpoint.ended, _DELETE_BATCH):
+            self._replace("state_snapshots", stream_rows)
+            for batch in chunks(snapshots.ended, _DELETE_BATCH):
                 streams = list(batch)
                 placeholders = ", ".join("?" * len(streams))
                 self._opened.table("state_snapshots").delete_where(f"stream IN ({placeholders})", streams)
-            self._replace("head", [(1, head.position, head.seal)])
+            self._replace("head", [(1, head.position, head.chain_hash)])
 
     def _replace(self, table: str, rows: Sequence[tuple[object, ...]]) -> None:
         records = (dict(zip(_TABLES[table], row, strict=True)) for row in rows)
@@ -200,26 +206,26 @@ def _is_whole(row: Mapping[str, object], columns: Mapping[str, type]) -> bool:
     return all(isinstance(row[name], kind) for name, kind in columns.items())
 
 
-SealAt = Callable[[int], bytes | None]
+ChainHashAt = Callable[[int], bytes | None]
 
 
 def restore(
-    projections: Sequence[Projection], store: ViewStore, *, fingerprints: Mapping[str, str], seal_at: SealAt
+    projections: Sequence[Projection], store: ViewStore, *, fingerprints: Mapping[str, str], chain_hash_at: ChainHashAt
 ) -> dict[str, int]:
     """Load the checkpoints of all projections. Returns the position of each, 0 if it is empty. fingerprints: by
     projection."""
     views = store.views()
     return {
-        projection.name: _restore_one(projection, views, fingerprints[projection.name], seal_at)
+        projection.name: _restore_one(projection, views, fingerprints[projection.name], chain_hash_at)
         for projection in projections
     }
 
 
 def _restore_one(
-    projection: Projection, views: Mapping[str, ProjectionCheckpoint], fingerprint: str, seal_at: SealAt
+    projection: Projection, views: Mapping[str, ProjectionSnapshot], fingerprint: str, chain_hash_at: ChainHashAt
 ) -> int:
     view = views.get(projection.name)
-    if view is not None and view.fingerprint == fingerprint and seal_at(view.position) == view.seal:
+    if view is not None and view.fingerprint == fingerprint and chain_hash_at(view.position) == view.chain_hash:
         with contextlib.suppress(Exception):
             projection.restore(view.data)
             return view.position

@@ -30,8 +30,8 @@ from engine.eventlog.archive import records
 from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.codec import EventCodec
 from engine.eventlog.derived.folds import Fold, Folds, kind_of
-from engine.eventlog.derived.snapshots import Checkpoints
-from engine.eventlog.derived.view_store import Checkpoint, Head
+from engine.eventlog.derived.snapshots import DerivedState
+from engine.eventlog.derived.view_store import Head, Snapshots
 from engine.eventlog.disk_space import require_room
 from engine.eventlog.mapper import EventMapper, to_notifications
 from engine.eventlog.pump import Pump, position_before
@@ -57,7 +57,7 @@ class LogOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Sizes and limits of the log.
 
     folds: committed states kept in memory. snapshot_from: a stream with this many events gets a state snapshot at each
-    checkpoint after a change. checkpoint_events, checkpoint_s: a checkpoint is due after this many events, or this long
+    checkpoint after a change. snapshot_events, snapshot_s: a checkpoint is due after this many events, or this long
     after the first. queue_calls: calls that may wait for the disk; more calls wait before they decide. queue_bytes: a
     group with this many bytes takes no more calls; 0 for no limit. inline_events, inline_s: a group of at most this
     many events is written on the event loop, as long as commits take less than this time.
@@ -65,8 +65,8 @@ class LogOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     folds: int = 2048
     snapshot_from: int = 32
-    checkpoint_events: int = 4096
-    checkpoint_s: float = 60.0
+    snapshot_events: int = 4096
+    snapshot_s: float = 60.0
     queue_calls: int = 1024
     queue_bytes: int = 0
     inline_events: int = 64
@@ -111,7 +111,7 @@ class Application:
         self._options = options
         codec = EventCodec((event for decider in self._deciders.values() for event in decider.events), upcasters)
         self._mapper = EventMapper(codec)
-        self._checkpoints = Checkpoints(
+        self._derived = DerivedState(
             directory / "views.db",
             deciders=self._deciders,
             projections=projections,
@@ -131,9 +131,9 @@ class Application:
             self._deciders,
             capacity=options.folds,
             load_known=self._known,
-            load_snapshot=self._checkpoints.load_snapshot,
+            load_snapshot=self._derived.load_snapshot,
             load_tail=self.history,
-            long_load=self._checkpoints.remember,
+            long_load=self._derived.remember,
         )
         self.pump = Pump(read=self.read, fold=self._folds.get, ended=self._folds.ended, limiter=self._limiter)
         """Follows committed events: `subscribe(after)`, `until(decider, key, predicate)`."""
@@ -178,13 +178,13 @@ class Application:
             self._cleanup.callback(self._recorder.close)
             self._recorder.open()
             head = self._recorder.max_notification_id() or 0
-            self._checkpoints.open(
+            self._derived.open(
                 self._folds,
                 self._recorder.archive,
                 head=head,
                 mapper=self._mapper,
                 batches=self._store.batches,
-                seal_at=self._recorder.seal_at,
+                chain_hash_at=self._recorder.chain_hash_at,
             )
         self.pump.position = self._decided = head
         options = self._options
@@ -199,10 +199,10 @@ class Application:
         )
         self._housekeeper = Housekeeper(
             self._file,
-            self._checkpoints,
-            events_max=options.checkpoint_events,
-            delay_s=options.checkpoint_s,
-            checkpoint=self.checkpoint,
+            self._derived,
+            events_max=options.snapshot_events,
+            delay_s=options.snapshot_s,
+            save_snapshots=self.save_snapshots,
             limiter=self._limiter,
         )
         self._opened = True
@@ -212,10 +212,10 @@ class Application:
         try:
             # A projection that failed during a commit must not be saved.
             settled = self._opened and self._recorder.position == self.position
-            if settled and (self.position != self._checkpoints.position or self._checkpoints.has_due):
-                self._save(self._derived_state())
+            if settled and (self.position != self._derived.position or self._derived.has_due):
+                self._save(self._take_snapshots())
         finally:
-            self._checkpoints.close()
+            self._derived.close()
             self._cleanup.close()
 
     # -- commands ------------------------------------------------------------------------------------------------------
@@ -321,12 +321,12 @@ class Application:
 
     def live(self, decider: Decider[Any]) -> tuple[str, ...]:
         """Return the keys of all streams of an aggregate that have begun and not ended, sorted."""
-        return self._checkpoints.live(decider.name)
+        return self._derived.live(decider.name)
 
     @property
     def restored(self) -> Mapping[str, int]:
         """The position at which each projection was restored at this start; 0 if it was folded from the beginning."""
-        return self._checkpoints.restored
+        return self._derived.restored
 
     def read(self, after: int, limit: int) -> list[Recorded]:
         """Return up to `limit` committed events after a position, in order. Blocks (about 6 us per event)."""
@@ -350,9 +350,9 @@ class Application:
         wanted = records.records(archive.segments, segments, recorded=archive.recorded)
         await self.execute(*wanted, cause=_KEEPER, segments=segments)
 
-    async def delete_sealed_rows(self) -> bool:
+    async def delete_archived_rows(self) -> bool:
         """Delete some rows of events.db that are in the archive. Returns whether there are more. Raises DriverError."""
-        return await self._file.run(self._recorder.delete_sealed_rows)
+        return await self._file.run(self._recorder.delete_archived_rows)
 
     def position_before(self, time_ns: int) -> int:
         """Return the last position before a time, 0 if there is none. Assumes that the clock was never set back.
@@ -362,14 +362,15 @@ class Application:
     def _known(self, stream: str) -> Fold | None:
         """Return the fold of a stream that a projection keeps: only the version is read from the log, not all
         events."""
-        state = self._checkpoints.known_state(stream)
+        state = self._derived.known_state(stream)
         return Fold(state, self._store.last_version(stream)) if state is not None else None
 
     # -- after a commit ------------------------------------------------------------------------------------------------
 
-    def follow(self, rows: Sequence[tuple[str, int, str, bytes]], show: Callable[[], None]) -> None:
-        """Take committed events that another node decided: (stream, version, name, data) of each, in order. `show`
-        makes them visible to readers of the log. It is called after the folds that they change are loaded."""
+    def follow(self, rows: Sequence[tuple[str, int, str, bytes]], mark_applied: Callable[[], None]) -> None:
+        """Take committed events that another node decided: (stream, version, name, data) of each, in order.
+        `mark_applied` makes them visible to readers of the log. It is called after the folds that they change are
+        loaded."""
         call = Call()
         for notification in to_notifications((position, *row) for position, row in enumerate(rows, self.position + 1)):
             recorded = self._mapper.to_domain_event(notification)
@@ -379,7 +380,7 @@ class Application:
             decider = self._deciders[recorded.kind]
             fold = call.written[stream] = Fold(decider.evolve(fold.state, recorded.event), version)
             call.shown.append((recorded, fold.state))
-        show()
+        mark_applied()
         self._publish(Group(call))
 
     def abandon_queue(self, error: DriverError) -> None:
@@ -411,7 +412,7 @@ class Application:
         self._folds.put(stream, fold, ended=ended)
         if self._pending.get(stream) is fold:
             del self._pending[stream]
-        self._checkpoints.note(kind, stream, fold, ended=ended)
+        self._derived.note(kind, stream, fold, ended=ended)
 
     def _forget_pending(self) -> None:
         """The waiting events were not appended, so the next command must be decided on the committed state."""
@@ -422,20 +423,20 @@ class Application:
 
     # -- derived state -------------------------------------------------------------------------------------------------
 
-    async def checkpoint(self) -> None:
+    async def save_snapshots(self) -> None:
         """Save projections and state snapshots to views.db now. If that fails, only the next start takes longer."""
-        await trio.to_thread.run_sync(self._save, self._derived_state(), limiter=self._limiter)
+        await trio.to_thread.run_sync(self._save, self._take_snapshots(), limiter=self._limiter)
 
-    def _derived_state(self) -> Checkpoint:
-        seal = self._recorder.seal_at(self.position)
-        assert seal is not None, "the log's head is not the end of a commit"
-        return self._checkpoints.take(Head(position=self.position, seal=seal))
+    def _take_snapshots(self) -> Snapshots:
+        chain_hash = self._recorder.chain_hash_at(self.position)
+        assert chain_hash is not None, "the log's head is not the end of a commit"
+        return self._derived.take(Head(position=self.position, chain_hash=chain_hash))
 
-    def _save(self, checkpoint: Checkpoint) -> None:
+    def _save(self, snapshots: Snapshots) -> None:
         try:
-            self._recorder.confirm(checkpoint.head.position)
+            self._recorder.confirm(snapshots.head.position)
         except DriverError as error:
             _LOGGER.warning("derived state is not checkpointed, the next start takes longer: %s", error)
             return
-        self._checkpoints.save(checkpoint)
-        self._file.copy()
+        self._derived.save(snapshots)
+        self._file.wal_checkpoint()

@@ -48,7 +48,7 @@ class LocalCommitter:
             settle(error)
             return
         settle(None)
-        if self._file.wants_rewind:
+        if self._file.wal_restart_due:
             await self._file.restart_wal()
 
     def refusal(self, term: int | None) -> DriverError | None:

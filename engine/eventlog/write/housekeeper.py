@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from engine.eventlog.derived.snapshots import Checkpoints
+from engine.eventlog.derived.snapshots import DerivedState
 from engine.eventlog.write.log_file import LogFile
 
 
@@ -20,19 +20,19 @@ class Housekeeper:
     def __init__(
         self,
         file: LogFile,
-        checkpoints: Checkpoints,
+        derived: DerivedState,
         *,
         events_max: int,
         delay_s: float,
-        checkpoint: Callable[[], Awaitable[None]],
+        save_snapshots: Callable[[], Awaitable[None]],
         limiter: trio.CapacityLimiter,
     ) -> None:
         self._file = file
         self._events_max = events_max
         self._delay_s = delay_s
-        self._checkpoints = checkpoints
+        self._derived = derived
         self._position = 0
-        self._checkpoint = checkpoint
+        self._save_snapshots = save_snapshots
         self._limiter = limiter
         self._dirty = trio.Event()
         self._urgent = trio.Event()
@@ -42,7 +42,7 @@ class Housekeeper:
         """Events up to this position were published."""
         self._position = position
         self._dirty.set()
-        if position - self._checkpoints.position >= self._events_max or self._file.wants_copy:
+        if position - self._derived.position >= self._events_max or self._file.wal_checkpoint_due:
             self._urgent.set()
 
     def close(self) -> None:
@@ -58,10 +58,10 @@ class Housekeeper:
             with trio.move_on_after(self._delay_s) as waiting:
                 await self._urgent.wait()
             self._urgent = trio.Event()
-            self._file.note_copy()
+            self._file.note_wal_checkpoint()
             if self._closing:
                 return
-            if self._position - self._checkpoints.position >= self._events_max or waiting.cancelled_caught:
-                await self._checkpoint()
+            if self._position - self._derived.position >= self._events_max or waiting.cancelled_caught:
+                await self._save_snapshots()
             else:
-                await trio.to_thread.run_sync(self._file.copy, limiter=self._limiter)
+                await trio.to_thread.run_sync(self._file.wal_checkpoint, limiter=self._limiter)

@@ -46,8 +46,8 @@ class LogFile:
         self._free = trio.Event()
         self._write_s = 0.0
         self._commits = 0  # since the write-ahead log was restarted
-        self._copied = 0  # how many of these commits had their pages copied
-        self._rewind_at = 2 * WAL_COMMITS
+        self._checkpointed = 0  # how many of these commits had their pages copied
+        self._restart_at = 2 * WAL_COMMITS
         self._closed = False
 
     async def write(self, verb: Callable[[Any], object], group: Any, events: int) -> None:
@@ -104,7 +104,7 @@ class LogFile:
             result = await trio.to_thread.run_sync(job, limiter=self._limiter)
             # Deleting rows fills the write-ahead log as commits do, even if there are no commits.
             self._commits += JOB_COMMITS
-        if self.wants_rewind:
+        if self.wal_restart_due:
             await self.restart_wal()
         return result
 
@@ -115,25 +115,25 @@ class LogFile:
     # -- the write-ahead log -------------------------------------------------------------------------------------------
 
     @property
-    def wants_copy(self) -> bool:
-        """Whether `copy` is due."""
-        return self._commits - self._copied >= WAL_COMMITS
+    def wal_checkpoint_due(self) -> bool:
+        """Whether `wal_checkpoint` is due."""
+        return self._commits - self._checkpointed >= WAL_COMMITS
 
-    def note_copy(self) -> None:
-        """Record that `copy` begins now."""
-        self._copied = self._commits
+    def note_wal_checkpoint(self) -> None:
+        """Record that `wal_checkpoint` begins now."""
+        self._checkpointed = self._commits
 
-    def copy(self) -> None:
+    def wal_checkpoint(self) -> None:
         """Copy committed pages to the main file. Blocking; any thread, concurrent with the writer."""
         try:
-            self._recorder.checkpoint()
+            self._recorder.wal_checkpoint()
         except DriverError as error:
             _LOGGER.warning("cannot copy the write-ahead log: %s", error)
 
     @property
-    def wants_rewind(self) -> bool:
+    def wal_restart_due(self) -> bool:
         """Whether `restart_wal` is due. Checked after each group."""
-        return self._commits >= self._rewind_at
+        return self._commits >= self._restart_at
 
     async def restart_wal(self) -> None:
         """Restart the write-ahead log when no write is in progress."""
@@ -144,7 +144,7 @@ class LogFile:
                 _LOGGER.warning("cannot restart the write-ahead log, it keeps growing: %s", error)
                 done = True
         if done:
-            self._commits = self._copied = 0
-            self._rewind_at = 2 * WAL_COMMITS
+            self._commits = self._checkpointed = 0
+            self._restart_at = 2 * WAL_COMMITS
         else:
-            self._rewind_at = self._commits + WAL_COMMITS // 8
+            self._restart_at = self._commits + WAL_COMMITS // 8

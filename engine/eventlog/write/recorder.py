@@ -27,7 +27,7 @@ from eventsourcing.sqlite import SQLiteDatastore, SQLiteFactory
 
 from engine.errors import DriverError
 from engine.eventlog import chain
-from engine.eventlog.archive import records, store
+from engine.eventlog.archive import store
 from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.notifications import ArchiveAwareRecorder, DamageDetectedError, log_errors
@@ -39,7 +39,7 @@ WAL_BYTES, WAL_KEPT_BYTES = 8 << 20, 32 << 20
 """Sizes of the write-ahead log: WAL_BYTES when it is opened, WAL_KEPT_BYTES after a restart (about one round of
 commits)."""
 
-FORGET_ROWS = 256
+DELETE_ROWS = 256
 """Rows deleted at once; takes about as long as one large group of commands."""
 
 # "+rowid" makes SQLite use the index of streams instead of the range of positions.
@@ -76,7 +76,7 @@ class LogRecorder(ArchiveAwareRecorder):
         self._reader: sqlite3.Cursor | None = None
         self.position = 0
         """The last committed position."""
-        self.seal = chain.GENESIS
+        self.chain_hash = chain.GENESIS
         """The seal of the last commit."""
 
     def construct_create_table_statements(self) -> list[str]:
@@ -141,7 +141,7 @@ class LogRecorder(ArchiveAwareRecorder):
             first = self.position + 1
             try:
                 writer.execute("BEGIN")
-                chain_hash = self._insert_commit(writer, stored_events, first, self.seal)
+                chain_hash = self._insert_commit(writer, stored_events, first, self.chain_hash)
                 for segment in segments:
                     writer.execute(store.INSERT, segment.row())
                     writer.execute(store.INSERT_STATES, (segment.first, segment.states))
@@ -157,7 +157,7 @@ class LogRecorder(ArchiveAwareRecorder):
                 with log_errors("append to the log"):
                     raise
             self.position += len(stored_events)
-            self.seal = chain_hash
+            self.chain_hash = chain_hash
             if segments:
                 self._take_up_manifest()
             return list(range(first, self.position + 1))
@@ -174,7 +174,7 @@ class LogRecorder(ArchiveAwareRecorder):
             leaf_hashes.append(chain.leaf(stream.encode(), event.originator_version, event.topic.encode(), event.state))
         last = first + len(rows) - 1
         leaves = b"".join(leaf_hashes)
-        chain_hash = chain.seal(previous_hash, first, last, leaves)
+        chain_hash = chain.next_hash(previous_hash, first, last, leaves)
         cursor.executemany(_INSERT, rows)
         cursor.execute(_INSERT_CHAIN, (first, last, leaves, chain_hash))
         return chain_hash
@@ -237,18 +237,18 @@ class LogRecorder(ArchiveAwareRecorder):
         events = [StoredEvent(stream, version, topic, state) for version, topic, state in rows if version >= lowest]
         return events if desc else events[::-1][:limit]
 
-    def seal_at(self, position: int) -> bytes | None:
+    def chain_hash_at(self, position: int) -> bytes | None:
         """Return the seal of the commit that ended at a position; None if there is no such commit."""
         if position == 0:
             return chain.GENESIS
         if position <= self.archive.floor:
             with log_errors("read the log"):
-                return self.archive.seal_at(position)
+                return self.archive.chain_hash_at(position)
         statement = "SELECT seal FROM chain WHERE first<=? AND last=? ORDER BY first DESC LIMIT 1"
         rows = self._rows(statement, position, position)
         return rows[0][0] if rows else None
 
-    def delete_sealed_rows(self) -> bool:
+    def delete_archived_rows(self) -> bool:
         """Delete some rows that are in the archive. Returns whether there are more. Called by the writer between two
         groups. Blocking.
 
@@ -258,7 +258,7 @@ class LogRecorder(ArchiveAwareRecorder):
             cursor.execute("SELECT MIN(rowid) FROM stored_events")
             floor = self.archive.floor
             first = cursor.fetchone()[0] or floor + 1
-            upto = min(floor, first + FORGET_ROWS - 1)
+            upto = min(floor, first + DELETE_ROWS - 1)
             cursor.execute("DELETE FROM stored_events WHERE rowid<=?", (upto,))
             # The row of a commit is deleted with its last event.
             cursor.execute("DELETE FROM chain WHERE last<=?", (upto,))
@@ -268,7 +268,7 @@ class LogRecorder(ArchiveAwareRecorder):
         """Ensure that the next start finds the log up to a position, before state derived from it is saved. Blocking,
         any thread. Raises DriverError. Does nothing here, because every position is on disk."""
 
-    def checkpoint(self) -> None:
+    def wal_checkpoint(self) -> None:
         """Copy committed pages from the write-ahead log to the main file, concurrent with the writer. Blocking, any
         thread."""
         with log_errors("checkpoint the log"):
@@ -276,11 +276,11 @@ class LogRecorder(ArchiveAwareRecorder):
                 connection.cursor().execute("PRAGMA wal_checkpoint(PASSIVE)")
 
     def restart_wal(self) -> bool:
-        """Copy the remaining pages and restart the write-ahead log. Returns False if a reader or a `checkpoint`
+        """Copy the remaining pages and restart the write-ahead log. Returns False if a reader or a `wal_checkpoint`
         prevents it; try again then. Blocking; called by the writer between two groups.
 
-        `checkpoint` alone does not suffice: under constant load it is always a few commits behind, and the file would
-        grow without limit.
+        `wal_checkpoint` alone does not suffice: under constant load it is always a few commits behind, and the file
+        would grow without limit.
         """
         assert self._writer is not None, "the recorder is not open"
         with log_errors("checkpoint the log"):
@@ -326,7 +326,7 @@ class LogRecorder(ArchiveAwareRecorder):
     def _check_manifest(self, connection: sqlite3.Connection) -> None:
         """If the manifest is not the recorded one, report that and use it: its segments can still be verified, but some
         may have been removed."""
-        if not self.archive.recorded and records.newest(connection) is not None:
+        if not self.archive.recorded and store.recorded_manifest_hash(connection) is not None:
             _LOGGER.error("the list of segments is not the one that the log recorded: see `replay verify`")
 
     def _load_head(self) -> None:
@@ -335,7 +335,7 @@ class LogRecorder(ArchiveAwareRecorder):
         cursor.execute("SELECT MAX(rowid) FROM stored_events")
         self.position = cursor.fetchone()[0] or self.archive.floor
         cursor.execute("SELECT last, seal FROM chain ORDER BY first DESC LIMIT 1")
-        last, self.seal = cursor.fetchone() or (self.archive.floor, self.archive.seal)
+        last, self.chain_hash = cursor.fetchone() or (self.archive.floor, self.archive.chain_hash)
         if last != self.position:
             raise DamageDetectedError.describing(
                 "open the log", f"events end at {self.position}, their chain at {last}"
@@ -346,12 +346,12 @@ class LogRecorder(ArchiveAwareRecorder):
         row = self._rows("SELECT first, last, leaves, seal FROM chain ORDER BY first DESC LIMIT 2")
         if not row:
             return
-        first, last, leaves, seal = row[0]
-        previous = row[1][3] if len(row) > 1 else self.archive.seal
+        first, last, leaves, chain_hash = row[0]
+        previous = row[1][3] if len(row) > 1 else self.archive.chain_hash
         # Selected as bytes, because SQLite's driver refuses damaged text.
         stored = self._rows(f"{_SELECT_BYTES} WHERE rowid>=? ORDER BY rowid", first)
         actual = b"".join(chain.leaf(stream, version, topic, state) for stream, version, topic, state in stored)
-        if actual != leaves or chain.seal(previous, first, last, leaves) != seal:
+        if actual != leaves or chain.next_hash(previous, first, last, leaves) != chain_hash:
             raise DamageDetectedError.describing(
                 "open the log", f"the last commit, {first} to {last}, does not match its seal"
             )

@@ -82,7 +82,7 @@ class VolumeMounts:
             for name in names:
                 volume = self._context.views.volumes.get(name)
                 if volume is not None:
-                    await self._volumes.mount(name, volume.opened(self._context.vault.open).local_options)
+                    await self._volumes.mount(name, volume.opened(self._context.vault.decrypt).local_options)
             yield
         finally:
             self._lookers -= Counter(names)

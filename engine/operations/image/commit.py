@@ -99,7 +99,7 @@ class Commits:
     def _config_of(self, state: ContainerState) -> ContainerConfig:
         if state.env is None:
             return state.config
-        env = msgspec.json.decode(self._context.vault.open(state.env), type=tuple[str, ...])
+        env = msgspec.json.decode(self._context.vault.decrypt(state.env), type=tuple[str, ...])
         return msgspec.structs.replace(state.config, env=env)
 
     async def _frozen(self, state: ContainerState) -> None:

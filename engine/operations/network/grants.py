@@ -53,5 +53,5 @@ class Grants(GrantLedger):
         network = self._context.views.networks.get(network_id)
         if network is None or not network.settings.ipam_plugin:
             return None
-        settings = network.settings.opened(self._context.vault.open_if_possible)
+        settings = network.settings.opened(self._context.vault.decrypt_if_possible)
         return settings, {each.endpoint_id: each.mac_address for each in network.endpoints.values()}

@@ -81,7 +81,7 @@ class LocalNetworks:
         context, port = self._context, self._context.drivers.networks
         routes = await port.host_subnets()
         planning = NetworkPlanner(
-            self._networks, context.config, host_routes=routes, host_id=context.engine_id, decrypt=context.vault.open
+            self._networks, context.config, host_routes=routes, host_id=context.engine_id, decrypt=context.vault.decrypt
         )
         whole = planning.configured(body)
         available = await network_drivers(context.drivers, whole.driver, whole.ipam_driver, whole.options or {})

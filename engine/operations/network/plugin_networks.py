@@ -53,7 +53,7 @@ class PluginNetworks:
         return self._context.application.state(NETWORK, network_id)
 
     def _opened(self, network: NetworkState) -> NetworkState:
-        return replace(network, settings=network.settings.opened(self._context.vault.open))
+        return replace(network, settings=network.settings.opened(self._context.vault.decrypt))
 
     @contextlib.asynccontextmanager
     async def _changing(self, endpoint: Endpoint) -> AsyncIterator[None]:
@@ -129,7 +129,7 @@ class PluginNetworks:
                 endpoint = await self._with_addresses(network, state, endpoint)
             if settings.driver_record.is_plugin:
                 sandbox_key = sandboxes.hold(state.container_id, endpoint.endpoint_id, netns_fd)
-                driver, options = settings.driver, _options(state, endpoint, self._context.vault.open)
+                driver, options = settings.driver, _options(state, endpoint, self._context.vault.decrypt)
                 async with self._taking(driver, GrantKind.ENDPOINT, endpoint):
                     endpoint = await self._plugins.create_endpoint(driver, endpoint, options)
                 async with self._taking(driver, GrantKind.JOIN, endpoint):
@@ -173,7 +173,7 @@ class PluginNetworks:
         endpoint, driver = join.endpoint, join.network.driver
         async with self._changing(endpoint), self._taking(driver, GrantKind.CONNECTIVITY, endpoint):
             await self._plugins.program_connectivity(
-                driver, endpoint, _options(state, endpoint, self._context.vault.open)
+                driver, endpoint, _options(state, endpoint, self._context.vault.decrypt)
             )
 
     def _taking(self, driver: str, kind: GrantKind, endpoint: Endpoint) -> contextlib.AbstractAsyncContextManager[None]:

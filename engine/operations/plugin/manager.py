@@ -138,7 +138,7 @@ class PluginManager:
         """They are lost with their key, which `docker info` reports."""
         with contextlib.suppress(DriverError):
             if state.settings is not None:
-                return msgspec.json.decode(self._context.vault.open(state.settings), type=dict[str, str])
+                return msgspec.json.decode(self._context.vault.decrypt(state.settings), type=dict[str, str])
         return {}
 
     # -- files ---------------------------------------------------------------------------------------------------------
@@ -245,7 +245,7 @@ class PluginManager:
             await self._execute(await self._setting(state.plugin_id, settings), cause)
 
     async def _setting(self, plugin_id: str, settings: Mapping[str, str]) -> p.SetPlugin:
-        sealed = await self._context.vault.seal(PLUGIN.stream(plugin_id), msgspec.json.encode(settings))
+        sealed = await self._context.vault.encrypt(PLUGIN.stream(plugin_id), msgspec.json.encode(settings))
         return p.SetPlugin(plugin_id=plugin_id, settings=sealed)
 
     async def enable(self, word: str, listen_s: float, cause: Cause) -> None:
@@ -311,7 +311,9 @@ class PluginManager:
 
     def _new_process(self, state: p.PluginState) -> PluginProcess:
         if state.settings is not None:
-            self._context.vault.open(state.settings)  # raises DriverError: a plugin must not fall back to its defaults
+            self._context.vault.decrypt(
+                state.settings
+            )  # raises DriverError: a plugin must not fall back to its defaults
         process = self._processes[state.plugin_id] = PluginProcess(self._context, state, self.configured(state))
         return process
 

@@ -21,9 +21,9 @@ import trio
 
 from engine.aggregates.decider import Recorded
 from engine.projections.events.messages import (
+    MESSAGE_KINDS,
     MESSAGE_MAKERS,
     MESSAGES_PER_EVENT_MAX,
-    TOLD_KINDS,
     EventTranslator,
     FeedMessage,
     Subjects,
@@ -74,8 +74,8 @@ class EventsFeed:
     """The projection. store: opened by the caller; None keeps all messages in memory."""
 
     name = "events_feed"
-    kinds = TOLD_KINDS
-    chosen = MESSAGE_MAKERS.keys()
+    kinds = MESSAGE_KINDS
+    event_types = MESSAGE_MAKERS.keys()
     produced = 0
     """The number of messages that this process has made."""
 

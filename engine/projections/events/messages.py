@@ -29,7 +29,7 @@ from engine.errors import Rejected
 MESSAGES_PER_EVENT_MAX = 1024
 """A cursor is position x MESSAGES_PER_EVENT_MAX + index within the event."""
 
-TOLD_KINDS = frozenset(
+MESSAGE_KINDS = frozenset(
     {
         "conditions",
         "container",

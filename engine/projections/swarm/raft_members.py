@@ -8,7 +8,7 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.swarm.node import NodeAdmitted, NodeManagerChanged
 
 
-class MembersEver:
+class MemberHistory:
     """A projection. Certificates of former members are still valid, so nodes are told to refuse them."""
 
     name = "members-ever"

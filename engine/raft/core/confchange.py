@@ -11,13 +11,13 @@ from collections.abc import Iterable
 from engine.raft.core.messages import NOBODY, Change, ChangeKind, Configuration
 
 
-class ChangeRefused(ValueError):  # noqa: N818 - it says what happened
+class InvalidChangeError(ValueError):
     """The change is impossible in this configuration."""
 
 
 def changed(configuration: Configuration, changes: Iterable[Change]) -> Configuration:
-    """Return the configuration after all changes, in order. Raises ChangeRefused if no voter would be left, or if more
-    than one voter would be added or removed."""
+    """Return the configuration after all changes, in order. Raises InvalidChangeError if no voter would be left, or if
+    more than one voter would be added or removed."""
     voters, learners = set(configuration.voters), set(configuration.learners)
     for change in changes:
         if change.peer == NOBODY:
@@ -29,7 +29,7 @@ def changed(configuration: Configuration, changes: Iterable[Change]) -> Configur
         elif change.kind is ChangeKind.ADD_LEARNER:
             learners.add(change.peer)
     if not voters:
-        raise ChangeRefused("removed all voters")
+        raise InvalidChangeError("removed all voters")
     if len(voters.symmetric_difference(configuration.voters)) > 1:
-        raise ChangeRefused("more than one voter changed without entering joint config")
+        raise InvalidChangeError("more than one voter changed without entering joint config")
     return Configuration(tuple(sorted(voters)), tuple(sorted(learners)))

@@ -92,14 +92,14 @@ class VoteReply(Message, frozen=True, array_like=True, tag=True, kw_only=True):
 
 
 class Append(Message, frozen=True, array_like=True, tag=True, kw_only=True):
-    """Entries that follow (previous_index, previous_term). The node adds `seal`, the hash of all events up to there, so
-    that a damaged log is detected before the damage spreads."""
+    """Entries that follow (previous_index, previous_term). The node adds `chain_hash`, the hash of all events up to
+    there, so that a damaged log is detected before the damage spreads."""
 
     previous_index: int
     previous_term: int
     commit: int
     entries: tuple[Entry, ...] = ()
-    seal: bytes = b""
+    chain_hash: bytes = b""
 
 
 class AppendReply(Message, frozen=True, array_like=True, tag=True, kw_only=True):

@@ -61,6 +61,6 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True):
     must_sync: bool
 
 
-class ProposalDropped(Exception):  # noqa: N818 - it says what happened
+class ProposalDroppedError(Exception):
     """Nothing was appended, because this member is not the leader, transfers its leadership, or has another membership
     change in progress."""

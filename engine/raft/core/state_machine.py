@@ -33,7 +33,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from engine.raft.core import quorum
-from engine.raft.core.confchange import ChangeRefused, changed
+from engine.raft.core.confchange import InvalidChangeError, changed
 from engine.raft.core.log import Log
 from engine.raft.core.members import Members
 from engine.raft.core.messages import (
@@ -61,7 +61,7 @@ from engine.raft.core.messages import (
 from engine.raft.core.progress import Progress, Sending
 from engine.raft.core.quorum import VoteResult
 from engine.raft.core.reads import Reads
-from engine.raft.core.ready import Options, ProposalDropped, ReadIndex, Ready, Role
+from engine.raft.core.ready import Options, ProposalDroppedError, ReadIndex, Ready, Role
 
 
 class Raft:
@@ -169,15 +169,15 @@ class Raft:
     def propose(self, data: bytes = b"", changes: Sequence[Change] = ()) -> int:
         """Append one entry, and return its index. It is committed if an entry with this index and this term is.
 
-        Raises ProposalDropped, and ChangeRefused for impossible membership changes.
+        Raises ProposalDroppedError, and InvalidChangeError for impossible membership changes.
         """
         if not self.leads or self.id not in self.progress:
-            raise ProposalDropped("this member does not lead")
+            raise ProposalDroppedError("this member does not lead")
         if self.transferee:
-            raise ProposalDropped("leadership is being transferred")
+            raise ProposalDroppedError("leadership is being transferred")
         if changes:
             if self._pending_change > self.log.applied:
-                raise ProposalDropped("another change of membership is under way")
+                raise ProposalDroppedError("another change of membership is under way")
             changed(self.configuration, changes)
             self._pending_change = self.log.last + 1
         self._append(data, tuple(changes))
@@ -623,7 +623,7 @@ class Raft:
     def _change(self, changes: Sequence[Change]) -> None:
         try:
             self.members.use(changed(self.configuration, changes))
-        except ChangeRefused:
+        except InvalidChangeError:
             return  # all members refuse it in the same way
         if not self.leads:
             return

@@ -178,7 +178,7 @@ class ExecReactor:
         if container.status is not Status.RUNNING:
             raise DriverError("exec", f"container {container.container_id} is not running")
         assert state.secret is not None, "a created exec has its command line"
-        secret = msgspec.json.decode(self._context.vault.open(state.secret), type=ExecSecret)
+        secret = msgspec.json.decode(self._context.vault.decrypt(state.secret), type=ExecSecret)
         process = await self._processes.of_exec(container, state.spec, secret.cmd, secret.env)
         spec = state.spec
         return ExecLaunch(

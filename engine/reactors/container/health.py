@@ -254,7 +254,7 @@ class HealthReactor:
         sealed = None
         if result.output:
             with suppress(DriverError):  # on a full disk, the status matters more than the output
-                sealed = await self._context.vault.seal(CONTAINER.stream(container_id), result.output.encode())
+                sealed = await self._context.vault.encrypt(CONTAINER.stream(container_id), result.output.encode())
         return replace(result, output="", encrypted_output=sealed)
 
     async def _run_probe(self, state: ContainerState, timeout_s: float) -> HealthResult:

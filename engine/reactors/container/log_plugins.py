@@ -77,7 +77,7 @@ class LogPlugins:
 
     async def _batches(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None]:
         context, decode = self._context, self._context.drivers.logs.plugin_decoder()
-        log = log_spec(with_log_secrets(state, context.vault.open), env=context.env(state), folder="", hostname="")
+        log = log_spec(with_log_secrets(state, context.vault.decrypt), env=context.env(state), folder="", hostname="")
         since, until = (fixed_time_of(each) if each else _ZERO_TIME for each in (query.since_ns, query.until_ns))
         config = {"Since": since, "Until": until, "Tail": query.tail, "Follow": query.follow and state.alive}
         request, wanted = (

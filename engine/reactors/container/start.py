@@ -273,7 +273,7 @@ class StartHandler:
                 rootfs=rootfs,
                 stdio=_stdio(state),
                 log=log_spec(
-                    with_log_secrets(state, self._context.vault.open),
+                    with_log_secrets(state, self._context.vault.decrypt),
                     env=self._processes.env(state),
                     folder=self._network.etc.folder(state),
                     hostname=socket.gethostname(),
@@ -333,7 +333,7 @@ class StartHandler:
             if point.type == "volume":
                 name = VolumeName(point.name)
                 volume = self._context.views.volumes.get(name)
-                options = volume.opened(self._context.vault.open).local_options if volume is not None else {}
+                options = volume.opened(self._context.vault.decrypt).local_options if volume is not None else {}
                 await self._volumes.mount(name, options)
             elif point.type == "bind":
                 await self._paths.ensure(point.source, create=point.create_source)

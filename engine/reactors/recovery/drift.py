@@ -221,7 +221,7 @@ class Drift:
             port_leases=tuple(ContainerID(owner) for owner in held),
             containers=holders,
             volumes={
-                state.name: state.opened(self._context.vault.open_if_possible).local_options
+                state.name: state.opened(self._context.vault.decrypt_if_possible).local_options
                 for state in views.volumes
                 if state.status is VolumeStatus.READY
             },

@@ -16,7 +16,7 @@ from engine.aggregates.values.swarm.cluster import ClusterID, ClusterSpec, NodeI
 from engine.drivers.interfaces.peers import Credentials
 from engine.entropy import Entropy
 from engine.errors import DriverError
-from engine.eventlog.cluster_keys import KEY_BYTES, KeyFile, NodeKeys, Sealer
+from engine.eventlog.cluster_keys import KEY_BYTES, KeyFile, NodeKeys, ValueCipher
 from engine.operations.context import EngineContext
 from engine.peers import certificates
 from engine.peers.frames import PeerGone
@@ -49,7 +49,7 @@ class NodeIdentity:
         self._next_key = b""
         self.keys = keys
         self.unlock_key = unlock_key
-        self.sealer = Sealer(keys.values, context.entropy) if keys.values else None
+        self.sealer = ValueCipher(keys.values, context.entropy) if keys.values else None
         self.changed = trio.Event()
         """Set and replaced when the certificate or the signing root has changed."""
 

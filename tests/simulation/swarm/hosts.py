@@ -31,7 +31,7 @@ from engine.builder.facade import Builder
 from engine.config.daemon import DaemonConfig
 from engine.daemon.engine import Engine
 from engine.errors import Rejected
-from engine.eventlog.derived.fingerprint import fingerprint_of
+from engine.eventlog.fingerprint import fingerprint_of
 from engine.eventlog.write.log_file import LogFile
 from engine.planning.swarm.membership import SwarmStatus
 from engine.raft.storage import ClusterRecorder

@@ -191,7 +191,7 @@ class SwarmSimulation:
             wrong.append("time went back")
         managers = [host for host in self._swarm.hosts if host.manager is not None]
         for host in managers:
-            if host.manager.log.application._recorder.seal != application._recorder.seal:
+            if host.manager.log.application._recorder.chain_hash != application._recorder.chain_hash:
                 wrong.append(f"the log of {host.name} differs")
             if [view.dump() for view in host.manager.views.all()] != [view.dump() for view in leader.views.all()]:
                 wrong.append(f"the views of {host.name} differ")

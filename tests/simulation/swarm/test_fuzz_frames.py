@@ -21,8 +21,8 @@ from msgspec.structs import replace
 
 from engine.aggregates.swarm.task import Observation, Phase
 from engine.aggregates.values.swarm.service import PortConfig
-from engine.peers.frames import Frames, Heard, LogsHello, PeerGone, Report, SessionHello, TasksHello
-from engine.peers.task_frames import GuestReport, LogLines, TaskReports, VolumeReport
+from engine.peers.frames import Frames, LogsHello, PeerGone, Report, ReportAck, SessionHello, TasksHello
+from engine.peers.task_frames import AttachmentReport, LogLines, TaskReports, VolumeReport
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.services import VOLUME, database, install_storage
 from tests.simulation.swarm.swarm import Swarm, must, play
@@ -99,7 +99,7 @@ def conversation(manager: Host, worker: Host, random: Random) -> list[object]:
         (
             [SessionHello(), Report(replace(node.description, generic_resources={"a": 1}), worker.address)],
             [TasksHello(), TaskReports({task.id: seen})],
-            [TasksHello(), GuestReport("net", f"{random.randrange(40):064x}", ("10.0.1.77",), ("name",))],
+            [TasksHello(), AttachmentReport("net", f"{random.randrange(40):064x}", ("10.0.1.77",), ("name",))],
             [TasksHello(), VolumeReport(views.volumes.keys()[0], 1, "busy")],
             [LogsHello(reading), LogLines(task.id, (("line", "stdout", "2026-01-01T00:00:00Z", {"a": "b"}),))],
         )
@@ -139,7 +139,7 @@ async def from_a_manager(swarm: Swarm) -> None:
     links, node_id = first.manager.services.dispatcher._links, worker.status.node_id
 
     async def send_damaged(frames: Frames, message: object) -> None:
-        is_chosen = isinstance(message, Heard) or (node_id in links and frames is links[node_id].frames)
+        is_chosen = isinstance(message, ReportAck) or (node_id in links and frames is links[node_id].frames)
         await send(frames, damaged(message, random) if is_chosen else message)
 
     with patch.object(Frames, "send", send_damaged):

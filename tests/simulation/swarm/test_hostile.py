@@ -17,17 +17,17 @@ from engine.peers import certificates
 from engine.peers.frames import (
     CALL_REPLY,
     SESSION_MESSAGE,
-    AskToJoin,
     CallsHello,
+    JoinRequest,
     PeerGone,
+    Refusal,
     Report,
     SessionHello,
     TasksHello,
 )
-from engine.peers.frames import Refused as RefusedFrame
 from engine.peers.secure import dial
-from engine.peers.server import CONNECTIONS_MAX, STRANGERS_MAX
-from engine.peers.task_frames import TO_NODE, GuestAnswer, GuestReport
+from engine.peers.server import CONNECTIONS_MAX, UNAUTHENTICATED_MAX
+from engine.peers.task_frames import TO_NODE, AttachmentReply, AttachmentReport
 from engine.planning.swarm.membership import JoinSwarm
 from engine.reactors.swarm.identity import NodeIdentity
 from engine.reactors.swarm.manager.peer_requests import HOST_JOIN_S, HOST_JOINS
@@ -68,7 +68,7 @@ async def test_a_certificate_of_a_manager_that_the_log_does_not_have_gives_no_co
     forged = own._replace(certificate=await first.manager.authority.sign("nobody", 7, certificates.request_of(own.key)))
     frames = (await dial(worker.peers, (first.address, 2377), forged)).frames
     await frames.send(CallsHello(""))
-    assert "is no manager" in (await frames.receive(CALL_REPLY)).words
+    assert "is no manager" in (await frames.receive(CALL_REPLY)).message
     await frames.aclose()
 
 
@@ -87,7 +87,7 @@ async def test_a_worker_fills_neither_the_log_nor_the_port_and_takes_no_other_id
     for _ in range(CONNECTIONS_MAX):
         held.append((await identity_of(worker).dial(first.address)).frames)
         await held[-1].send(SessionHello())
-    assert isinstance(await held[-1].receive(SESSION_MESSAGE), RefusedFrame)
+    assert isinstance(await held[-1].receive(SESSION_MESSAGE), Refusal)
     for frames in held:
         await frames.aclose()
 
@@ -121,7 +121,7 @@ async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: 
         with contextlib.suppress(PeerGone):
             frames = (await dial(stranger.peers, (first.address, 2377), Credentials())).frames
             async with contextlib.aclosing(frames):
-                await frames.send(AskToJoin("", b"", nowhere, Availability.ACTIVE))
+                await frames.send(JoinRequest("", b"", nowhere, Availability.ACTIVE))
                 await frames.receive(SESSION_MESSAGE)
 
     async def flood() -> None:
@@ -132,7 +132,7 @@ async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: 
     await trio.sleep(3)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(flood)
-        await trio.sleep(2 * STRANGERS_MAX * 0.005)
+        await trio.sleep(2 * UNAUTHENTICATED_MAX * 0.005)
         for _ in range(5):
             frames = (await dial(second.peers, (first.address, 2377), own)).frames
             async with contextlib.aclosing(frames):
@@ -162,11 +162,11 @@ async def test_a_subnet_size_is_checked_without_pools_too(swarm: Swarm) -> None:
             await must(new, "POST", "/swarm/init", {**addresses(new), "SubnetSize": size})
 
 
-async def ask_for_guest(worker: Host, manager: Host, container_id: str) -> GuestAnswer:
+async def ask_for_guest(worker: Host, manager: Host, container_id: str) -> AttachmentReply:
     async with contextlib.aclosing((await identity_of(worker).dial(manager.address)).frames) as frames:
         await frames.send(TasksHello())
-        await frames.send(GuestReport("net", container_id))
-        while not isinstance(answer := await frames.receive(TO_NODE), GuestAnswer):
+        await frames.send(AttachmentReport("net", container_id))
+        while not isinstance(answer := await frames.receive(TO_NODE), AttachmentReply):
             pass
         return answer
 
@@ -179,10 +179,10 @@ async def test_only_a_node_that_may_get_tasks_adds_a_guest(swarm: Swarm) -> None
         worker.die()
         await trio.sleep(2)
         assert (await ask_for_guest(worker, first, "a" * 64)).network_id
-        assert "invalid container id" in (await ask_for_guest(worker, first, "b" * 25)).words
+        assert "invalid container id" in (await ask_for_guest(worker, first, "b" * 25)).message
         path = f"/nodes/{worker.status.node_id}/update?version=1"
         await must(first, "POST", path, {"Role": "worker", "Availability": "drain"})
-        assert "availability is drain" in (await ask_for_guest(worker, first, "c" * 64)).words
+        assert "availability is drain" in (await ask_for_guest(worker, first, "c" * 64)).message
     assert list(first.manager.views.networks.find("net").guests) == ["a" * 64]
 
 

@@ -18,7 +18,7 @@ from engine.api.serializers.swarm import local_info
 from engine.errors import DriverError
 from engine.eventlog.cluster_keys import KeyFile
 from engine.peers.frames import OLD_HISTORY
-from engine.raft.node import NotLeading
+from engine.raft.node import NotLeaderError
 from engine.reactors.swarm.agent.session import Agent
 from engine.reactors.swarm.manager.manager import Manager
 from engine.reactors.swarm.node.worker import Worker
@@ -99,7 +99,7 @@ async def test_a_frozen_leader_costs_no_node_and_has_no_effect_when_it_wakes(swa
     old.freeze()
     await trio.sleep(20)
     old.thaw()
-    with pytest.raises(NotLeading):
+    with pytest.raises(NotLeaderError):
         await old.manager.duties.execute(ReportNodeDown(node_id=swarm.hosts[3].status.node_id, at=1, message="late"))
     await swarm.come_to_rest()
     assert {one.key for one in events(old) if isinstance(one.event, NodeWentDown)} == {old.status.node_id}

@@ -61,7 +61,7 @@ async def test_a_volume_driver_is_a_record_in_a_table(tmp_path: Path) -> None:
         asked = {"Name": "scratch", "Driver": "memory", "DriverOpts": {"megabytes": "8"}}
         status, made = await engine.ask("POST", "/volumes/create", asked)
         assert (status, made["Driver"], made["Options"]) == (201, "memory", {"megabytes": "8"})
-        volume = engine.reactor_context.views.volumes.find("scratch").opened(engine.reactor_context.vault.open)
+        volume = engine.reactor_context.views.volumes.find("scratch").opened(engine.reactor_context.vault.decrypt)
         assert volume.local_options == {"type": "tmpfs", "device": "tmpfs", "o": "size=8m"}
         asked = {"Name": "other", "Driver": "memory", "DriverOpts": {"megabytes": "many"}}
         status, answer = await engine.ask("POST", "/volumes/create", asked)

@@ -213,7 +213,7 @@ async def test_views_of_another_log_are_not_believed(tmp_path: Path) -> None:
 async def test_only_the_tail_is_read_after_a_crash(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await application.execute(Add(name="a", amount=40), cause=CAUSE)
-        await application.checkpoint()
+        await application.save_snapshots()
         await application.execute(Add(name="a", amount=2), Add(name="b"), cause=CAUSE)
         _copy_as_a_crash_leaves_it(tmp_path, tmp_path / "after")
     totals = Totals()

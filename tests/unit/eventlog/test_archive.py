@@ -13,8 +13,8 @@ import msgspec
 import pytest
 import trio
 
-from engine.eventlog.archive import retention, sealing, states
-from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.archive import retention, states, worker
+from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.archive.retention import Level
 from engine.eventlog.archive.segment import SegmentFile, encode
 from engine.eventlog.archive.store import FOLDER, SegmentEntry
@@ -33,10 +33,10 @@ async def work(arguments: list[str]) -> SegmentEntry | None:
     """Run the worker's program in this process, with the test's counters."""
     log = Path(arguments[0])
     if arguments[1] == "--states":
-        return sealing.restate(log, [COUNTER])
+        return worker.restate(log, [COUNTER])
     if arguments[1] == "--thin":
-        return sealing.thin(log, int(arguments[2]), Level(int(arguments[4])), [COUNTER])
-    return sealing.seal_next(log, int(arguments[2]), [COUNTER])
+        return worker.thin(log, int(arguments[2]), Level(int(arguments[4])), [COUNTER])
+    return worker.archive_next(log, int(arguments[2]), [COUNTER])
 
 
 async def fill(application: Any, calls: int = 100) -> None:
@@ -45,8 +45,8 @@ async def fill(application: Any, calls: int = 100) -> None:
         await application.execute(Add(name=f"once{number}"), End(name=f"once{number}"), cause=CAUSE)
 
 
-def keeper(application: Any, directory: Path, policy: Policy = POLICY) -> Keeper:
-    return Keeper(application, directory / "events.db", policy, SteppingClock(), work, [COUNTER])
+def archiver(application: Any, directory: Path, policy: Policy = POLICY) -> Archiver:
+    return Archiver(application, directory / "events.db", policy, SteppingClock(), work, [COUNTER])
 
 
 def everything(application: Any, page_events: int = 77) -> list[Any]:
@@ -76,14 +76,14 @@ async def test_sealed_history_reads_as_it_did_before(tmp_path: Path) -> None:
         position = application.position
         before = everything(application)
         streams = {stream: application.history(stream) for stream in ("counter:c3", "counter:once17")}
-        seals = {at: application._recorder.seal_at(at) for at in (4, 5, 6, 300, position)}
-        await keeper(application, tmp_path).look()
+        chain_hashes = {at: application._recorder.chain_hash_at(at) for at in (4, 5, 6, 300, position)}
+        await archiver(application, tmp_path).run_once()
         assert application.archive.floor >= 500
         assert rows_in_file(tmp_path) == application.position - application.archive.floor
         assert everything(application) == before
         assert {stream: application.history(stream) for stream in streams} == streams
-        assert {at: application._recorder.seal_at(at) for at in seals} == seals
-        assert seals[5] is None
+        assert {at: application._recorder.chain_hash_at(at) for at in chain_hashes} == chain_hashes
+        assert chain_hashes[5] is None
         await application.execute(Add(name="c1"), cause=CAUSE)
         made = len(application.archive.segments)
     assert [entry[0] for entry in told(tmp_path)] == [*range(1, position + 1), position + made + 1]
@@ -95,10 +95,10 @@ async def test_sealed_history_reads_as_it_did_before(tmp_path: Path) -> None:
 async def test_an_engine_at_rest_keeps_no_sealed_block_in_memory(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
         assert everything(application)
         assert application.archive._blocks
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
         assert not application.archive._blocks
 
 
@@ -106,9 +106,10 @@ async def test_the_tail_of_a_stream_needs_the_archive_only_if_it_begins_there(tm
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         whole = application.history("counter:c3")
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
         sealed = len(list(application.archive.stream_backwards("counter:c3", application.position)))
         assert 0 < sealed < len(whole)
+        application.archive.drop_cache()
         for version in reversed(range(len(whole) + 1)):
             assert application.history("counter:c3", version) == whole[version:]
             assert bool(application.archive._blocks) == (version < sealed)
@@ -118,7 +119,7 @@ async def test_views_are_folded_anew_through_the_archive(tmp_path: Path) -> None
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:
         await fill(application)
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
     (tmp_path / "views.db").unlink()
     again = Totals()
     async with counters(tmp_path, totals=again).running() as application:
@@ -129,7 +130,7 @@ async def test_views_are_folded_anew_through_the_archive(tmp_path: Path) -> None
 async def test_what_has_no_checkpoint_begins_with_the_states_of_sealed_history(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
         floor, living = application.archive.floor, application.live(COUNTER)
     changed = msgspec.structs.replace(COUNTER, initial=told_of)
     for decider, begins_at in ((COUNTER, floor), (changed, 0)):
@@ -145,20 +146,20 @@ async def test_without_sealed_history_no_states_are_made(tmp_path: Path) -> None
 
     async with counters(tmp_path).running() as application:
         await application.execute(Add(name="a"), cause=CAUSE)
-        await Keeper(application, tmp_path / "events.db", Policy(), SteppingClock(), refuse, [COUNTER]).look()
+        await Archiver(application, tmp_path / "events.db", Policy(), SteppingClock(), refuse, [COUNTER]).run_once()
 
 
 async def test_states_that_other_code_has_made_are_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
         assert not states.outdated(application.archive, [COUNTER])
         monkeypatch.setattr(states, "fingerprint_of", lambda folding: "of tomorrow")
         assert states.outdated(application.archive, [COUNTER])
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
         assert not states.outdated(application.archive, [COUNTER])
-        kept = states.kept_before(application.archive, [COUNTER], application.archive.floor)["counter"]
-        folded = states.Living([COUNTER])
+        kept = states.snapshots_before(application.archive, [COUNTER], application.archive.floor)["counter"]
+        folded = states.LiveStates([COUNTER])
         folded.fold(application.archive.rows(1, application.archive.floor))
         assert [f"counter:{key}" for key in kept.states] == list(folded.states)
 
@@ -192,7 +193,7 @@ async def test_a_death_at_any_step_of_sealing_leaves_the_old_state_or_the_new(tm
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         before = told(tmp_path)
-        cut = keeper(application, tmp_path)
+        cut = archiver(application, tmp_path)
 
         async def cut_work(arguments: list[str]) -> SegmentEntry | None:
             step()
@@ -208,22 +209,22 @@ async def test_a_death_at_any_step_of_sealing_leaves_the_old_state_or_the_new(tm
                 await application.add_segment(segment)
                 step()
 
-            async def delete_sealed_rows(self) -> bool:
-                more = await application.delete_sealed_rows()
+            async def delete_archived_rows(self) -> bool:
+                more = await application.delete_archived_rows()
                 step()
                 return more
 
         cut._log, cut._work = Steps(), cut_work
         with pytest.raises(EngineGoneError):
-            await cut.look()
+            await cut.run_once()
     assert told(dead) == before
     assert verify(dead / "events.db").whole
     async with counters(dead, totals=Totals()).running() as application:
-        await keeper(application, dead).look()
+        await archiver(application, dead).run_once()
         assert [entry.position for entry in everything(application)] == [entry[0] for entry in before]
         await application.execute(Add(name="c1"), cause=CAUSE)
         assert rows_in_file(dead) == application.position - application.archive.floor
-        await keeper(application, dead).look()
+        await archiver(application, dead).run_once()
         named = {segment.name for segment in application.archive.segments}
         assert {path.name for path in (dead / FOLDER).glob("*.segment*")} == named
     assert verify(dead / "events.db").whole
@@ -234,7 +235,7 @@ async def test_a_manifest_that_somebody_breaks_meanwhile_ends_no_engine(
 ) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
         known = application.archive.segments
         with sqlite3.connect(tmp_path / "events.db") as database:
             database.execute("DELETE FROM segments WHERE first=1")
@@ -261,7 +262,7 @@ async def test_commands_go_on_while_history_is_sealed(tmp_path: Path) -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask)
-            await keeper(application, tmp_path).look()
+            await archiver(application, tmp_path).run_once()
             sealed.set()
         assert answered >= len(application.archive.segments)
         assert application.state(COUNTER, "asked").total == answered
@@ -275,10 +276,10 @@ async def test_a_segment_that_forgets_still_proves_what_it_forgot(
     monkeypatch.setattr(retention, "MORTAL", frozenset({"counter"}))
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
         before = everything(application)
         small = Policy(kept_events=50, segment_events=100, low_days=0, bytes_max=1)
-        await keeper(application, tmp_path, small).look()
+        await archiver(application, tmp_path, small).run_once()
         left, head = everything(application), application.position
         gone = {entry.position for entry in before} - {entry.position for entry in left}
         streams = {entry.stream for entry in before if entry.position in gone}
@@ -294,7 +295,7 @@ async def test_a_segment_that_forgets_still_proves_what_it_forgot(
 async def sealed(tmp_path: Path) -> Path:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
     return tmp_path
 
 
@@ -328,10 +329,10 @@ async def test_verify_names_the_event_that_was_rewritten_in_a_segment(sealed: Pa
     for commit in commits:
         rows = [(*row[:4], row[4].replace(b"docker", b"dokker")) if row[0] == 11 else row for row in commit.rows]
         rewritten.append(commit._replace(rows=rows))  # with the old leaves: marks and seals are not changed
-    data, _ = encode(rewritten, file.index.blocks[0].seal)
+    data, _ = encode(rewritten, file.index.blocks[0].chain_hash)
     forged = SegmentEntry(
         first=file.index.first, last=file.index.last, events=file.index.events, size=len(data),
-        seal=file.index.seal, digest=hashlib.sha256(data).digest(),
+        chain_hash=file.index.chain_hash, digest=hashlib.sha256(data).digest(),
     )  # fmt: skip
     (sealed / FOLDER / forged.name).write_bytes(data)
     with sqlite3.connect(sealed / "events.db") as database:
@@ -352,23 +353,23 @@ async def test_a_copied_file_without_its_archive_says_so(sealed: Path) -> None:
 async def test_the_write_ahead_log_stays_small_while_sealed_rows_are_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(recorder, "FORGET_ROWS", 4)
+    monkeypatch.setattr(recorder, "DELETE_ROWS", 4)
     monkeypatch.setattr(recorder, "WAL_BYTES", 0)
     monkeypatch.setattr(module, "JOB_COMMITS", 400)
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         before = (tmp_path / "events.db-wal").stat().st_size
         sizes = []
-        delete_sealed_rows = application.delete_sealed_rows
+        delete_archived_rows = application.delete_archived_rows
 
         async def measured() -> bool:
-            more = await delete_sealed_rows()
+            more = await delete_archived_rows()
             sizes.append((tmp_path / "events.db-wal").stat().st_size)
             return more
 
-        monkeypatch.setattr(application, "delete_sealed_rows", measured)
+        monkeypatch.setattr(application, "delete_archived_rows", measured)
         for _ in range(3):
-            await keeper(application, tmp_path).look()
+            await archiver(application, tmp_path).run_once()
         assert len(sizes) > 100
         assert max(sizes) < 1.2 * before, "as long as what 600 events had made it, and no longer"
 
@@ -378,7 +379,7 @@ async def test_what_was_long_to_load_is_loaded_from_a_snapshot_by_the_next_engin
         for _ in range(folds.LONG_EVENTS // 4):
             await application.execute(Add(name="old", amount=4), cause=CAUSE)
             await application.execute(Add(name="other", amount=4), cause=CAUSE)
-        await keeper(application, tmp_path).look()
+        await archiver(application, tmp_path).run_once()
     (tmp_path / "views.db").unlink()
     async with counters(tmp_path).running() as application:
         assert application.state(COUNTER, "old").total == folds.LONG_EVENTS

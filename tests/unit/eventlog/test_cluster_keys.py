@@ -8,7 +8,7 @@ import pytest
 
 from engine.entropy import SystemEntropy
 from engine.errors import DriverError
-from engine.eventlog.cluster_keys import KeyFile, Locked, NodeKeys, Sealer, parse_unlock_key, readable
+from engine.eventlog.cluster_keys import KeyFile, KeysLockedError, NodeKeys, ValueCipher, parse_unlock_key, readable
 
 KEYS = NodeKeys(values=b"v" * 32, node=b"a private key", certificate=b"a certificate", roots=("a root",))
 UNLOCK = b"u" * 32
@@ -24,7 +24,7 @@ def test_a_locked_file_wants_the_right_key(tmp_path: Path) -> None:
     assert b"private" not in (tmp_path / "cluster/keys").read_bytes()
     assert file.read(UNLOCK) == KEYS
     for wrong in (b"", b"w" * 32):
-        with pytest.raises(Locked):
+        with pytest.raises(KeysLockedError):
             file.read(wrong)
 
 
@@ -37,12 +37,12 @@ def test_a_damaged_file_is_told_as_such(tmp_path: Path, data: bytes) -> None:
 
 def test_values_are_sealed_for_their_cluster() -> None:
     """SWM-18."""
-    sealer = Sealer(KEYS.values, SystemEntropy())
-    sealed = sealer.seal(b"secret")
-    assert b"secret" not in sealed.box
-    assert sealer.open(sealed) == b"secret"
+    cipher = ValueCipher(KEYS.values, SystemEntropy())
+    encrypted = cipher.encrypt(b"secret")
+    assert b"secret" not in encrypted.box
+    assert cipher.decrypt(encrypted) == b"secret"
     with pytest.raises(DriverError, match="damaged"):
-        Sealer(UNLOCK, SystemEntropy()).open(sealed)
+        ValueCipher(UNLOCK, SystemEntropy()).decrypt(encrypted)
 
 
 def test_unlock_keys_are_read_as_they_are_shown() -> None:

@@ -32,7 +32,7 @@ PROGRAM = textwrap.dedent(
             sys.stdout.flush()
 
     async def main():
-        options = LogOptions(checkpoint_events=200)
+        options = LogOptions(snapshot_events=200)
         async with counters(Path(sys.argv[1]), totals=Totals(), options=options).running() as application:
             async with trio.open_nursery() as nursery:
                 for number in range(8):

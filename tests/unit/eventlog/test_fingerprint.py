@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from engine.aggregates.catalog import ALL_DECIDERS
-from engine.eventlog.derived.fingerprint import files_of
+from engine.eventlog.fingerprint import files_of
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.images import Images

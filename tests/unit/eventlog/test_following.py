@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 
 from engine.aggregates.catalog import ALL_DECIDERS
-from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.write.application import Application
 from tests.architecture.imports import ROOT
 from tests.support.models.counter import SteppingClock
@@ -36,7 +36,7 @@ async def test_the_guides_projection_follows_an_open_log(tmp_path: Path) -> None
         assert lines[:2] == [f"{exits[0]} job exited with 137", f"{exits[1]} web exited with 143"]
 
         policy = Policy(kept_events=1, segment_events=exits[0], low_days=0)
-        await Keeper(application, log, policy, SteppingClock()).look()
+        await Archiver(application, log, policy, SteppingClock()).run_once()
         assert application.archive.floor >= exits[0]
         assert lines[0] not in await output_of(projection, log)
         assert await output_of(projection.replace("names = {}", f"{with_archive}names = {{}}"), log) == lines

@@ -31,7 +31,7 @@ async def eventually(fact) -> None:
 
 
 async def test_derived_state_is_checkpointed_after_so_many_events(tmp_path: Path) -> None:
-    options = LogOptions(checkpoint_events=100)
+    options = LogOptions(snapshot_events=100)
     async with counters(tmp_path, totals=Totals(), options=options).running() as application:
         await application.execute(Add(name="a", amount=40), cause=CAUSE)
         assert checkpointed(tmp_path) == 0
@@ -40,7 +40,7 @@ async def test_derived_state_is_checkpointed_after_so_many_events(tmp_path: Path
 
 
 async def test_derived_state_is_checkpointed_some_time_after_a_change(tmp_path: Path) -> None:
-    options = LogOptions(checkpoint_s=0.01)
+    options = LogOptions(snapshot_s=0.01)
     async with counters(tmp_path, totals=Totals(), options=options).running() as application:
         await application.execute(Add(name="a"), cause=CAUSE)
         await eventually(lambda: checkpointed(tmp_path) == 1)
@@ -83,7 +83,7 @@ async def test_a_living_log_verifies_at_any_moment(tmp_path: Path) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
             for _ in range(10):
-                await application.checkpoint()
+                await application.save_snapshots()
                 result = await trio.to_thread.run_sync(
                     lambda: verify(tmp_path / "events.db", views=tmp_path / "views.db")
                 )
@@ -94,9 +94,9 @@ async def test_a_living_log_verifies_at_any_moment(tmp_path: Path) -> None:
 async def test_views_that_can_not_be_written_stop_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:
-        application._checkpoints._views._opened.execute("ALTER TABLE views DROP COLUMN digest")
+        application._derived._views._opened.execute("ALTER TABLE views DROP COLUMN digest")
         await application.execute(Add(name="a"), cause=CAUSE)
-        await application.checkpoint()
+        await application.save_snapshots()
         await application.execute(Add(name="a"), cause=CAUSE)
     assert "cannot save a checkpoint" in caplog.text
     totals = Totals()

@@ -113,7 +113,7 @@ async def run(application: Application, group: Group, model: dict[str, CounterSt
     if not any(call.cancelled for call in group.calls) and not any(outcome.values()):
         assert application.position == before, "nothing was acknowledged, so nothing is there"
     if group.then == "checkpoint":
-        await application.checkpoint()
+        await application.save_snapshots()
 
 
 def limit_pages(application: Application, *, full: bool) -> None:

@@ -21,7 +21,7 @@ from engine.eventlog.notifications import ReadOnlyRecorder
 from engine.eventlog.write.recorder import LogRecorder
 from engine.eventlog.write.store import LogStore
 from tests.support.models.counter import counters
-from tests.unit.eventlog.test_archive import fill, keeper
+from tests.unit.eventlog.test_archive import archiver, fill
 
 
 def open_recorder(test: unittest.TestCase, recorder_type: type[LogRecorder]) -> LogRecorder:
@@ -63,7 +63,7 @@ async def test_selections_across_the_archive_equal_those_of_the_librarys_recorde
         before_archiving = list(recorder.select_notifications(None, 10_000))
         with contextlib.closing(ReadOnlyRecorder(tmp_path / "events.db")) as read_only:
             assert read_only.select_notifications(None, 10_000) == before_archiving
-            await keeper(application, tmp_path).look()
+            await archiver(application, tmp_path).run_once()
             floor = application.archive.floor
             assert 0 < floor < len(before_archiving)
             reference = POPOApplicationRecorder()

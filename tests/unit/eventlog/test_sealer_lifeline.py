@@ -15,7 +15,7 @@ from tests.architecture.imports import ROOT
 
 ENGINE = """
 import sys, trio
-from engine.eventlog.archive.keeper import run_worker
+from engine.eventlog.archive.archiver import run_worker
 trio.run(run_worker, sys.argv[1:])
 """
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from engine.aggregates.values.swarm.cluster import Role
 from engine.peers import certificates
-from engine.peers.certificates import BadCertificate
+from engine.peers.certificates import InvalidCertificateError
 
 NOW = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 ROOT = certificates.new_root(NOW)
@@ -71,9 +71,9 @@ def test_a_root_that_a_user_brings_is_checked() -> None:
         (pem, "rubbish", "could not parse"),
         ("rubbish", key, "could not parse"),
     ):
-        with pytest.raises(BadCertificate, match=words):
+        with pytest.raises(InvalidCertificateError, match=words):
             certificates.root_of(certificate, private, NOW)
-    with pytest.raises(BadCertificate, match="expires too soon"):
+    with pytest.raises(InvalidCertificateError, match="expires too soon"):
         certificates.root_of(pem, key, NOW + datetime.timedelta(days=19.5 * 365))
 
 
@@ -91,7 +91,7 @@ def test_a_root_under_which_no_node_could_connect_is_refused() -> None:
         ((IS_CA,), {"key": ec.generate_private_key(ec.SECP224R1())}, "at least 256 bits"),
         ((IS_CA,), {"begins_in_days": 1}, "not valid yet"),
     ):
-        with pytest.raises(BadCertificate, match=words):
+        with pytest.raises(InvalidCertificateError, match=words):
             brought(*extensions, **options)
 
 
@@ -103,7 +103,7 @@ def test_damaged_bytes_are_refused(noise: bytes, at: int, byte: int) -> None:
         damaged[at % len(damaged)] = byte
     for data in (noise, bytes(request), bytes(certificate)):
         for read in (certificates.identity_of, _sign):
-            with contextlib.suppress(BadCertificate):
+            with contextlib.suppress(InvalidCertificateError):
                 read(data)
 
 
@@ -132,7 +132,7 @@ ECDSA, NO_NAME = der(0x30, der(6, bytes.fromhex("2a8648ce3d040302"))), der(0x30)
 def test_the_key_of_a_request_is_not_loaded_unless_it_is_of_a_curve() -> None:
     request, began = with_slow_key("CERTIFICATE REQUEST", der(2, b"\0") + NO_NAME, der(0xA0)), time.thread_time()
     for read in (_sign, certificates.check_request):
-        with pytest.raises(BadCertificate) as refusal:
+        with pytest.raises(InvalidCertificateError) as refusal:
             read(request)
         assert time.thread_time() - began < 0.2
         assert "elliptic curve" in str(refusal.value)
@@ -141,7 +141,7 @@ def test_the_key_of_a_request_is_not_loaded_unless_it_is_of_a_curve() -> None:
 def test_the_key_of_a_root_is_not_loaded_unless_it_can_sign() -> None:
     times = der(0x30, der(0x17, b"250101000000Z"), der(0x17, b"450101000000Z"))
     root, began = with_slow_key("CERTIFICATE", der(2, b"\1") + ECDSA + NO_NAME + times + NO_NAME), time.thread_time()
-    with pytest.raises(BadCertificate, match="cannot sign"):
+    with pytest.raises(InvalidCertificateError, match="cannot sign"):
         certificates.root_of(root.decode(), "", NOW)
     assert time.thread_time() - began < 0.2
 
@@ -151,7 +151,7 @@ def test_a_private_key_is_not_loaded_unless_it_can_sign() -> None:
     algorithm = der(0x30, der(6, bytes.fromhex("2a864886f70d010301")), der(0x30, prime, der(2, b"\2")))
     key = base64.encodebytes(der(0x30, der(2, b"\0"), algorithm, der(4, der(2, b"\5")))).decode()
     began = time.thread_time()
-    with pytest.raises(BadCertificate, match="must be an ECDSA or RSA key"):
+    with pytest.raises(InvalidCertificateError, match="must be an ECDSA or RSA key"):
         certificates.root_of(
             ROOT.trust.certificate, f"-----BEGIN PRIVATE KEY-----\n{key}-----END PRIVATE KEY-----", NOW
         )
@@ -166,7 +166,7 @@ def test_an_rsa_key_in_either_format_is_checked_without_tests_of_its_primes() ->
     wrong = rsa.RSAPrivateNumbers(
         parts.p, parts.q, parts.d, parts.dmp1 + 2, parts.dmq1, parts.iqmp, parts.public_numbers
     ).private_key(unsafe_skip_rsa_key_validation=True)
-    with pytest.raises(BadCertificate, match="mismatch"):
+    with pytest.raises(InvalidCertificateError, match="mismatch"):
         certificates.root_of(root.trust.certificate, wrong.private_bytes(*plain).decode(), NOW)
 
 
@@ -175,5 +175,5 @@ def test_the_certificate_of_an_unverified_server_is_at_most_refused() -> None:
     plain = x509.load_pem_x509_certificate(signed()).public_bytes(serialization.Encoding.DER)
     version, name = b"\xa0\3\2\1", b"\6\3\x55\4\x0b"
     for old, new in ((version + b"\2", version + b"\7"), (name + b"\x0c\x0cs", name + b"\3\x0c\0")):
-        with pytest.raises(BadCertificate):
+        with pytest.raises(InvalidCertificateError):
             certificates.identity_of(plain.replace(old, new))

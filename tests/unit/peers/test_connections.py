@@ -11,11 +11,11 @@ import trio
 from engine.aggregates.values.swarm.cluster import Role
 from engine.drivers.linux.peers import TlsNetwork
 from engine.peers.connections import PeerConnections
-from engine.peers.frames import CALL, RAFT_MESSAGES, Answer, CallsHello, FirstFrame, PeerGone, RaftHello
+from engine.peers.frames import CALL, RAFT_MESSAGES, CallReply, CallsHello, FirstFrame, PeerGone, RaftHello
 from engine.peers.secure import SecureStream, dial
 from engine.peers.server import PeerServer
 from engine.raft.core.messages import Heartbeat, PeerID
-from engine.raft.node import NotLeading
+from engine.raft.node import NotLeaderError
 from tests.unit.peers.test_server import HOST, keys_of
 
 KEYS = keys_of(Role.MANAGER)
@@ -68,7 +68,7 @@ class Other:
         async with trio.open_nursery() as nursery:
 
             async def reply(number: int, request: bytes) -> None:
-                await connection.frames.send(Answer(number, await self.answer(request)))
+                await connection.frames.send(CallReply(number, await self.answer(request)))
 
             while True:
                 call = await connection.frames.receive(CALL)
@@ -165,7 +165,7 @@ async def reached(connections: PeerConnections, request: bytes) -> bytes:
 async def test_whether_a_call_was_delivered_is_told_apart() -> None:
     """Only commands that were certainly not delivered may be repeated."""
     async with connected() as (connections, _, other, life):
-        with pytest.raises(NotLeading, match="not known"):
+        with pytest.raises(NotLeaderError, match="not known"):
             await connections.call(PeerID(3), b"request")
 
         async def answer(request: bytes) -> bytes:
@@ -175,5 +175,5 @@ async def test_whether_a_call_was_delivered_is_told_apart() -> None:
         other.answer = answer
         with pytest.raises(PeerGone):
             await connections.call(OTHER, b"request")
-        with pytest.raises(NotLeading, match="can not be reached"):
+        with pytest.raises(NotLeaderError, match="can not be reached"):
             await connections.call(OTHER, b"request")

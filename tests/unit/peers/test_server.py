@@ -23,15 +23,15 @@ from engine.peers.frames import (
     REPORT,
     ROOT_REPLY,
     SESSION_MESSAGE,
-    STRANGER_BYTES_MAX,
-    Answer,
-    AskRoot,
+    UNAUTHENTICATED_BYTES_MAX,
     Call,
+    CallReply,
     CallsHello,
     FirstFrame,
     Frames,
     PeerGone,
-    RootIs,
+    RootReply,
+    RootRequest,
 )
 from engine.peers.secure import (
     SecureStream,
@@ -57,11 +57,11 @@ def keys_of(role: Role, root: certificates.Root = ROOT, *trusted: certificates.R
 
 class Echo:
     async def handle(self, first: FirstFrame, connection: SecureStream) -> None:
-        if isinstance(first, AskRoot):
-            await connection.frames.send(RootIs(ROOT.trust.certificate))
+        if isinstance(first, RootRequest):
+            await connection.frames.send(RootReply(ROOT.trust.certificate))
         elif isinstance(first, CallsHello):
             call = await connection.frames.receive(CALL)
-            await connection.frames.send(Answer(call.number, call.request))
+            await connection.frames.send(CallReply(call.number, call.request))
         else:
             raise AssertionError("a bug of the handler")  # noqa: TRY004
 
@@ -80,7 +80,7 @@ async def echoes(address: tuple[str, int], keys: Credentials) -> bool:
         connection = await dial(TlsNetwork(), address, keys)
         await connection.frames.send(CallsHello(""))
         await connection.frames.send(Call(1, b"x" * 100_000))
-        return await connection.frames.receive(CALL_REPLY) == Answer(1, b"x" * 100_000)
+        return await connection.frames.receive(CALL_REPLY) == CallReply(1, b"x" * 100_000)
     except PeerGone:
         return False
 
@@ -95,8 +95,8 @@ async def test_nodes_of_one_cluster_talk_and_others_do_not() -> None:
         assert not await echoes(address, keys_of(Role.WORKER, ROOT, foreign)), "a foreign server"
         assert not await echoes(address, keys_of(Role.WORKER, days=-2)), "one that has expired"
         stranger = await dial(TlsNetwork(), address, Credentials((ROOT.trust.certificate,)))
-        await stranger.frames.send(AskRoot())
-        assert await stranger.frames.receive(ROOT_REPLY) == RootIs(ROOT.trust.certificate)
+        await stranger.frames.send(RootRequest())
+        assert await stranger.frames.receive(ROOT_REPLY) == RootReply(ROOT.trust.certificate)
         with pytest.raises(PeerGone, match="no secure connection"):
             await dial(TlsNetwork(), address, Credentials((foreign.trust.certificate,)))
 
@@ -122,9 +122,9 @@ async def test_whatever_strangers_send_fails_alone(monkeypatch: pytest.MonkeyPat
             with contextlib.suppress(trio.BrokenResourceError):
                 await raw.send_all(draw.randbytes(size))
             await raw.aclose()
-        silent = [await trio.open_tcp_stream(*address) for _ in range(server.STRANGERS_MAX)]
+        silent = [await trio.open_tcp_stream(*address) for _ in range(server.UNAUTHENTICATED_MAX)]
         for frame in (
-            b"", b"\0\0\0\0", b"\xff\xff\xff\xff", (STRANGER_BYTES_MAX + 1).to_bytes(4, "big"),
+            b"", b"\0\0\0\0", b"\xff\xff\xff\xff", (UNAUTHENTICATED_BYTES_MAX + 1).to_bytes(4, "big"),
             b"\0\0\0\1\xc1", b"\0\0\0\5" + msgspec.msgpack.encode(["Call"])[:5], b"\0\0\0\4" + b"\x91\x91\x91\x91",
         ):  # fmt: skip
             with contextlib.suppress(PeerGone):
@@ -141,13 +141,13 @@ async def test_silent_connections_lock_no_node_out() -> None:
     """SWM-02: they are more than the port accepts, and all are younger than the node that is joining from elsewhere."""
     async with served(keys_of(Role.MANAGER)) as address:
         joining = await trio.open_tcp_stream(*address, local_address="127.0.0.2")
-        silent = [await trio.open_tcp_stream(*address) for _ in range(2 * server.STRANGERS_MAX)]
+        silent = [await trio.open_tcp_stream(*address) for _ in range(2 * server.UNAUTHENTICATED_MAX)]
         with trio.fail_after(server.GREETING_S - 1):
             assert await echoes(address, keys_of(Role.WORKER))
             assert await silent[0].receive_some(1) == b""
             stranger = await identified(await Handshakes(server=False).secure(joining, Credentials()))
-            await stranger.frames.send(AskRoot())
-            assert await stranger.frames.receive(ROOT_REPLY) == RootIs(ROOT.trust.certificate)
+            await stranger.frames.send(RootRequest())
+            assert await stranger.frames.receive(ROOT_REPLY) == RootReply(ROOT.trust.certificate)
         for stream in silent:
             await stream.aclose()
 

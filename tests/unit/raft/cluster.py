@@ -29,7 +29,7 @@ from engine.errors import DriverError
 from engine.eventlog.write.application import LogOptions
 from engine.raft.cluster_log import ENTRY_BYTES, ClusterLog, Member
 from engine.raft.core.messages import AnyMessage, PeerID
-from engine.raft.node import NotLeading
+from engine.raft.node import NotLeaderError
 from engine.raft.snapshots import Compaction
 from tests.simulation.simulation import determined
 from tests.support.models.counter import CAUSE, COUNTER, Add, SteppingClock, Totals
@@ -54,7 +54,7 @@ class Wire:
         await network.delay()
         other = network.up.get(manager)
         if other is None or not network.reaches(self.me, manager):
-            raise NotLeading("call the leader", "it can not be reached", retriable=True)
+            raise NotLeaderError("call the leader", "it can not be reached", retriable=True)
         answered: list[bytes] = []
         done = trio.Event()
 
@@ -139,7 +139,7 @@ class Network:
                 transport=wire,
                 calls=wire,
                 draw=self.random.randrange,
-                found=found,
+                bootstrap=found,
                 compaction=lambda: self.compaction.get(me, Compaction()),
             ),
             deciders=[COUNTER],
@@ -305,7 +305,7 @@ class Simulation:
     def check(self, net: Network, clients: Clients, size: int) -> None:
         managers = list(net.up.values())
         assert len(managers) == size
-        heads = {(one.log.application.position, one.log.application._recorder.seal) for one in managers}
+        heads = {(one.log.application.position, one.log.application._recorder.chain_hash) for one in managers}
         assert len(heads) == 1, f"logs differ: {heads}"
         total = managers[0].log.application.position
         least, most = clients.acknowledged, clients.acknowledged + clients.unknown

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from engine.raft.core.confchange import ChangeRefused, changed
+from engine.raft.core.confchange import InvalidChangeError, changed
 from engine.raft.core.log import Log
 from engine.raft.core.messages import (
     REPLIES,
@@ -28,7 +28,7 @@ from engine.raft.core.messages import (
     PeerID,
     Snapshot,
 )
-from engine.raft.core.ready import Options, ProposalDropped
+from engine.raft.core.ready import Options, ProposalDroppedError
 from engine.raft.core.state_machine import Raft
 from tests.unit.raft import transcripts_text as text
 from tests.unit.raft.transcripts_text import Block
@@ -210,9 +210,9 @@ class Interpreter:
     def _propose(self, member: int, data: bytes, changes: tuple[Change, ...]) -> None:
         try:
             self.members[member].propose(data, changes)
-        except ProposalDropped:
+        except ProposalDroppedError:
             self.say("raft proposal dropped")
-        except ChangeRefused as refused:
+        except InvalidChangeError as refused:
             if "joint" in str(refused):
                 raise UnsupportedError("members change one at a time, without joint consensus") from refused
             self.say(str(refused))

@@ -28,11 +28,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from engine.raft.core.confchange import ChangeRefused, changed
+from engine.raft.core.confchange import InvalidChangeError, changed
 from engine.raft.core.log import Log
 from engine.raft.core.messages import AnyMessage, Change, ChangeKind, Configuration, Entry, HardState, PeerID, Snapshot
 from engine.raft.core.progress import Sending
-from engine.raft.core.ready import Options, ProposalDropped, Ready
+from engine.raft.core.ready import Options, ProposalDroppedError, Ready
 from engine.raft.core.state_machine import Raft
 from tests.unit.raft.linearizable import NEVER, Operation, TooManyOrdersError, is_linearizable
 
@@ -318,7 +318,7 @@ class Simulation:
         operation: list[Any] = [self.now, NEVER, True, f"w{len(self.operations)}"]
         try:
             index = raft.propose(operation[3].encode())
-        except ProposalDropped:
+        except ProposalDroppedError:
             return
         self.operations.append(operation)
         self.open_writes[member.id, index, raft.term] = operation
@@ -359,7 +359,7 @@ class Simulation:
             change = Change(kind, self.random.choice(configuration.members))
         try:
             leader.propose(changes=(change,))
-        except (ProposalDropped, ChangeRefused):
+        except (ProposalDroppedError, InvalidChangeError):
             return
         if change.peer not in self.members:
             self.add(change.peer, Disk())

@@ -17,7 +17,7 @@ from engine.errors import DriverError, ErrorKind, LogDamaged, Rejected
 from engine.eventlog.codec import EventCodec
 from engine.raft.core.messages import Change, ChangeKind, PeerID
 from engine.raft.force_new_cluster import force_new_cluster
-from engine.raft.node import NotLeading, OutcomeUnknown
+from engine.raft.node import NotLeaderError, OutcomeUnknownError
 from replay.log.reader import LogReader
 from replay.verify.hash_chain import verify
 from tests.simulation.simulation import determined
@@ -48,7 +48,7 @@ async def test_what_one_manager_decides_all_have_and_calls_at_once_are_one_entry
         await net.settle()
         assert [one.log.application.state(COUNTER, "a").total for one in managers] == [200] * 3
         assert [one.totals.totals["a"] for one in managers] == [200] * 3
-        assert len({one.log.application._recorder.seal for one in managers}) == 1
+        assert len({one.log.application._recorder.chain_hash for one in managers}) == 1
 
 
 async def test_a_follower_takes_commands_and_shows_what_they_did(tmp_path: Path, autojump_clock: object) -> None:
@@ -62,7 +62,7 @@ async def test_a_follower_takes_commands_and_shows_what_they_did(tmp_path: Path,
         assert follower.log.application.state(COUNTER, "a").total == 2
         with pytest.raises(Rejected, match="less than nothing"):
             await follower.log.execute(Add(name="a", amount=-1), cause=CAUSE)
-        with pytest.raises(NotLeading):
+        with pytest.raises(NotLeaderError):
             await follower.log.execute(Add(name="a"), cause=CAUSE, term=leader.log.node.term)
 
 
@@ -143,7 +143,7 @@ async def test_a_manager_whose_log_differs_stops_before_it_spreads(tmp_path: Pat
             await first.log.execute(Add(name="a"), cause=CAUSE)
             await net.settle()
             recorder = second.log.application._recorder
-            recorder._shown = msgspec.structs.replace(recorder._shown, seal=b"another history")
+            recorder._applied = msgspec.structs.replace(recorder._applied, chain_hash=b"another history")
             await first.log.execute(Add(name="a"), cause=CAUSE)
 
 
@@ -154,7 +154,7 @@ async def test_a_full_disk_silences_one_manager_and_not_the_cluster(tmp_path: Pa
         limit_pages(full.log.application, full=True)
         other = next(one for one in net.up.values() if one is not full)
         began = trio.current_time()
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(OutcomeUnknownError):
             await other.log.execute(Add(name="b", amount=500), cause=CAUSE)
         assert trio.current_time() - began < 4
         for _ in range(40):
@@ -204,7 +204,7 @@ async def test_a_manager_that_was_removed_is_not_needed_any_more(tmp_path: Path,
     async with network(tmp_path) as net:
         await net.found(2)
         leader = await net.leader()
-        with pytest.raises(NotLeading):
+        with pytest.raises(NotLeaderError):
             await leader.log.remove(leader.log.id)
         new = await net.leader()
         assert new is not leader
@@ -227,7 +227,7 @@ async def test_one_survivor_becomes_a_new_cluster_with_all_that_it_has(tmp_path:
         me = survivor.log.id
         for member in {1, 2, 3} - {me}:
             net.kill(member)
-        with pytest.raises(OutcomeUnknown):
+        with pytest.raises(OutcomeUnknownError):
             await survivor.log.execute(Add(name="a", amount=2), cause=CAUSE)
         net.kill(me)
         fork = force_new_cluster(net.folder(me), me)

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from engine.raft.core.confchange import ChangeRefused
+from engine.raft.core.confchange import InvalidChangeError
 from engine.raft.core.log import Log
 from engine.raft.core.messages import (
     AnyMessage,
@@ -24,7 +24,7 @@ from engine.raft.core.messages import (
     VoteRequest,
 )
 from engine.raft.core.progress import Sending
-from engine.raft.core.ready import Options, ProposalDropped, Ready
+from engine.raft.core.ready import Options, ProposalDroppedError, Ready
 from engine.raft.core.state_machine import Raft
 
 ONE, TWO, THREE = map(PeerID, (1, 2, 3))
@@ -83,17 +83,17 @@ def test_a_follower_gets_another_snapshot_when_what_follows_the_first_is_gone() 
 
 def test_a_follower_proposes_nothing_and_forwards_nothing() -> None:
     follower = member(TWO)
-    with pytest.raises(ProposalDropped):
+    with pytest.raises(ProposalDroppedError):
         follower.propose(b"x")
     assert turn(follower) == []
 
 
 def test_two_voters_do_not_change_at_once() -> None:
     raft = leader()
-    with pytest.raises(ChangeRefused):
+    with pytest.raises(InvalidChangeError):
         raft.propose(changes=[Change(ChangeKind.REMOVE, TWO), Change(ChangeKind.ADD_VOTER, THREE)])
     raft.propose(changes=[Change(ChangeKind.ADD_LEARNER, THREE)])
-    with pytest.raises(ProposalDropped, match="under way"):
+    with pytest.raises(ProposalDroppedError, match="under way"):
         raft.propose(changes=[Change(ChangeKind.ADD_VOTER, THREE)])
 
 

@@ -138,7 +138,7 @@ async def test_a_manager_with_another_history_takes_no_snapshot(tmp_path: Path) 
             await write_history(net)
             net.cut = frozenset({behind.log.id})
             await write_history(net)
-            behind.log.application._recorder.seal = bytes(32)
+            behind.log.application._recorder.chain_hash = bytes(32)
             net.cut = frozenset()
             await net.settle()
 
@@ -155,7 +155,7 @@ def test_no_file_is_adopted_unless_it_has_the_sealed_events(tmp_path: Path, monk
     """Bytes are changed before the compression, whose checksum would find them."""
     rows = [(at, "counter:a", at, "counter.added@1", msgspec.msgpack.encode((at, "", "", "", {}))) for at in (1, 2, 3)]
     commits = [segment.Commit(row[0], row[0], [row], segment.leaf_of(row)) for row in rows]
-    seals = {0: chain.GENESIS, 3: segment.encode(commits, chain.GENESIS)[1].seal}
+    seals = {0: chain.GENESIS, 3: segment.encode(commits, chain.GENESIS)[1].chain_hash}
     draw, archive, path = random.Random(7), Archive(tmp_path / "archive"), tmp_path / "foreign"
 
     def damaged(data: bytes) -> bytes:

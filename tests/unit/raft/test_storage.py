@@ -37,19 +37,19 @@ def entry(term: int, index: int, *rows: tuple[str, int]) -> Entry:
 
 def test_what_another_leader_replaced_leaves_no_trace(tmp_path: Path) -> None:
     with opened(tmp_path) as recorder:
-        recorder.found(ONE)
+        recorder.bootstrap(ONE)
         recorder.write([entry(1, 2, ("a", 1)), entry(1, 3, ("a", 2), ("b", 1))], HardState(1, ONE, 1))
-        recorder.show(2)
+        recorder.mark_applied(2)
         assert (recorder.position, recorder.tail.position) == (1, 3)
         assert [event.id for event in recorder.select_notifications(1, 9)] == [1]
         assert [event.originator_version for event in recorder.select_events("a")] == [1]
         assert recorder.select_events("a", desc=True, limit=1) == recorder.select_events("a")
         assert recorder.max_notification_id() == 1
-        seal = recorder.seal_of(3, 1)
+        chain_hash = recorder.chain_hash_of(3, 1)
         recorder.write([entry(2, 3, ("a", 2)), entry(2, 4)], HardState(2, NOBODY, 2))
-        assert recorder.seal_of(3, 1) == b""
-        assert recorder.seal_of(3, 2) not in (b"", seal)
-        recorder.show(3)
+        assert recorder.chain_hash_of(3, 1) == b""
+        assert recorder.chain_hash_of(3, 2) not in (b"", chain_hash)
+        recorder.mark_applied(3)
         assert [(event.originator_id, event.originator_version) for event in recorder.select_notifications(1, 9)] == [
             ("a", 1),
             ("a", 2),
@@ -60,7 +60,7 @@ def test_what_another_leader_replaced_leaves_no_trace(tmp_path: Path) -> None:
 def test_a_restart_finds_terms_members_and_the_uncommitted_tail(tmp_path: Path) -> None:
     joined = Entry(2, 4, b"", (Change(ChangeKind.ADD_LEARNER, TWO),))
     with opened(tmp_path) as recorder:
-        recorder.found(ONE)
+        recorder.bootstrap(ONE)
         recorder.write([entry(1, 2, ("a", 1)), entry(2, 3, ("a", 2)), joined], HardState(2, ONE, 3))
     with opened(tmp_path) as recorder:
         log = recorder.log()
@@ -70,15 +70,15 @@ def test_a_restart_finds_terms_members_and_the_uncommitted_tail(tmp_path: Path) 
         assert log.entries(4, 4) == (joined,)
         assert recorder.configuration() == Configuration((ONE,))
         assert recorder.hard_state == HardState(2, ONE, 3)
-        recorder.show(4)
+        recorder.mark_applied(4)
         assert recorder.configuration() == Configuration((ONE,), (TWO,))
 
 
 def test_a_commit_is_written_down_before_views_stand_on_it(tmp_path: Path) -> None:
     with opened(tmp_path) as recorder:
-        recorder.found(ONE)
+        recorder.bootstrap(ONE)
         recorder.write([entry(1, 2, ("a", 1))], HardState(1, ONE, 1))
-        recorder.show(2)
+        recorder.mark_applied(2)
         recorder.confirm(1)
         recorder.write([entry(1, 3, ("a", 2))], HardState(1, ONE, 1))  # decided before it was known here
     with opened(tmp_path) as recorder:
@@ -87,7 +87,7 @@ def test_a_commit_is_written_down_before_views_stand_on_it(tmp_path: Path) -> No
 
 def test_a_committed_entry_is_never_taken_back(tmp_path: Path) -> None:
     with opened(tmp_path) as recorder:
-        recorder.found(ONE)
+        recorder.bootstrap(ONE)
         with pytest.raises(AssertionError, match="committed"):
             recorder.write([entry(2, 1, ("a", 1))], HardState(2, ONE, 1))
 
@@ -96,9 +96,9 @@ def test_entries_read_back_are_those_that_were_written(tmp_path: Path) -> None:
     """Random appends and replacements, compared with a list."""
     draw, model, versions = random.Random(5), [Entry(1, 1, b"", (Change(ChangeKind.ADD_VOTER, ONE),))], 0
     with opened(tmp_path) as recorder:
-        recorder.found(ONE)
+        recorder.bootstrap(ONE)
         for term in range(2, 40):
-            first = draw.randrange(recorder.shown, len(model) + 1) + 1
+            first = draw.randrange(recorder.applied, len(model) + 1) + 1
             made = []
             for index in range(first, first + draw.randrange(1, 5)):
                 versions += 2
@@ -106,8 +106,8 @@ def test_entries_read_back_are_those_that_were_written(tmp_path: Path) -> None:
                 made.append(entry(term, index, *rows))
             recorder.write(made, HardState(term, ONE, 1))
             model[first - 1 :] = made
-            for index in range(recorder.shown + 1, draw.randrange(recorder.shown, len(model) + 1) + 1):
-                recorder.show(index)
+            for index in range(recorder.applied + 1, draw.randrange(recorder.applied, len(model) + 1) + 1):
+                recorder.mark_applied(index)
             begin = draw.randrange(1, len(model) + 1)
             assert list(recorder.entries(begin, len(model), 0)) == model[begin - 1 :]
             assert recorder.entries(begin, len(model), 1) == (model[begin - 1],) or not model[begin - 1].data

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.raft.core.confchange import ChangeRefused, changed
+from engine.raft.core.confchange import InvalidChangeError, changed
 from engine.raft.core.messages import Change, Configuration, PeerID
 from engine.raft.core.progress import Progress
 from engine.raft.core.quorum import UNBOUNDED, VoteResult, agreed, result
@@ -116,7 +116,7 @@ def test_etcds_changes_of_membership(path: Path) -> None:
         words = [word for word in block.given.split() if word[0] != "u"]
         try:
             configuration = changed(configuration, [Change(text.CHANGES[w[0]], PeerID(int(w[1:]))) for w in words])
-        except ChangeRefused as refused:
+        except InvalidChangeError as refused:
             printed = [str(refused)]
         else:
             known = {one: known.get(one) or Progress(max(last, 1), window=10) for one in configuration.members}

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from engine.aggregates.catalog import ALL_DECIDERS
-from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.write.application import Application
 from replay.cli.main import main
 from tests.support.models.counter import SteppingClock
@@ -28,7 +28,7 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path, dict[str
         clock = SteppingClock()
         async with Application(directory, deciders=ALL_DECIDERS, clock=clock).running() as application:
             policy = Policy(kept_events=5, segment_events=12, low_days=0)
-            await Keeper(application, directory / "events.db", policy, clock).look()
+            await Archiver(application, directory / "events.db", policy, clock).run_once()
             assert len(application.archive.segments) == 2
 
     trio.run(seal)

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from engine.entropy import SystemEntropy
-from engine.eventlog.archive.keeper import Keeper
+from engine.eventlog.archive.archiver import Archiver
 from engine.eventlog.vault import Vault
 from replay.cli.main import main
 from replay.verify.hash_chain import verify
@@ -34,7 +34,7 @@ async def test_a_log_is_copied_while_it_is_written_and_sealed(tmp_path: Path) ->
         async def write() -> None:
             while not done.is_set():
                 await grow(application, 10)
-                await Keeper(application, log / "events.db", POLICY, SteppingClock(), work, [COUNTER]).look()
+                await Archiver(application, log / "events.db", POLICY, SteppingClock(), work, [COUNTER]).run_once()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
@@ -56,7 +56,7 @@ async def test_an_engine_goes_on_from_a_backup(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     async with counters(tmp_path / "log").running() as application:
         await fill(application)
-        await Keeper(application, tmp_path / "log/events.db", POLICY, SteppingClock(), work, [COUNTER]).look()
+        await Archiver(application, tmp_path / "log/events.db", POLICY, SteppingClock(), work, [COUNTER]).run_once()
         total = application.state(COUNTER, "c3").total
         assert await trio.to_thread.run_sync(main, ["--log", str(tmp_path / "log"), "backup", str(tmp_path / "b")]) == 0
     async with counters(tmp_path / "b").running() as application:
@@ -70,12 +70,12 @@ async def test_keys_are_copied_only_when_asked_for(tmp_path: Path) -> None:
     log.mkdir()
     async with counters(log).running() as application, Vault(log / "keys.db", SystemEntropy()).running() as vault:
         await application.execute(Add(name="a"), cause=CAUSE)
-        sealed = await vault.seal("container:a", b"PASSWORD=x")
+        sealed = await vault.encrypt("container:a", b"PASSWORD=x")
         await trio.to_thread.run_sync(main, ["--log", str(log), "backup", str(tmp_path / "without")])
         await trio.to_thread.run_sync(main, ["--log", str(log), "backup", "--keys", str(tmp_path / "with")])
     assert not (tmp_path / "without/keys.db").exists()
     async with Vault(tmp_path / "with/keys.db", SystemEntropy()).running() as vault:
-        assert vault.open(sealed) == b"PASSWORD=x"
+        assert vault.decrypt(sealed) == b"PASSWORD=x"
 
 
 async def test_a_backup_replaces_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -96,10 +96,10 @@ async def test_verify_says_what_a_plain_copy_lacks(tmp_path: Path, capsys: pytes
     log.mkdir(), copied.mkdir()
     async with counters(log).running() as application:
         await grow(application, 60)
-        await application.checkpoint()
+        await application.save_snapshots()
         before = (log / "events.db").read_bytes()
         await grow(application, 600)
-        await application.checkpoint()
+        await application.save_snapshots()
         after = (log / "events.db").read_bytes()
         cut = len(before) // 2
         (copied / "events.db").write_bytes(before[:cut] + after[cut:])

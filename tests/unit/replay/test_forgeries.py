@@ -23,11 +23,11 @@ import zstandard
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.system.segment import RecordSegment, SegmentChange
-from engine.eventlog.archive import records, sealing, store
-from engine.eventlog.archive.keeper import Keeper, Policy
+from engine.eventlog.archive import store, worker
+from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.archive.retention import Level
 from engine.eventlog.archive.segment import Commit, SegmentFile, encode
-from engine.eventlog.archive.store import FOLDER, SegmentEntry, manifest
+from engine.eventlog.archive.store import FOLDER, SegmentEntry, manifest, manifest_hash
 from engine.eventlog.derived import view_store
 from engine.eventlog.write.application import Application
 from engine.projections.events.feed import EventsFeed
@@ -56,7 +56,7 @@ def running(directory: Path, policy: Policy = POLICY) -> Iterator[Callable[..., 
         with closing(store):
             async with application.running(), trio.open_nursery() as nursery:
                 nursery.start_soon(views.events.keep)
-                await Keeper(application, directory / "events.db", policy, clock).look()
+                await Archiver(application, directory / "events.db", policy, clock).run_once()
                 await trio.testing.wait_all_tasks_blocked()
                 nursery.cancel_scope.cancel()
             return work(application, views) if work is not None else None
@@ -118,9 +118,9 @@ def rewritten(directory: Path, change: Callable[[list[Commit]], list[Commit]], *
     old = segments(directory)[index]
     file = SegmentFile(directory / FOLDER / old.name)
     commits = [commit for place in file.index.blocks for commit in file.commits(place)]
-    data, made = encode(change(commits), file.index.blocks[0].seal)
+    data, made = encode(change(commits), file.index.blocks[0].chain_hash)
     forged = SegmentEntry(
-        first=made.first, last=made.last, events=made.events, size=len(data), seal=old.seal,
+        first=made.first, last=made.last, events=made.events, size=len(data), chain_hash=old.chain_hash,
         digest=hashlib.sha256(data).digest(), thinned=old.thinned,
     )  # fmt: skip
     (directory / FOLDER / forged.name).write_bytes(data)
@@ -159,7 +159,7 @@ def test_a_segment_that_was_made_anew_is_no_longer_the_one_that_was_sealed(log: 
 def test_rows_taken_out_as_retention_does_it_are_missed(log: Path) -> None:
     """With the engine's own worker, and an updated manifest."""
     head = head_of(log)
-    made = sealing.thin(log / "events.db", 1, Level.LIVES)
+    made = worker.thin(log / "events.db", 1, Level.LIVES)
     assert made.events < made.last
     name(log, made)
     result = checked(log, head)
@@ -192,9 +192,7 @@ def test_a_forged_record_can_not_hide_how_much_is_missing(log: Path) -> None:
     head = head_of(log)
     rewritten(log, without(4))
     listed = segments(log)
-    record = RecordSegment(
-        first=1, last=12, change=SegmentChange.RESTATED, removed=0, manifest=records.manifest_hash(listed)
-    )
+    record = RecordSegment(first=1, last=12, change=SegmentChange.RESTATED, removed=0, manifest=manifest_hash(listed))
 
     async def forge() -> None:
         async with Application(log, deciders=ALL_DECIDERS, clock=SteppingClock()).running() as application:

@@ -61,7 +61,7 @@ def rewrite(log: Path) -> None:
                 chain.leaf(stream.encode(), version, topic.encode(), bytes(state))
                 for stream, version, topic, state in rows[first - 1 : last]
             )
-            seal = chain.seal(seal, first, last, leaves)
+            seal = chain.next_hash(seal, first, last, leaves)
             database.execute("UPDATE chain SET leaves=?, seal=? WHERE first=?", (leaves, seal, first))
     database.close()
 
@@ -143,12 +143,12 @@ def test_an_erased_key_takes_the_values_with_it_and_the_log_still_proves_itself(
             return await work(vault)
 
     async def seal(vault: Vault) -> tuple[EncryptedValue, EncryptedValue]:
-        return await vault.seal(owner, b"PASSWORD=x"), await vault.seal(other, b"PASSWORD=y")
+        return await vault.encrypt(owner, b"PASSWORD=x"), await vault.encrypt(other, b"PASSWORD=y")
 
     async def read(vault: Vault) -> bytes:
         with pytest.raises(DriverError, match="erased"):
-            vault.open(gone)
-        return vault.open(left)
+            vault.decrypt(gone)
+        return vault.decrypt(left)
 
     gone, left = trio.run(within, seal)
     assert ishmaeld(["erase", owner.removeprefix("container:"), "--data-root", str(root)]) == 0

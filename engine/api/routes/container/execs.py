@@ -146,7 +146,7 @@ async def create_exec(context: ApiContext, name: str, body: ExecBody, request: E
             height=height,
             width=width,
         ),
-        secret=await context.vault.seal(f"container:{state.container_id}", secret),
+        secret=await context.vault.encrypt(f"container:{state.container_id}", secret),
         entrypoint=body.cmd[0],
     )
     await context.application.execute(running, command, cause=cause_of(request))
@@ -261,7 +261,7 @@ def inspection(context: ApiContext, state: ExecState, *, is_accepted: bool = Fal
     spec = state.spec
     command: list[str] = [state.entrypoint]
     if state.secret is not None:
-        command = list(msgspec.json.decode(context.vault.open(state.secret))["cmd"])
+        command = list(msgspec.json.decode(context.vault.decrypt(state.secret))["cmd"])
     ended = state.status is ExecStatus.EXITED
     return {
         "ID": state.exec_id,

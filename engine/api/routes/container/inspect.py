@@ -19,7 +19,7 @@ from engine.api.params import Query
 from engine.api.serializers import containers as shapes
 from engine.api.serializers.container_filters import ContainerFilter
 from engine.api.serializers.container_rows import ContainerRows
-from engine.eventlog.vault import open_strings
+from engine.eventlog.vault import decrypt_strings
 from engine.version import ApiVersion
 
 START_WAIT_S = 1.0
@@ -96,13 +96,13 @@ class _Reads:
 
     def inspect(self, state: ContainerState, api_version: ApiVersion) -> dict[str, Any]:
         context = self._context
-        decrypt = context.vault.open_if_possible
+        decrypt = context.vault.decrypt_if_possible
         networks = tuple(attachment.opened(decrypt) for attachment in state.networks)
         state = replace(state, health=context.recent_health(state), networks=networks)
         execs = context.views.execs.of(state.container_id)
         inspection = shapes.inspection(
             with_mount_secrets(with_log_secrets(state, decrypt), decrypt),
-            env=open_strings(context.vault, state.env),
+            env=decrypt_strings(context.vault, state.env),
             probes=[result.opened(decrypt) for result in state.health.log],
             networks=context.views.networks,
             exec_ids=[exec_.exec_id for exec_ in execs if exec_.status is not ExecStatus.EXITED],

@@ -128,7 +128,7 @@ class DiskUsage:
 
     async def volumes(self, *, legacy: bool, verbose: bool) -> dict[str, Any]:
         measured = await self._context.sizes.volumes()
-        root, decrypt = self._context.config.data_root, self._context.vault.open_if_possible
+        root, decrypt = self._context.config.data_root, self._context.vault.decrypt_if_possible
         items = [
             volume_shapes.volume(state.opened(decrypt), volume_shapes.mountpoint(root, state.name), size)
             for state, size in measured

@@ -21,7 +21,7 @@ from engine.aggregates.values.swarm.cluster import NodeID
 from engine.concurrency.waiting import Notifier
 from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
-from engine.peers.task_frames import ADDRESS_LENGTH_MAX, NAME_LENGTH_MAX, NAMES_MAX, GuestAnswer, GuestReport
+from engine.peers.task_frames import ADDRESS_LENGTH_MAX, NAME_LENGTH_MAX, NAMES_MAX, AttachmentReply, AttachmentReport
 from engine.planning.swarm.assignment.containers import task_of, with_addresses
 from engine.planning.swarm.assignment.items import Assigned, NetworkItem
 from engine.planning.swarm.specs import require
@@ -43,7 +43,7 @@ class Guests:
         self._router = router
         self._node_id = node_id
         self._changed = changed
-        self._asked: dict[GuestReport, GuestAnswer | None] = {}
+        self._asked: dict[AttachmentReport, AttachmentReply | None] = {}
         self.assigned = _UNASSIGNED
 
     @contextlib.asynccontextmanager
@@ -55,7 +55,7 @@ class Guests:
         ipam = config.ipam_config or EndpointIPAMConfig()
         wanted = tuple(each[:ADDRESS_LENGTH_MAX] for each in (ipam.ipv4_address, ipam.ipv6_address) if each)
         config = replace(config, mac_address=config.mac_address and parse_mac_address(config.mac_address))
-        report = GuestReport(network[:NAME_LENGTH_MAX], container_id, wanted, mac_address=config.mac_address)
+        report = AttachmentReport(network[:NAME_LENGTH_MAX], container_id, wanted, mac_address=config.mac_address)
         with trio.move_on_after(RELEASE_S):
             while any(each.has_left and each.container_id == container_id for each in self.reports()):
                 await self._changed.next.wait()
@@ -67,7 +67,7 @@ class Guests:
             self._asked.pop(report, None)
             self._changed.notify()
 
-    async def _endpoints(self, report: GuestReport, config: EndpointConfig) -> dict[str, EndpointConfig]:
+    async def _endpoints(self, report: AttachmentReport, config: EndpointConfig) -> dict[str, EndpointConfig]:
         with trio.move_on_after(ATTACH_S):
             while (network := self._admitted(report)) is None:
                 await self._changed.next.wait()
@@ -83,10 +83,10 @@ class Guests:
             return {network.name: with_addresses(config, guest.addresses), **outward}
         raise Rejected(Reason.UNAVAILABLE, f"Could not attach to network {report.network}: no manager has answered")
 
-    def _admitted(self, report: GuestReport) -> SwarmNetworkState | None:
+    def _admitted(self, report: AttachmentReport) -> SwarmNetworkState | None:
         answer = self._asked.get(report)
         if answer is not None and not answer.network_id:
-            raise Rejected(answer.reason, answer.words)
+            raise Rejected(answer.reason, answer.message)
         item = self.assigned.get(NetworkItem, answer.network_id) if answer is not None else None
         guest = item.network.guests.get(report.container_id) if item is not None else None
         if item is None or guest is None:
@@ -95,12 +95,12 @@ class Guests:
             raise Rejected(Reason.FORBIDDEN, f"Could not attach to {guest.error}")
         return item.network if guest.addresses or not item.network.vni else None
 
-    def take(self, answer: GuestAnswer) -> None:
+    def take(self, answer: AttachmentReply) -> None:
         if answer.report in self._asked:
             self._asked[answer.report] = answer
             self._changed.notify()
 
-    def reports(self) -> list[GuestReport]:
+    def reports(self) -> list[AttachmentReport]:
         """Return the open requests, and where the cluster's log differs from this node's."""
         views, busy = self._context.views, {report.container_id for report in self._asked}
         found = [report for report, answer in self._asked.items() if answer is None]
@@ -120,12 +120,12 @@ class Guests:
                     if len(name) <= NAME_LENGTH_MAX and name.isascii() and name.isprintable()
                 )
                 if all(each.name != item.network.name for each in attachments):
-                    found.append(GuestReport(network_id, key, has_left=True))
+                    found.append(AttachmentReport(network_id, key, has_left=True))
                 elif names[:NAMES_MAX] != guest.names:
-                    found.append(GuestReport(network_id, key, names=names[:NAMES_MAX]))
+                    found.append(AttachmentReport(network_id, key, names=names[:NAMES_MAX]))
         return [*found, *self._forgotten(busy)]
 
-    def _forgotten(self, busy: Collection[str]) -> Iterator[GuestReport]:
+    def _forgotten(self, busy: Collection[str]) -> Iterator[AttachmentReport]:
         """Claim the addresses of running guests that the cluster's log lacks, because it was restored from a backup."""
         if self.assigned is _UNASSIGNED:
             return
@@ -142,4 +142,6 @@ class Guests:
                 for attachment in container.networks:
                     if attachment.name == network.settings.name:
                         addresses = tuple(filter(None, (endpoint.ipv4_address, endpoint.ipv6_address)))
-                        yield GuestReport(network.network_id, key, addresses, mac_address=attachment.config.mac_address)
+                        yield AttachmentReport(
+                            network.network_id, key, addresses, mac_address=attachment.config.mac_address
+                        )

@@ -28,11 +28,11 @@ from engine.peers.frames import (
     Exclusion,
     Frames,
     HealthReport,
-    Heard,
     PeerGone,
-    Refused,
+    Refusal,
     Relayed,
     Report,
+    ReportAck,
     SessionHello,
     SessionMessage,
 )
@@ -198,14 +198,14 @@ class Agent:
                 orders = await frames.receive(SESSION_MESSAGE)
             if silence.cancelled_caught:
                 raise PeerGone("the leader does not answer")
-            if isinstance(orders, Heard):
+            if isinstance(orders, ReportAck):
                 self.forked, self.condition.down_peers = orders.forked, orders.down_peers
                 self._pause.deadline = trio.current_time() + min(orders.next_s, self._period_s)
                 continue
             if isinstance(orders, Relayed):
                 nursery.start_soon(self._return_to, orders.leader, nursery.cancel_scope)
                 continue
-            if isinstance(orders, Refused):
+            if isinstance(orders, Refusal):
                 if not orders.leader:
                     raise orders.as_error()
                 self._leader = orders.leader

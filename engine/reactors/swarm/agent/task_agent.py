@@ -28,13 +28,13 @@ from engine.concurrency.waiting import Notifier, until_first
 from engine.drivers.interfaces.plugins import NETWORK
 from engine.errors import DriverError, Rejected, ungrouped
 from engine.operations.context import EngineContext, follow_log
-from engine.peers.frames import Frames, LogsHello, LogsWanted, Refused, TasksHello
+from engine.peers.frames import Frames, LogsHello, LogsRequest, Refusal, TasksHello
 from engine.peers.task_frames import (
     ERROR_LENGTH_MAX,
     QUIET_S,
     REPORTS_MAX,
     TO_NODE,
-    GuestAnswer,
+    AttachmentReply,
     ItemChanges,
     TaskReports,
     ToNode,
@@ -139,7 +139,7 @@ class TaskAgent:
     async def _receive(self, frames: Frames) -> None:
         items: dict[str, AnyItem] = {}
         while True:
-            message: ToNode = Refused("the manager is silent")
+            message: ToNode = Refusal("the manager is silent")
             with trio.move_on_after(QUIET_S + LATE_S):
                 message = await frames.receive(TO_NODE)
             match message:
@@ -151,12 +151,12 @@ class TaskAgent:
                             items[key] = item
                     if message.is_last:
                         self._assign(Assigned(dict(items)))
-                case GuestAnswer():
+                case AttachmentReply():
                     self.guests.take(message)
-                case LogsWanted():
+                case LogsRequest():
                     self._works.begin(("logs", message.subscription), partial(self._send_logs, message))
-                case Refused():
-                    raise DriverError("get assignments", message.words)
+                case Refusal():
+                    raise DriverError("get assignments", message.message)
 
     def _assign(self, assigned: Assigned) -> None:
         self._condition.assignments_lost_at = math.inf
@@ -189,7 +189,7 @@ class TaskAgent:
         item = self._tasks.get(task_id)
         return item is not None and not item.task.has_ended and seen.follows(item.task.seen)
 
-    async def _send_logs(self, wanted: LogsWanted) -> None:
+    async def _send_logs(self, wanted: LogsRequest) -> None:
         with contextlib.suppress(DriverError):  # The client has left, or the manager asks again.
             frames = await self._managers.connect(LogsHello(wanted.subscription), wanted.address)
             async with contextlib.aclosing(frames):

@@ -20,7 +20,7 @@ from engine.concurrency.waiting import Notifier, until_first
 from engine.drivers.interfaces.logs import ALL_LINES, LogEntry, LogQuery
 from engine.errors import DriverError
 from engine.operations.context import EngineContext
-from engine.peers.frames import Frames, LogsWanted
+from engine.peers.frames import Frames, LogsRequest
 from engine.peers.task_frames import RECEIPT, LogLines
 from engine.planning.swarm.assignment.containers import SERVICE_LABEL, task_of
 
@@ -31,7 +31,7 @@ BATCH_LENGTH = 100_000
 class TaskLogs:
     """One subscription. changed: notified when containers have changed."""
 
-    def __init__(self, context: EngineContext, wanted: LogsWanted, frames: Frames, changed: Notifier) -> None:
+    def __init__(self, context: EngineContext, wanted: LogsRequest, frames: Frames, changed: Notifier) -> None:
         self._context = context
         self._wanted = wanted
         self._frames = frames

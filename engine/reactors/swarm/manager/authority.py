@@ -12,7 +12,7 @@ from engine.aggregates.values.swarm.cluster import ClusterSpec, NodeID, Role, Ro
 from engine.drivers.interfaces.peers import PeerNetwork
 from engine.errors import DriverError
 from engine.peers import certificates
-from engine.peers.certificates import BadCertificate, Root
+from engine.peers.certificates import InvalidCertificateError, Root
 from engine.peers.cfssl import ExternalSigner
 from engine.planning.swarm.membership import SigningRoot
 from engine.reactors.swarm.identity import utc
@@ -59,7 +59,7 @@ class Authority:
                     now=utc(manager.now_ns()),
                     expiry_s=(spec.certificate_expiry_ns or ClusterSpec().certificate_expiry_ns) / 1e9,
                 )
-        except BadCertificate as error:
+        except InvalidCertificateError as error:
             raise DriverError("sign a certificate", str(error)) from error
         return certificate + root.cross.encode()
 
@@ -82,7 +82,7 @@ class Authority:
             return None
         try:
             new = certificates.root_of(given.certificate, given.key, utc(manager.now_ns()))
-        except BadCertificate as error:
+        except InvalidCertificateError as error:
             raise refused("InvalidArgument", str(error)) from error
         key = manager.seal(new.key) if new.key else None
         root = RootCertificate(trust=new.trust, key=key, cross=await self._cross_signed(state.root, new))

@@ -27,13 +27,13 @@ from engine.concurrency.waiting import until_first
 from engine.errors import DriverError, Reason, Rejected, ungrouped
 from engine.eventlog.pump import log_grows
 from engine.gocompat import regexp
-from engine.peers.frames import Frames, LogsWanted
+from engine.peers.frames import Frames, LogsRequest
 from engine.peers.task_frames import (
     ERROR_LENGTH_MAX,
     FROM_NODE,
     QUIET_S,
-    GuestAnswer,
-    GuestReport,
+    AttachmentReply,
+    AttachmentReport,
     ItemChanges,
     ToNode,
     VolumeReport,
@@ -137,7 +137,7 @@ class Dispatcher:
             else:
                 await self._log.node.changed.wait()
 
-    def ask_for_logs(self, wanted: LogsWanted) -> None:
+    def ask_for_logs(self, wanted: LogsRequest) -> None:
         """Pass the request on to those of its nodes that this manager serves."""
         for link in filter(None, map(self._links.get, wanted.nodes)):
             link.post(replace(wanted, nodes=()))
@@ -170,7 +170,7 @@ class Dispatcher:
         cause = Cause(actor=f"node:{node_id}", correlation="tasks")
         while True:
             message = await link.frames.receive(FROM_NODE)
-            if isinstance(message, GuestReport):
+            if isinstance(message, AttachmentReport):
                 link.post(await self._record_guest(message, node_id, cause))
                 await trio.sleep(GUEST_S)
                 continue
@@ -212,7 +212,7 @@ class Dispatcher:
             with contextlib.suppress(Rejected):  # It was removed by force.
                 await self._log.execute(call_outcome(volume, node_id, self._clock.now_ns(), report.error), cause=cause)
 
-    async def _record_guest(self, report: GuestReport, node_id: NodeID, cause: Cause) -> GuestAnswer:
+    async def _record_guest(self, report: AttachmentReport, node_id: NodeID, cause: Cause) -> AttachmentReply:
         await self._log.read_index()  # The network may just have been created on another manager.
         try:
             self._views.nodes.find(node_id)
@@ -231,8 +231,8 @@ class Dispatcher:
                 )
             await self._log.execute(command, cause=cause)
         except Rejected as error:
-            return GuestAnswer(report, reason=error.reason, words=error.message)
-        return GuestAnswer(report, network.id)
+            return AttachmentReply(report, reason=error.reason, message=error.message)
+        return AttachmentReply(report, network.id)
 
     async def _check_new_guest(self, network: SwarmNetworkState, container_id: str, node_id: NodeID) -> None:
         """A guest gives its node access to the network, so only a node that may get tasks can add one.

@@ -71,7 +71,7 @@ class LeaderDuties:
 
     async def execute(self, *commands: Command, correlation: str = "leader") -> None:
         """Execute commands only if this manager still leads in the term of these duties: a replaced leader must not act
-        through its successor. Raises Rejected, and DriverError (NotLeading if the term is over)."""
+        through its successor. Raises Rejected, and DriverError (NotLeaderError if the term is over)."""
         cause = Cause(actor="reactor:cluster", correlation=correlation)
         await self._manager.log.execute(*commands, cause=cause, term=self.term)
 

@@ -21,7 +21,7 @@ from engine.concurrency.waiting import Notifier, until_first
 from engine.drivers.interfaces.logs import LogEntry, LogQuery
 from engine.errors import DriverError
 from engine.gocompat.rfc3339 import fixed_time
-from engine.peers.frames import Frames, LogsWanted
+from engine.peers.frames import Frames, LogsRequest
 from engine.peers.task_frames import ERROR_LENGTH_MAX, LOG_LINES, LogLines
 from engine.planning.swarm.assignment.containers import NODE_LABEL, SERVICE_LABEL, TASK_LABEL
 from engine.raft.core.messages import PeerID
@@ -38,9 +38,9 @@ ANSWER_S = 5.0
 
 
 class _Subscription:
-    """connected: the nodes that send now. finished: those that have sent everything. resume: see `LogsWanted`."""
+    """connected: the nodes that send now. finished: those that have sent everything. resume: see `LogsRequest`."""
 
-    def __init__(self, wanted: LogsWanted) -> None:
+    def __init__(self, wanted: LogsRequest) -> None:
         self.wanted = wanted
         self.sender, self.receiver = trio.open_memory_channel[tuple[NodeID, LogLines]](0)
         self.connected: set[NodeID] = set()
@@ -63,7 +63,7 @@ class LogBroker:
         attributes. nursery: outlives the reading. Raises DriverError at the end if some logs are missing."""
         manager, errors = self._manager, list[str]()
         key = new_id(manager.random(ID_BYTES))
-        wanted = LogsWanted(key, manager.addresses.advertise, service_id, task_id, query, history=manager.history)
+        wanted = LogsRequest(key, manager.addresses.advertise, service_id, task_id, query, history=manager.history)
         subscription = self._subscriptions[key] = _Subscription(wanted)
         nursery.start_soon(until_first, partial(self._gather, subscription), subscription.closed.wait)
         try:
@@ -86,7 +86,7 @@ class LogBroker:
         for subscription in self._subscriptions.values():
             subscription.closed.set()
 
-    def _nodes(self, wanted: LogsWanted) -> set[NodeID]:
+    def _nodes(self, wanted: LogsRequest) -> set[NodeID]:
         tasks = self._manager.views.tasks.of(wanted.service_id)
         return {task.node_id for task in tasks if task.node_id and wanted.task_id in ("", task.id)}
 
@@ -119,7 +119,7 @@ class LogBroker:
                         await subscription.changed.next.wait()
             asking.cancel_scope.cancel()
 
-    def _ask(self, wanted: LogsWanted, nursery: trio.Nursery) -> None:
+    def _ask(self, wanted: LogsRequest, nursery: trio.Nursery) -> None:
         async def tell(peer: PeerID) -> None:
             with trio.move_on_after(ANSWER_S), contextlib.suppress(DriverError):  # It is asked again.
                 async with contextlib.aclosing((await self._manager.dial(peer)).frames) as frames:
@@ -157,7 +157,7 @@ class LogBroker:
             subscription.changed.notify()
 
 
-def _is_asked_for(task: TaskState, wanted: LogsWanted) -> bool:
+def _is_asked_for(task: TaskState, wanted: LogsRequest) -> bool:
     return task.service_id == wanted.service_id and wanted.task_id in ("", task.id)
 
 

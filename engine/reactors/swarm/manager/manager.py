@@ -36,7 +36,7 @@ from engine.aggregates.values.swarm.cluster import ClusterSpec, NodeDescription,
 from engine.concurrency.bulkhead import run_forever
 from engine.drivers.interfaces.logs import LogEntry, LogQuery
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
-from engine.eventlog.cluster_keys import Sealer
+from engine.eventlog.cluster_keys import ValueCipher
 from engine.eventlog.pump import log_grows
 from engine.eventlog.write.application import Committed
 from engine.operations.context import EngineContext
@@ -45,11 +45,11 @@ from engine.peers.frames import OLD_HISTORY, REMOVED, ManagerKeys, PeerGone, Raf
 from engine.peers.secure import SecureStream
 from engine.peers.server import PeerServer
 from engine.planning.swarm.membership import PORT, PREPARING, split_address
-from engine.projections.swarm.raft_members import MembersEver
+from engine.projections.swarm.raft_members import MemberHistory
 from engine.projections.swarm.views import ClusterViews
 from engine.raft.cluster_log import NO_LEADER, ClusterLog, Member
 from engine.raft.core.messages import PeerID
-from engine.raft.node import NotLeading
+from engine.raft.node import NotLeaderError
 from engine.raft.snapshots import Compaction
 from engine.reactors.swarm import ids
 from engine.reactors.swarm.agent.session import Agent
@@ -123,7 +123,7 @@ class Manager:
         self._mark_warning = ""
         self._started_at = trio.current_time()
         self._identity_pause = trio.CancelScope()
-        self._members_ever = MembersEver()
+        self._members_ever = MemberHistory()
         self._retired: tuple[int, tuple[int, ...]] = -1, ()
         self._unknown_manager = "", -math.inf
         """The address of a manager that this leader's log should have and has not, and when it last connected."""
@@ -139,7 +139,7 @@ class Manager:
                 transport=self.connections,
                 calls=self.connections,
                 draw=context.entropy.below,
-                found=found,
+                bootstrap=found,
                 compaction=self._compaction,
                 rules=self.rules,
             ),
@@ -289,16 +289,16 @@ class Manager:
         return self.services.logs.read(service_id, task_id, query, nursery)
 
     @property
-    def sealer(self) -> Sealer:
+    def sealer(self) -> ValueCipher:
         assert self.identity.sealer is not None, "a manager has the key of values"
         return self.identity.sealer
 
     def seal(self, value: bytes) -> EncryptedValue:
-        return self.sealer.seal(value)
+        return self.sealer.encrypt(value)
 
     def open(self, sealed: EncryptedValue) -> bytes:
         """Raises DriverError."""
-        return self.sealer.open(sealed)
+        return self.sealer.decrypt(sealed)
 
     @property
     def cluster(self) -> ClusterState:
@@ -506,11 +506,11 @@ class Manager:
             return  # the log is catching up, and has only older keys so far
         await self.identity.lock_with(self._unlock_key)
         if self.log.node.may_decide:
-            with contextlib.suppress(NotLeading):
+            with contextlib.suppress(NotLeaderError):
                 await self._order_itself(own)
 
     async def _order_itself(self, own: NodeState) -> None:
-        """Do for the leader what a session does for other nodes. Raises NotLeading when its term is over."""
+        """Do for the leader what a session does for other nodes. Raises NotLeaderError when its term is over."""
         identity, term = self.identity, self.log.node.term
         await identity.take(self.cluster.trusted, retired=self.retired)
         if identity.is_due:

@@ -25,22 +25,22 @@ from engine.peers.frames import (
     RAFT_MESSAGES,
     REMOVED,
     WORKER_BYTES_MAX,
-    Answer,
-    AskRoot,
-    AskToJoin,
     Call,
+    CallReply,
     CallsHello,
     ExcludedError,
     Exclusion,
     FirstFrame,
-    Joined,
+    JoinReply,
+    JoinRequest,
     LogsHello,
-    LogsWanted,
+    LogsRequest,
     PeerGone,
     RaftHello,
-    Refused,
+    Refusal,
     RelayHello,
-    RootIs,
+    RootReply,
+    RootRequest,
     SessionHello,
     TasksHello,
 )
@@ -92,10 +92,10 @@ class PeerRequests:
         if not isinstance(first, RaftHello | CallsHello):  # a former manager still has a manager's certificate
             connection.frames.bytes_max = min(connection.frames.bytes_max, WORKER_BYTES_MAX)
         match first:
-            case AskRoot():
+            case RootRequest():
                 root = self._manager.cluster_root
-                await connection.frames.send(RootIs(root) if root else Refused("this manager is being prepared"))
-            case AskToJoin():
+                await connection.frames.send(RootReply(root) if root else Refusal("this manager is being prepared"))
+            case JoinRequest():
                 with trio.move_on_after(JOIN_S):
                     await connection.frames.send(await self._join(first, connection.remote))
             case RaftHello():
@@ -113,7 +113,7 @@ class PeerRequests:
                 await self._manager.services.serve(
                     first, connection.frames, self._check_member(connection.identity).node_id
                 )
-            case LogsWanted():
+            case LogsRequest():
                 self._check_manager(connection.identity, first.history)
                 self._manager.services.dispatcher.ask_for_logs(first)
             case SessionHello():
@@ -172,7 +172,7 @@ class PeerRequests:
             except (msgspec.MsgspecError, ValueError, RecursionError) as error:
                 raise forbidden(f"the command can not be read: {error}") from error
             async with sending:
-                await frames.send(Answer(call.number, reply))
+                await frames.send(CallReply(call.number, reply))
             room.release()
 
         async with trio.open_nursery() as nursery:
@@ -182,10 +182,10 @@ class PeerRequests:
                 self._check_manager(connection.identity, hello.history)
                 nursery.start_soon(answer, call)
 
-    async def _join(self, asked: AskToJoin, remote: str) -> Joined | Refused:
+    async def _join(self, asked: JoinRequest, remote: str) -> JoinReply | Refusal:
         manager = self._manager
         if not await manager.refresh():  # the token may have been rotated
-            return Refused(NO_LEADER)
+            return Refusal(NO_LEADER)
         state = manager.cluster
         assert state.worker_token is not None
         assert state.manager_token is not None
@@ -193,15 +193,15 @@ class PeerRequests:
         given = asked.token.encode(errors="replace")
         role = next((role for role, token in tokens.items() if hmac.compare_digest(manager.open(token), given)), None)
         if role is None:
-            return Refused(NO_TOKEN, code="InvalidArgument")
+            return Refusal(NO_TOKEN, code="InvalidArgument")
         if not is_address(asked.addresses.advertise):
-            return Refused("the advertised address must be an IP address with a port", code="InvalidArgument")
+            return Refusal("the advertised address must be an IP address with a port", code="InvalidArgument")
         if role is Role.MANAGER and asked.cannot_listen:
-            return Refused(asked.cannot_listen, code="Unknown")
+            return Refusal(asked.cannot_listen, code="Unknown")
         if role is Role.WORKER and len(manager.views.nodes) >= NODES_MAX:
-            return Refused(f"the swarm has {NODES_MAX} nodes: remove some with `docker node rm`", code="Unknown")
+            return Refusal(f"the swarm has {NODES_MAX} nodes: remove some with `docker node rm`", code="Unknown")
         if not self._count_join(tokens[role], remote):
-            return Refused(TOO_MANY_JOINS, code="ResourceExhausted")
+            return Refusal(TOO_MANY_JOINS, code="ResourceExhausted")
         node_id, at = manager.new_node_id(), manager.now_ns()
         peer = manager.new_peer() if role is Role.MANAGER else PeerID(0)
         admit = AdmitNode(
@@ -218,8 +218,8 @@ class PeerRequests:
             certificate = await manager.authority.sign(node_id, peer, asked.request)
             await manager.execute(*commands, cause=Cause(actor=f"node:{node_id}", correlation="join"))
         except Rejected as error:
-            return Refused(error.message, code="InvalidArgument")
-        return Joined(
+            return Refusal(error.message, code="InvalidArgument")
+        return JoinReply(
             cluster_id=manager.cluster_id,
             node_id=node_id,
             certificate=certificate,

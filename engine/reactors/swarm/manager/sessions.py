@@ -30,7 +30,7 @@ from engine.aggregates.swarm.task import ReportTaskWithdrawn
 from engine.aggregates.values.swarm.cluster import NodeDescription, NodeID
 from engine.aggregates.values.swarm.service import TaskID
 from engine.errors import DriverError, Rejected, ungrouped
-from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Exclusion, Heard, Refused, Report, SessionMessage
+from engine.peers.frames import HEARTBEAT_S, REMOVED, REPORT, Exclusion, Refusal, Report, ReportAck, SessionMessage
 from engine.peers.rate_limit import RateLimit
 from engine.peers.secure import SecureStream
 from engine.planning.swarm.membership import is_address
@@ -87,10 +87,10 @@ class Sessions:
         manager, frames = self._manager, connection.frames
         # A replaced leader that does not know it yet would give old orders, such as the role before a promotion.
         if not (manager.log.node.may_decide and await manager.refresh() and manager.log.node.may_decide):
-            await frames.send(Refused("this manager does not lead the swarm", leader=manager.leader_address))
+            await frames.send(Refusal("this manager does not lead the swarm", leader=manager.leader_address))
             return
         if manager.views.nodes.get(node_id) is None:
-            await frames.send(Refused(REMOVED.format(node_id), exclusion=Exclusion.REMOVED))
+            await frames.send(Refusal(REMOVED.format(node_id), exclusion=Exclusion.REMOVED))
             return
         frames.bytes_max = REPORT_BYTES_MAX
         with ungrouped():
@@ -115,11 +115,11 @@ class Sessions:
             self._last_warning = error.message
             return b""
 
-    def receipt(self, node_id: NodeID) -> Heard:
+    def receipt(self, node_id: NodeID) -> ReportAck:
         """Return the answer to a heartbeat."""
         period_s = self.period_s
         next_s = period_s - trio.current_time() % (period_s / BATCHES)
-        return Heard(next_s, self._manager.knows_of_fork, self.health.down_peers(node_id))
+        return ReportAck(next_s, self._manager.knows_of_fork, self.health.down_peers(node_id))
 
     def orders(self, node_id: NodeID) -> SessionMessage | None:
         """Return None for a node that is no longer part of the cluster."""
@@ -321,7 +321,7 @@ class _Session:
         while self._has_news():
             self._given = self._sessions.orders(self._node_id)
             if self._given is None:
-                await self._frames.send(Refused(f"node {self._node_id} was removed from the swarm"))
+                await self._frames.send(Refusal(f"node {self._node_id} was removed from the swarm"))
                 self.end()
                 return
             certificate, self._certificate = self._certificate, b""

@@ -62,7 +62,7 @@ class ClusterFolder:
         from engine.raft.force_new_cluster import force_new_cluster
 
         fork = await trio.to_thread.run_sync(force_new_cluster, self.path, PeerID(peer))
-        return ForkPoint(position=fork.position, seal=fork.seal.hex(), uncertain_from=fork.uncertain_from)
+        return ForkPoint(position=fork.position, seal=fork.chain_hash.hex(), uncertain_from=fork.uncertain_from)
 
     def remove_log(self) -> None:
         """Remove the log of a worker, which may have been a manager. Blocking. Raises OSError."""

@@ -19,7 +19,7 @@ from engine.drivers.interfaces.peers import Credentials, PeerNetwork
 from engine.errors import DriverError, Reason, Rejected
 from engine.eventlog.cluster_keys import NodeKeys
 from engine.peers import certificates
-from engine.peers.frames import JOIN_REPLY, ROOT_REPLY, AskRoot, AskToJoin, Joined, PeerGone, Refused
+from engine.peers.frames import JOIN_REPLY, ROOT_REPLY, JoinReply, JoinRequest, PeerGone, Refusal, RootRequest
 from engine.peers.secure import SecureStream, dial
 from engine.planning.swarm.membership import (
     ANY_ADDRESS,
@@ -35,7 +35,7 @@ from engine.planning.swarm.membership import (
 class Place(NamedTuple):
     """The data of an admitted node."""
 
-    joined: Joined
+    joined: JoinReply
     keys: NodeKeys
     addresses: NodeAddresses
 
@@ -59,7 +59,7 @@ async def ask_to_join(network: PeerNetwork, request: JoinSwarm, interfaces: Sequ
 async def _trusted_root(network: PeerNetwork, address: tuple[str, int], token: str) -> str:
     """Raises Rejected if the address belongs to another cluster."""
     connection = await dial(network, address, Credentials())
-    reply = await _exchange(connection, AskRoot())
+    reply = await _exchange(connection, RootRequest())
     if not certificates.check_root(token, reply):
         words = (
             "remote CA does not match fingerprint: the join token is of another swarm, or its root was rotated since"
@@ -68,13 +68,13 @@ async def _trusted_root(network: PeerNetwork, address: tuple[str, int], token: s
     return reply
 
 
-async def _exchange(connection: SecureStream, question: AskRoot) -> str:
+async def _exchange(connection: SecureStream, question: RootRequest) -> str:
     try:
         with trio.move_on_after(JOIN_S):
             await connection.frames.send(question)
             reply = await connection.frames.receive(ROOT_REPLY)
-            if isinstance(reply, Refused):
-                raise PeerGone(reply.words)
+            if isinstance(reply, Refusal):
+                raise PeerGone(reply.message)
             return reply.certificate
         raise PeerGone(f"{connection.remote} does not answer")
     finally:
@@ -92,7 +92,7 @@ async def _ask(
     try:
         addresses = node_addresses(request.addresses, interfaces, reached_by=connection.local)
         key = certificates.new_key()
-        question = AskToJoin(
+        question = JoinRequest(
             token=request.token,
             request=certificates.request_of(key),
             addresses=addresses,
@@ -102,8 +102,8 @@ async def _ask(
         with trio.move_on_after(JOIN_S):
             await connection.frames.send(question)
             reply = await connection.frames.receive(JOIN_REPLY)
-            if isinstance(reply, Refused):
-                no = refused(reply.code, reply.words)
+            if isinstance(reply, Refusal):
+                no = refused(reply.code, reply.message)
                 raise PeerGone(no.message) if no.reason is Reason.UNAVAILABLE else no  # another manager may do it
             values = reply.manager.values if reply.manager is not None else b""
             keys = NodeKeys(values=values, node=key, certificate=reply.certificate, roots=reply.roots)

@@ -543,7 +543,7 @@ class SwarmService:
         brought = request.signing_root
         try:
             return certificates.root_of(brought.certificate, brought.key, utc(self._context.clock.now_ns()))
-        except certificates.BadCertificate as error:
+        except certificates.InvalidCertificateError as error:
             raise Rejected(Reason.INVALID, str(error)) from error
 
     async def _found(self, request: InitSwarm, joined: ReportJoined, cause: Cause) -> None:
@@ -572,7 +572,7 @@ class SwarmService:
 
     async def _resume(self, unlock_key: bytes) -> None:
         """Start this node's role in its cluster. An error becomes part of this node's state."""
-        from engine.eventlog.cluster_keys import Locked
+        from engine.eventlog.cluster_keys import KeysLockedError
         from engine.reactors.swarm.identity import NodeIdentity
 
         self._locked, self._error = False, ""
@@ -593,7 +593,7 @@ class SwarmService:
                 await self._report(ReportLogForked(point=await self._folder.fork_log(self._membership.peer)))
             with ungrouped():
                 await self._start(self._membership, identity)
-        except Locked:
+        except KeysLockedError:
             self._locked = True
         except Exception as error:
             self._fail(error, unlock_key)

@@ -19,7 +19,7 @@ from engine.aggregates.swarm.membership import ForkCluster, NodeAddresses, Repor
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.entropy import Entropy
 from engine.errors import Reason, Rejected
-from engine.eventlog.cluster_keys import KeyFile, Locked, Sealer
+from engine.eventlog.cluster_keys import KeyFile, KeysLockedError, ValueCipher
 from engine.eventlog.salvage import salvage
 from engine.peers.certificates import identity_of
 from engine.planning.swarm.membership import PORT, AddressRequest, node_addresses, split_address
@@ -88,7 +88,7 @@ def read_backup(folder: Path, unlock_key: bytes, entropy: Entropy) -> SwarmBacku
         raise Rejected(Reason.INVALID, "the backup lacks the swarm's keys: make it with `replay backup --keys`")
     try:
         keys = KeyFile(folder / KEYS, entropy).read(unlock_key)
-    except Locked as error:
+    except KeysLockedError as error:
         raise Rejected(Reason.INVALID, _LOCKED) from error
     views, identity = ClusterViews.empty(), identity_of(keys.certificate)
     salvaged = salvage(folder, views.all(), "", CLUSTER_DECIDERS)
@@ -97,7 +97,7 @@ def read_backup(folder: Path, unlock_key: bytes, entropy: Entropy) -> SwarmBacku
     cluster = views.cluster
     if cluster is None or cluster.worker_token is None or identity.node_id not in cluster.managers or not keys.values:
         raise Rejected(Reason.INVALID, "the backup's keys are not those of a manager in its log")
-    Sealer(keys.values, entropy).open(cluster.worker_token)
+    ValueCipher(keys.values, entropy).decrypt(cluster.worker_token)
     return SwarmBackup(views, identity.node_id, salvaged.position)
 
 

@@ -36,7 +36,7 @@ from engine.eventlog.archive.states import superfluous
 from engine.eventlog.archive.store import Archive, SegmentEntry
 
 SEGMENT_EVENTS = 16_384
-LOOK_S = 20.0
+INTERVAL_S = 20.0
 DAY_NS = 86_400 * 1_000_000_000
 JUMP_NS, DOUBTED_S = 3_600 * 1_000_000_000, 86_400.0
 """A jump of the clock by more than JUMP_NS is ignored for DOUBTED_S."""
@@ -70,14 +70,14 @@ class Log(Protocol):
         log."""
         ...
 
-    async def delete_sealed_rows(self) -> bool:
+    async def delete_archived_rows(self) -> bool:
         """Delete some rows that are in the archive. Returns whether there are more."""
         ...
 
 
-Made = SegmentEntry | list[SegmentEntry] | None
-Work = Callable[[list[str]], Awaitable[Made]]
-"""Runs engine.eventlog.archive.sealing with these arguments. Returns the segment, or for `--states` all changed
+WorkerResult = SegmentEntry | list[SegmentEntry] | None
+Worker = Callable[[list[str]], Awaitable[WorkerResult]]
+"""Runs engine.eventlog.archive.worker with these arguments. Returns the segment, or for `--states` all changed
 segments. Raises SegmentError."""
 
 
@@ -103,7 +103,7 @@ class SteadyTime:
         return wall
 
 
-class Keeper:
+class Archiver:
     """deciders: the aggregates whose states are saved with segments. work: runs the worker; None runs it in a process
     of its own."""
 
@@ -113,7 +113,7 @@ class Keeper:
         path: Path,
         policy: Policy,
         clock: Clock,
-        work: Work | None = None,
+        work: Worker | None = None,
         deciders: Sequence[Decider[Any]] = ALL_DECIDERS,
     ) -> None:
         self._log = log
@@ -131,17 +131,17 @@ class Keeper:
         """Run until cancelled. Errors are logged, and the work is tried again at the next check."""
         while True:
             try:
-                await self.look()
+                await self.run_once()
             except (DriverError, SegmentError, OSError) as error:
                 if str(error) != self._last_warning:
                     _LOGGER.warning("cannot move older events to the archive: %s", error)
                 self._last_warning = str(error)
-            await trio.sleep(LOOK_S)
+            await trio.sleep(INTERVAL_S)
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Do everything that is due now."""
         await trio.to_thread.run_sync(self._tidy)
-        while await self._log.delete_sealed_rows():
+        while await self._log.delete_archived_rows():
             pass
         await self._restate()
         policy = self._policy
@@ -150,7 +150,7 @@ class Keeper:
             if not isinstance(made, SegmentEntry):
                 break
             await self._log.add_segment(made)
-            while await self._log.delete_sealed_rows():
+            while await self._log.delete_archived_rows():
                 pass
         await self._thin_old()
         await self._thin_to_size()
@@ -214,12 +214,12 @@ class Keeper:
                     path.unlink(missing_ok=True)
 
 
-async def run_worker(arguments: list[str]) -> Made:
+async def run_worker(arguments: list[str]) -> WorkerResult:
     """Run the worker in a process of its own, with the lowest priority. It dies with the engine, because the next
     engine's worker writes the same temporary file."""
     theirs, ours = os.pipe()
-    command = [sys.executable, "-m", "engine.eventlog.archive.sealing", *arguments, f"--lifeline={theirs}"]
-    home = Path(__file__).parents[2]
+    command = [sys.executable, "-m", "engine.eventlog.archive.worker", *arguments, f"--lifeline={theirs}"]
+    home = Path(__file__).parents[3]
     try:
         done = await trio.run_process(
             command, capture_stdout=True, capture_stderr=True, check=False, cwd=home, pass_fds=(theirs,)
@@ -229,5 +229,5 @@ async def run_worker(arguments: list[str]) -> Made:
         os.close(ours)
     if done.returncode:
         raise SegmentError(done.stderr.decode(errors="replace").strip() or f"the worker ended with {done.returncode}")
-    made: Made = msgspec.json.decode(done.stdout, type=Made)
+    made: WorkerResult = msgspec.json.decode(done.stdout, type=WorkerResult)
     return made

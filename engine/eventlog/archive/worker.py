@@ -1,7 +1,7 @@
 """Writes segments from rows of events.db, and thins existing ones.
 
-Runs as a separate program (`python -m engine.eventlog.archive.sealing`), because half a second of hashing and
-compressing would block the engine's event loop. It never writes to events.db; keeper.py decides when it runs and adds
+Runs as a separate program (`python -m engine.eventlog.archive.worker`), because half a second of hashing and
+compressing would block the engine's event loop. It never writes to events.db; archiver.py decides when it runs and adds
 the finished file to the manifest.
 """
 
@@ -34,7 +34,7 @@ Made = SegmentEntry | list[SegmentEntry] | None
 """The program's result: one segment, or all segments whose state snapshots were written again."""
 
 
-def seal_next(log: Path, events: int, deciders: Deciders = ALL_DECIDERS) -> SegmentEntry | None:
+def archive_next(log: Path, events: int, deciders: Deciders = ALL_DECIDERS) -> SegmentEntry | None:
     """Write the next segment of about this many events. It has only whole commits, and never the newest one. Returns
     None if there are not enough events. Raises SegmentError if the rows are not what the chain recorded, OSError,
     sqlite3.Error."""
@@ -43,9 +43,9 @@ def seal_next(log: Path, events: int, deciders: Deciders = ALL_DECIDERS) -> Segm
         commits = list(next_commits(connection, archive.floor, events))
     if not commits:
         return None
-    segment = write_segment(archive, commits, archive.seal, Level.EVERYTHING)
+    segment = write_segment(archive, commits, archive.chain_hash, Level.EVERYTHING)
     with contextlib.suppress(OSError):
-        living = states.living_at(archive, deciders, archive.floor)
+        living = states.live_states_at(archive, deciders, archive.floor)
         living.fold(row for commit in commits for row in commit.rows)
         segment = states.save(living, segment, archive.folder, deciders)
     return segment
@@ -57,7 +57,7 @@ def restate(log: Path, deciders: Deciders = ALL_DECIDERS) -> list[SegmentEntry]:
     with opened(log) as connection:
         archive = _archive(log, connection)
     superfluous = frozenset(states.superfluous(archive.segments))
-    living = states.Living(deciders)
+    living = states.LiveStates(deciders)
     made = []
     for segment in archive.segments:
         living.fold(archive.rows(segment.first, segment.last))
@@ -68,7 +68,7 @@ def restate(log: Path, deciders: Deciders = ALL_DECIDERS) -> list[SegmentEntry]:
 
 def thin(log: Path, first: int, level: Level, deciders: Deciders = ALL_DECIDERS) -> SegmentEntry:
     """Write the segment with this first position again, without the events that a level removes. Raises as
-    `seal_next`."""
+    `archive_next`."""
     with opened(log) as connection:
         archive = _archive(log, connection)
     segment = next(segment for segment in archive.segments if segment.first == first)
@@ -76,21 +76,21 @@ def thin(log: Path, first: int, level: Level, deciders: Deciders = ALL_DECIDERS)
     commits = [commit for place in file.index.blocks for commit in file.commits(place)]
     rows = [row for commit in commits for row in commit.rows]
     left = without(commits, forgettable(rows, deciders, level))
-    made = write_segment(archive, left, file.index.blocks[0].seal, level)
-    if made.seal != segment.seal:
+    made = write_segment(archive, left, file.index.blocks[0].chain_hash, level)
+    if made.chain_hash != segment.chain_hash:
         raise SegmentError(f"{file.path} is not what was sealed: it is left as it is")
     return msgspec.structs.replace(made, states=segment.states)
 
 
-def write_segment(archive: Archive, commits: Iterable[Commit], seal: bytes, level: Level) -> SegmentEntry:
+def write_segment(archive: Archive, commits: Iterable[Commit], chain_hash: bytes, level: Level) -> SegmentEntry:
     """Write the file and make it and its folder durable."""
-    data, index = encode(commits, seal)
+    data, index = encode(commits, chain_hash)
     segment = SegmentEntry(
         first=index.first,
         last=index.last,
         events=index.events,
         size=len(data),
-        seal=index.seal,
+        chain_hash=index.chain_hash,
         digest=hashlib.sha256(data).digest(),
         thinned=level,
     )
@@ -153,7 +153,7 @@ def opened(log: Path) -> Iterator[sqlite3.Connection]:
 
 def main() -> int:
     """Write the manifest's new entries as JSON to standard output."""
-    parser = argparse.ArgumentParser(prog="engine.eventlog.archive.sealing")
+    parser = argparse.ArgumentParser(prog="engine.eventlog.archive.worker")
     parser.add_argument("log", type=Path)
     parser.add_argument("--events", type=int, default=0, help="write a segment of this many events")
     parser.add_argument("--thin", type=int, default=0, help="thin the segment with this first position")
@@ -176,7 +176,7 @@ def main() -> int:
         elif arguments.thin:
             made = thin(arguments.log, arguments.thin, Level(arguments.level))
         else:
-            made = seal_next(arguments.log, arguments.events)
+            made = archive_next(arguments.log, arguments.events)
     except (LogError, OSError, sqlite3.Error) as error:
         sys.stderr.write(f"{error}\n")
         return 1
