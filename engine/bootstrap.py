@@ -318,7 +318,7 @@ def _drivers(
     storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver, confirm_pid=runtime.confirm)
     networking = _networking(config, id_map, runtime, read_only=read_only)
     plugins, engine_id = HostPlugins(config.plugin_dirs), roots.engine_id(config.data_root, SystemEntropy())
-    volumes = PluggedVolumes(storage.places, storage.workers, id_map, plugins, engine_id)
+    volumes = PluggedVolumes(storage.layout, storage.workers, id_map, plugins, engine_id)
 
     async def begin(nursery: trio.Nursery) -> None:
         await nursery.start(runtime.run)
@@ -327,7 +327,7 @@ def _drivers(
             await storage.layers.repair()
             run_forever(nursery, "storage sweeper", storage.sweep)
 
-    folders = LinuxContainerFolders(storage.places, id_map.root if id_map is not None else (0, 0))
+    folders = LinuxContainerFolders(storage.layout, id_map.root if id_map is not None else (0, 0))
     return Drivers(
         host=host,
         runtime=runtime,
@@ -353,7 +353,7 @@ def _drivers(
         process_table=ProcessTable(),
         registry=registry,
         plugins=plugins,
-        plugin_files=LinuxPluginFiles(storage.places, storage.workers, config.exec_root),
+        plugin_files=LinuxPluginFiles(storage.layout, storage.workers, config.exec_root),
         network_plugins=partial(_network_plugins, plugins),
         repositories=LinuxRepositories(storage.workers.launcher),
         peers=TlsNetwork(),

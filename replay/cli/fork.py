@@ -69,20 +69,20 @@ def _fork(invocation: Invocation) -> int:
     arguments, reader = invocation.arguments, invocation.reader
     if any(words.split()[:1] in (["node"], ["service"]) for words in arguments.what_if):
         return _fork_swarm(invocation.for_swarm)
-    left_out = [_event(invocation, text) for text in arguments.without]
-    if arguments.moment or not left_out:
+    skip_if_vanished = [_event(invocation, text) for text in arguments.without]
+    if arguments.moment or not skip_if_vanished:
         moment = invocation.moment(arguments.moment or "now")
         at, time_ns = _settled(invocation, moment.position), moment.time_ns
     else:
-        begun = min((_begin(invocation, each) for each in left_out), key=lambda each: each.position)
+        begun = min((_begin(invocation, each) for each in skip_if_vanished), key=lambda each: each.position)
         at, time_ns = begun.position - 1, begun.time_ns
     until = invocation.last_position(arguments.until)
-    if until < at or any(each.position <= at for each in left_out):
+    if until < at or any(each.position <= at for each in skip_if_vanished):
         raise MomentError(f"history parts at {at}: what is left out, and --until, come behind it")
     beside = Beside(reader.path.parent.resolve())
     requests = [request for words in arguments.what_if for request in given(words, time_ns, beside)]
     rest = list(reader.events(after=at, upto=until))
-    without = frozenset(each.cause.correlation for each in left_out)
+    without = frozenset(each.cause.correlation for each in skip_if_vanished)
     told_world, changed_world = (living_at(reader, ALL_DECIDERS, at) for _ in range(2))
     told = fork(told_world, (), time_ns=time_ns, rest=rest)
     changed = fork(changed_world, requests, time_ns=time_ns, rest=rest, without=without)

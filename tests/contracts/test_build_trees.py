@@ -37,7 +37,7 @@ def trees(storage: LinuxStorage) -> LinuxBuildTrees:
 
 
 def where(storage: LinuxStorage, part: str) -> Path:
-    return Path(storage.places.built(part)) / "diff"
+    return Path(storage.layout.snapshot(part)) / "diff"
 
 
 async def archive(files: dict[str, bytes | None], links: dict[str, str] | None = None) -> AsyncIterator[bytes]:
@@ -202,9 +202,9 @@ async def test_what_a_power_cut_may_have_harmed_is_not_used(storage: LinuxStorag
     await trees.recover()
     await trees.write(BASE, {"f": b""})
     assert await trees.recover() == (BASE,)
-    await trees.settle()
+    await trees.sync()
     await trees.write(STEP, {"f": b""})
-    Path(storage.places.builds, "boot").write_text("another")
+    Path(storage.layout.builds, "boot").write_text("another")
     assert await trees.recover() == (BASE,)
 
 
@@ -238,7 +238,7 @@ async def test_layers_outlive_their_part(storage: LinuxStorage, trees: LinuxBuil
     elif loss == "power failure":
         await trees.recover()
     else:
-        shutil.rmtree(storage.places.builds)
+        shutil.rmtree(storage.layout.builds)
         await storage.layers.repair()
     assert await trees.snapshots() == ()
     for lower in storage.layers.lowers((first.chain_id, second.chain_id)):

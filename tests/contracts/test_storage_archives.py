@@ -82,7 +82,7 @@ async def test_a_docker_archive_is_loaded_with_its_id_and_names(storage: LinuxSt
     assert await storage.blobs.read(loaded.config.digest) == image.config
     assert json.loads(await storage.blobs.read(loaded.manifest.digest))["config"]["digest"] == image.image_id
     assert seen[-1] > 300_000
-    assert os.listdir(storage.places.temporary) == []
+    assert os.listdir(storage.layout.temporary) == []
     parent = None
     for layer in loaded.layers:
         parent = (await storage.layers.unpack(layer.blob.digest, layer.blob.media_type, layer.diff_id, parent)).chain_id
@@ -140,7 +140,7 @@ async def test_an_archive_that_lies_is_refused_and_leaves_nothing(storage: Linux
             await load(storage, stream(archive))
         assert refused.value.kind is ErrorKind.INVALID
     assert (await storage.layers.inventory()).blobs == ()
-    assert os.listdir(storage.places.temporary) == []
+    assert os.listdir(storage.layout.temporary) == []
 
 
 async def test_an_import_is_one_plain_layer(storage: LinuxStorage) -> None:
@@ -183,13 +183,13 @@ async def test_cancelling_a_load_leaves_nothing(storage: LinuxStorage) -> None:
 
     with trio.move_on_after(0.3):
         await load(storage, endless())
-    assert os.listdir(storage.places.temporary) == []
+    assert os.listdir(storage.layout.temporary) == []
 
 
 def early_trees(storage: LinuxStorage) -> dict[int, set[str]]:
     """Return the files of layers that were unpacked in advance, by the inode of their root."""
     found = {}
-    for diff in Path(storage.places.temporary).glob("layer-*/diff"):
+    for diff in Path(storage.layout.temporary).glob("layer-*/diff"):
         found[diff.stat().st_ino] = set(os.listdir(diff))
     return found
 
@@ -216,7 +216,7 @@ async def test_layers_are_unpacked_while_their_archive_still_comes(storage: Linu
             parent = made.chain_id
             roots.append(os.stat(storage.layers.lowers([parent])[0]).st_ino)
     assert {frozenset(seen[root]) for root in roots} == {frozenset({"a"}), frozenset({"a", "b"})}
-    assert os.listdir(storage.places.temporary) == []
+    assert os.listdir(storage.layout.temporary) == []
 
 
 async def test_what_was_unpacked_early_and_not_wanted_is_gone_with_its_archive(storage: LinuxStorage) -> None:
@@ -228,7 +228,7 @@ async def test_what_was_unpacked_early_and_not_wanted_is_gone_with_its_archive(s
         add(tar, "hostile.tar", layer_of({"../outside": b""}))
     async with storage.archives.load(stream(out.getvalue()), nobody):
         pass
-    assert os.listdir(storage.places.temporary) == []
+    assert os.listdir(storage.layout.temporary) == []
     assert (await storage.layers.inventory()).layers == ()
 
 

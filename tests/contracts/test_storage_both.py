@@ -58,7 +58,7 @@ async def place(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     if request.param == "native":
         storage = LinuxStorage(str(tmp_path))
         await storage.blobs.ingest(only(CONFIG), BLOB)
-        folders, volumes = LinuxContainerFolders(storage.places), LocalVolumes(storage.places, storage.workers)
+        folders, volumes = LinuxContainerFolders(storage.layout), LocalVolumes(storage.layout, storage.workers)
         yield Place(storage.blobs, storage.layers, storage.rootfs, folders, volumes)
         return
     async with trio.open_nursery() as nursery:

@@ -115,7 +115,7 @@ async def test_an_abandoned_archive_ends_its_worker(storage: LinuxStorage) -> No
     source = storage.files.archive(root_of(rootfs), "/big")
     assert await anext(source)
     await source.aclose()
-    assert os.listdir(storage.places.temporary) == []
+    assert os.listdir(storage.layout.temporary) == []
 
 
 async def test_extracting_merges_into_the_read_write_layer(storage: LinuxStorage) -> None:

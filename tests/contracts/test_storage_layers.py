@@ -23,7 +23,7 @@ from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.launcher import PIPE
 from engine.drivers.linux.storage.driver_choice import storage_driver
-from engine.drivers.linux.storage.inode_placement import Spreading, region_of
+from engine.drivers.linux.storage.inode_placement import InodePlacer, region_of
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.workers import new_output_file
 from engine.errors import DriverError, ErrorKind
@@ -78,7 +78,7 @@ async def unpacked(storage: LinuxStorage, *layers: bytes, compress: str = "gzip"
 
 
 def nothing_left(storage: LinuxStorage) -> bool:
-    return not os.path.exists(storage.places.temporary) or not os.listdir(storage.places.temporary)
+    return not os.path.exists(storage.layout.temporary) or not os.listdir(storage.layout.temporary)
 
 
 async def test_a_blob_is_found_under_its_digest(storage: LinuxStorage) -> None:
@@ -300,7 +300,7 @@ async def test_the_read_write_layer_is_kept_until_it_is_discarded(storage: Linux
     await storage.rootfs.discard_rootfs(CONTAINER)
     assert (await storage.layers.inventory()).containers == ()
     assert await storage.sweep_once() == 1
-    assert os.listdir(storage.places.trash) == []
+    assert os.listdir(storage.layout.trash) == []
 
 
 async def test_a_root_over_a_missing_layer_is_refused(storage: LinuxStorage) -> None:
@@ -311,24 +311,24 @@ async def test_a_root_over_a_missing_layer_is_refused(storage: LinuxStorage) -> 
 
 async def test_a_layer_of_another_boot_is_made_again_unless_durable(storage: LinuxStorage) -> None:
     chain = await unpacked(storage, layer_of({"f": b"x"}), layer_of({"g": b"y"}))
-    meta = Path(storage.places.layer(chain[0]), "meta.json")
+    meta = Path(storage.layout.layer(chain[0]), "meta.json")
     current = await storage.layers.meta(chain[0])
     assert current is not None
     meta.write_text(meta.read_text().replace(current.boot, "another-boot"))
     harmed = Path(storage.layers.lowers(chain[:1])[0], "f")
     harmed.write_bytes(b"")
-    assert await storage.layers.doubtful() == (chain[0],)
+    assert await storage.layers.possibly_damaged() == (chain[0],)
     assert await storage.layers.repair() == ()
     assert harmed.read_bytes() == b"x"
-    await storage.layers.settle()
+    await storage.layers.sync()
     meta.write_text(meta.read_text().replace(current.boot, "another-boot"))
-    assert await storage.layers.doubtful() == ()
+    assert await storage.layers.possibly_damaged() == ()
 
 
 @pytest.mark.parametrize("kind", ["tree", "ground"])
 async def test_the_sweeper_abandons_what_an_earlier_run_left_and_nothing_else(tmp_path: Path, kind: str) -> None:
     def made(storage: LinuxStorage) -> str:
-        path = storage.places.new_temporary("layer") if kind == "tree" else storage.places.new_ground()
+        path = storage.layout.new_temporary("layer") if kind == "tree" else storage.layout.new_ground()
         os.mkdir(path)
         return path
 
@@ -344,12 +344,12 @@ async def test_the_sweeper_says_where_on_the_disk_it_deleted(
     storage: LinuxStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[dict[int, int]] = []
-    monkeypatch.setattr(Spreading, "deleted", lambda _, counts: told.append(counts))
-    thrown_away = storage.places.new_temporary("layer")
+    monkeypatch.setattr(InodePlacer, "deleted", lambda _, counts: told.append(counts))
+    thrown_away = storage.layout.new_temporary("layer")
     (Path(thrown_away) / "below").mkdir(parents=True)
     (Path(thrown_away) / "below" / "file").touch()
     expected = Counter(region_of(str(path)) for path in Path(thrown_away).rglob("*"))
-    storage.places.discard(thrown_away)
+    storage.layout.discard(thrown_away)
     await storage.sweep_once()
     assert told == [expected]
 
@@ -358,17 +358,17 @@ async def test_sweeping_waits_for_what_is_being_taken_in(
     storage: LinuxStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.drivers.linux.storage.store.SWEEP_INTERVAL_S", 0.01)
-    thrown_away = storage.places.new_temporary("layer")
+    thrown_away = storage.layout.new_temporary("layer")
     os.mkdir(thrown_away)
-    storage.places.discard(thrown_away)
-    fields = {"file": new_output_file(storage.places.new_temporary("import"))}
+    storage.layout.discard(thrown_away)
+    fields = {"file": new_output_file(storage.layout.new_temporary("import"))}
     async with storage.workers.start("receive_layer", fields, stdin=PIPE):
         with trio.move_on_after(0.2):  # limits the time of its attempts
             await storage.sweep()
-        assert not storage.places.trash_is_empty()
+        assert not storage.layout.trash_is_empty()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(storage.sweep)
-        while not storage.places.trash_is_empty():
+        while not storage.layout.trash_is_empty():
             await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
 

@@ -17,7 +17,7 @@ from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.drivers.interfaces.plugins import Plugin
 from engine.drivers.interfaces.volume import Fill
 from engine.drivers.linux import libc
-from engine.drivers.linux.storage.paths import Places
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
 from engine.drivers.linux.volume.plugged import PluggedVolumes
@@ -30,7 +30,7 @@ NAME = VolumeName("sea")
 
 @pytest.fixture
 def volumes(tmp_path: Path) -> Iterator[LocalVolumes]:
-    yield LocalVolumes(Places(str(tmp_path)), Workers())
+    yield LocalVolumes(DataRootLayout(str(tmp_path)), Workers())
     data = str(tmp_path / "volumes/sea/_data")
     while os.path.isdir(data) and is_mount_point(data):
         libc.umount(data)
@@ -226,7 +226,7 @@ async def test_a_plugin_that_swaps_its_mount_point_gets_no_folder_of_the_host(tm
     (tmp_path / "plugin/volume").mkdir(parents=True)
     (tmp_path / "host/secret").mkdir(parents=True)
     (tmp_path / "plugin/link").symlink_to(tmp_path / "host")
-    volumes = PluggedVolumes(Places(str(tmp_path)), Workers(), None, OnePlugin(tmp_path / "plugin"), "engine")
+    volumes = PluggedVolumes(DataRootLayout(str(tmp_path)), Workers(), None, OnePlugin(tmp_path / "plugin"), "engine")
     seen: set[str] = set()
     with repeating(lambda: libc.exchange(f"{tmp_path}/plugin/volume", f"{tmp_path}/plugin/link")):
         for _ in range(100):

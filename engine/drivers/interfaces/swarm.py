@@ -50,8 +50,7 @@ class Overlays(Protocol):
         ...
 
     async def host_addresses(self) -> frozenset[str]:
-        """Return the host's addresses that other nodes may see as a client's: none of loopback or the engine's
-        links."""
+        """Return the host's addresses, except those of loopback and of the engine's links."""
         ...
 
     async def admit_ipv6(self, netns_fd: int, endpoint: Endpoint, ports: Collection[str]) -> frozenset[str]:

@@ -42,21 +42,21 @@ def forgettable(rows: Sequence[Row], deciders: Iterable[Decider[Any]], level: Le
     streams: dict[str, list[Row]] = {}
     for row in rows:
         streams.setdefault(row[1], []).append(row)
-    left_out: set[int] = set()
+    skip_if_vanished: set[int] = set()
     for stream, own in streams.items():
         ended = _is_whole_life(stream, own, by_kind, codec)
         wholly_low = all(row[3] in low for row in own)
         if ended and (wholly_low or level is Level.LIVES):
-            left_out.update(row[0] for row in own)
+            skip_if_vanished.update(row[0] for row in own)
         elif not wholly_low:
-            left_out.update(row[0] for row in own[:-1] if row[3] in low and _changes_nothing(row))
-    return left_out
+            skip_if_vanished.update(row[0] for row in own[:-1] if row[3] in low and _changes_nothing(row))
+    return skip_if_vanished
 
 
-def without(commits: Iterable[Commit], left_out: Collection[int]) -> Iterable[Commit]:
+def without(commits: Iterable[Commit], skip_if_vanished: Collection[int]) -> Iterable[Commit]:
     """Yield the commits without the removed rows. Their leaves are unchanged."""
     for commit in commits:
-        rows = [row for row in commit.rows if row[0] not in left_out]
+        rows = [row for row in commit.rows if row[0] not in skip_if_vanished]
         yield commit if len(rows) == len(commit.rows) else commit._replace(rows=rows)
 
 

@@ -327,7 +327,7 @@ def _leaves(columns: _Columns) -> list[bytes]:
     spends most of its time on hashing."""
     streams = [name.encode() for name in columns.stream_names]
     topics = [name.encode() for name in columns.topic_names]
-    left_out, known = chain.split_leaves(columns.leaves), 0
+    skip_if_vanished, known = chain.split_leaves(columns.leaves), 0
     states, start = columns.states, 0
     leaves: list[bytes] = []
     columns_of_rows = zip(
@@ -335,11 +335,11 @@ def _leaves(columns: _Columns) -> list[bytes]:
     )
     for distance, stream, version, topic, length in columns_of_rows:
         if distance > 1:
-            leaves += left_out[known : known + distance - 1]
+            leaves += skip_if_vanished[known : known + distance - 1]
             known += distance - 1
         leaves.append(chain.leaf(streams[stream], version, topics[topic], states[start : start + length]))
         start += length
-    return [*leaves, *left_out[known:]]
+    return [*leaves, *skip_if_vanished[known:]]
 
 
 def _rows(columns: _Columns) -> list[Row]:

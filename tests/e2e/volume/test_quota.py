@@ -59,7 +59,7 @@ async def test_a_read_write_layer_takes_what_it_was_given_and_no_more(xfs: Path,
         again = LinuxStorage(str(xfs))
         made = await again.rootfs.prepare(container_id, chain, volatile=False, limit_bytes=limit)
         uppers.append(Path(made.upper))
-    volume = Path(await LocalVolumes(storage.places, storage.workers).create(VolumeName("kept"), {"size": "6M"}))
+    volume = Path(await LocalVolumes(storage.layout, storage.workers).create(VolumeName("kept"), {"size": "6M"}))
     assert quota.supported(str(xfs)), "asking again takes nobody's limit away"
 
     def written(upper: Path) -> int:

@@ -80,7 +80,7 @@ async def test_hostile_archives_reach_no_file_of_the_host(storage: LinuxStorage,
         with contextlib.suppress(DriverError):
             options = {"no_overwrite_dir_non_dir": False, "copy_uid_gid": False}
             await storage.files.extract(container, "/a", stream(hostile), **options)
-    assert_unharmed(marker, before, storage.places.data_root)
+    assert_unharmed(marker, before, storage.layout.data_root)
 
 
 async def test_hostile_copies_reach_no_file_of_the_host(storage: LinuxStorage, marker: Path) -> None:
@@ -103,4 +103,4 @@ async def test_hostile_copies_reach_no_file_of_the_host(storage: LinuxStorage, m
         with contextlib.suppress(DriverError):
             await trees.edit(f"{STEP}{number}", (BASE,), [action], [(CONTEXT,)])
     assert await trees.read((CONTEXT,), ["out/marker", f"{UP}{marker}"]) == {}
-    assert_unharmed(marker, before, storage.places.data_root)
+    assert_unharmed(marker, before, storage.layout.data_root)

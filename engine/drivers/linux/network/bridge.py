@@ -1,4 +1,4 @@
-"""The `Networks` port on Linux: a bridge, its addresses, and its elements of the firewall.
+"""Implements `Networks` on Linux: a bridge, its addresses, and its elements of the firewall.
 
 Owns: bridges (identified by their marks, marks.py), and the inventory of the engine's objects. Does not know: endpoints
 (sandboxes.py). Networks of the drivers host and null need nothing from the kernel.
@@ -167,7 +167,7 @@ def _flag(spec: NetworkSpec, option: str, *, default: bool) -> bool:
 
 
 class LinuxNetworks:
-    """The `Networks` port."""
+    """Implements `Networks`."""
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
@@ -294,8 +294,7 @@ class LinuxNetworks:
         transport.transact(self._kernel.route, [renamed])
 
     def _take_over(self, bridge: Link, mark: marks.Mark) -> None:
-        """Remove the addresses and rules of a bridge whose network is not in the log, such as `docker0` after data
-        loss.
+        """Remove the addresses and rules of a bridge whose network is not in the log, as after a loss of data.
 
         Raises:
             DriverError: Another engine uses the bridge.

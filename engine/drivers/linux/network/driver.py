@@ -51,7 +51,7 @@ class LinuxNetworking:
 
     def overlays(self) -> Overlays:
         """Load the driver that only a swarm node needs. Call it once."""
-        from engine.drivers.linux.network.overlay.overlays import LinuxOverlays
+        from engine.drivers.linux.network.overlay.overlays import LinuxOverlays  # noqa: PLC0415 - only in a swarm
 
         return LinuxOverlays(self._kernel)
 

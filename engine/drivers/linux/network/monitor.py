@@ -137,8 +137,7 @@ class Monitor:
             await wait_for(self._netfilter)
 
     async def _read_links(self, earlier: dict[int, nlmsg]) -> bool:
-        """Collect the links that are gone, down or off their bridge. Return whether a bridge lost an address or
-        route."""
+        """Collect the links that are gone, down or detached. Return whether a bridge has lost an address or a route."""
         lost_address = False
         messages = await _read(self._route, self._route_decoder)
         bridges = set(self.bridges.copy().values())

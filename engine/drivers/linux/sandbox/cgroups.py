@@ -14,8 +14,7 @@ _ABANDONED_AFTER_S = 60
 
 
 class Hierarchies(NamedTuple):
-    """The directories in which cgroups are created; "" for a controller that is not available. With version 2, both
-    are the same."""
+    """The directories in which cgroups are created: the same one with version 2, and "" for a missing controller."""
 
     version: int
     memory: str
@@ -27,7 +26,7 @@ class Hierarchies(NamedTuple):
 
 
 class Cgroup:
-    """One cgroup in each hierarchy. name: starts with PREFIX."""
+    """One cgroup in each hierarchy. Its name must start with PREFIX."""
 
     def __init__(self, hierarchies: Hierarchies, name: str) -> None:
         self._hierarchies = hierarchies
@@ -41,7 +40,7 @@ class Cgroup:
         self.set_limits(memory_bytes, processes)
 
     def set_limits(self, memory_bytes: int, processes: int) -> None:
-        """Raises OSError."""
+        """Set the limits on memory and on the number of processes. Raises OSError."""
         version, memory, pids = self._hierarchies
         if memory:
             _write(f"{memory}/{self._name}/{'memory.max' if version == 2 else 'memory.limit_in_bytes'}", memory_bytes)

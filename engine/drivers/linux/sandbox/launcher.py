@@ -150,7 +150,7 @@ class Worker:
         return self._exit
 
     async def _next_report(self) -> dict[str, Any]:
-        """Raises DriverError if the task has failed."""
+        """Return the worker's next report. Raises DriverError if the task has failed."""
         while (line := await self._next_line()) is not None:
             try:
                 report = json.loads(line)
@@ -231,10 +231,12 @@ class Launcher:
         """Start a task. If it still runs at the end of the block, it is killed.
 
         Args:
+            task: The function and its policy.
             fields: JSON data with `Bind`, `Overlay` and `OpenFile` values (trees.py).
             trees: Further trees, with their own targets.
             stdin: PIPE, a socket, a file that is read from its start, or None for no input.
             stdout: PIPE or None.
+
         Raises:
             SandboxError: The worker cannot be started.
         """
@@ -287,18 +289,18 @@ class Launcher:
 
             def pipe(*, to_worker: bool, size: int = 0) -> tuple[FdStream, int]:
                 reader, writer = os.pipe()
-                ours, theirs = (writer, reader) if to_worker else (reader, writer)
-                worker_ends.callback(os.close, theirs)
-                stream = FdStream(ours)
+                engine_end, worker_end = (writer, reader) if to_worker else (reader, writer)
+                worker_ends.callback(os.close, worker_end)
+                stream = FdStream(engine_end)
                 engine_ends.callback(stream.close)
                 if size:
                     with contextlib.suppress(OSError):  # Above the user's limit for pipes, the steps are smaller.
-                        fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, size)
-                return stream, theirs
+                        fcntl.fcntl(engine_end, fcntl.F_SETPIPE_SZ, size)
+                return stream, worker_end
 
-            channel, their_channel = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            channel, worker_channel = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             engine_ends.enter_context(channel)
-            worker_ends.enter_context(their_channel)
+            worker_ends.enter_context(worker_channel)
             request_file = worker_ends.enter_context(open(os.memfd_create("request"), "wb"))
             request_file.write(json.dumps(request).encode())
             request_file.seek(0)
@@ -311,7 +313,7 @@ class Launcher:
                 empty, stdin = pipe(to_worker=True)
                 empty.close()
             output_stream, stdout = pipe(to_worker=False, size=_PIPE_BYTES) if stdout == PIPE else (None, stderr)
-            await self._send(task, [their_channel.fileno(), stdin, stdout, stderr, request_file.fileno(), *fds])
+            await self._send(task, [worker_channel.fileno(), stdin, stdout, stderr, request_file.fileno(), *fds])
             return Worker(task, channel, reports, input_stream, output_stream)
 
     async def _send(self, task: Task, fds: list[int]) -> None:
@@ -332,19 +334,19 @@ class Launcher:
 
     def _connected(self) -> trio.socket.SocketType:
         if self._socket is None:
-            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            with theirs:
+            engine_end, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with server_end:
                 script = Path(__file__).with_name("__main__.py")
                 command = [sys.executable, "-I", "-S", str(script), import_path(), *map(str, cgroup_hierarchies())]
                 self._server = subprocess.Popen(
                     command,
-                    stdin=theirs.fileno(),
+                    stdin=server_end.fileno(),
                     stdout=subprocess.DEVNULL,
                     env=_ENVIRONMENT,
                     cwd="/",
                     start_new_session=True,
                 )
-            self._socket = trio.socket.from_stdlib_socket(ours)
+            self._socket = trio.socket.from_stdlib_socket(engine_end)
         return self._socket
 
     def _disconnect(self) -> subprocess.Popen[bytes] | None:

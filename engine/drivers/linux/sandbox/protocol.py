@@ -27,6 +27,8 @@ IdRanges = list[tuple[int, int, int]]
 
 
 class IdMaps(TypedDict):
+    """The id mappings of a user namespace."""
+
     uids: IdRanges
     gids: IdRanges
 

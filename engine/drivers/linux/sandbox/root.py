@@ -26,8 +26,7 @@ _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 def enter_empty_root(mounts: Sequence[Mount], *, with_descriptors: bool = True) -> None:
     """Move this process into a mount namespace of its own with a read-only root that contains only `mounts`.
 
-    Args:
-        with_descriptors: Also mount /proc/self/fd, and nothing else of /proc.
+    `with_descriptors` also mounts /proc/self/fd, and nothing else of /proc.
     """
     unshare_mounts()
     kernel.mount(b"tmpfs", _NEW_ROOT.encode(), b"tmpfs", kernel.MS_NOSUID | kernel.MS_NODEV, b"mode=755,size=64k")
@@ -64,7 +63,9 @@ def cover(path: bytes) -> None:
 
 def reopen_read_only(fd: int) -> None:
     """If `fd` is a file of the host, replace it by a descriptor on a read-only mount, at the start of the file.
-    Otherwise the worker could change its mode, or open it again for writing."""
+
+    Otherwise the worker could change its mode, or open it again for writing.
+    """
     if not stat.S_ISREG(os.fstat(fd).st_mode):
         return
     with _closing(kernel.open_tree(b"", recursive=False, dir_fd=fd)) as tree:
@@ -103,26 +104,28 @@ def _add_overlay(mount: Mount) -> None:
     mount_overlay(target, tuple(lowers), upper, mount["work"], volatile=mount["volatile"])
     kernel.set_mount_attributes(-1, os.fsencode(target), _attributes(mount), recursive=False)
     if mount["subpath"]:
-        with _closing(os.open(target, _DIRECTORY)) as whole, _closing(_clone(whole, mount["subpath"])) as tree:
+        with _closing(os.open(target, _DIRECTORY)) as merged, _closing(_clone(merged, mount["subpath"])) as tree:
             kernel.umount(os.fsencode(target))
             os.rmdir(target)
             _attach(tree, target)
 
 
-def _add_siblings(parent: str, children: Sequence[Mount], place: str) -> None:
-    """Hard links cannot cross mounts, so the parent is mounted. The children stay open, and every directory above them
-    is covered: that is where `..` ends."""
+def _add_siblings(parent: str, children: Sequence[Mount], mount_point: str) -> None:
+    """Mount directories so that hard links between them work, which requires mounting their common parent.
+
+    The children stay open, and every directory above them is covered, so `..` leads nowhere.
+    """
     with _closing(kernel.open_tree(os.fsencode(parent), recursive=True)) as tree:
         kernel.set_mount_attributes(tree, b"", _attributes({"writable": True}), recursive=True)
-        _attach(tree, place)
+        _attach(tree, mount_point)
     ancestors = set()
     for child in children:
-        path = os.path.normpath(f"{place}/{os.path.relpath(child['source'], parent)}")
+        path = os.path.normpath(f"{mount_point}/{os.path.relpath(child['source'], parent)}")
         target = _NEW_ROOT + child["target"]
         os.makedirs(os.path.dirname(target), exist_ok=True)
         os.symlink(f"/proc/self/fd/{os.open(path, _DIRECTORY | os.O_NOFOLLOW)}", target)
-        assert path.startswith(f"{place}/"), "a child is below its parent"
-        while path != place:
+        assert path.startswith(f"{mount_point}/"), "a child is below its parent"
+        while path != mount_point:
             path = os.path.dirname(path)
             ancestors.add(path)
     for ancestor in sorted(ancestors, key=len, reverse=True):
@@ -132,8 +135,8 @@ def _add_siblings(parent: str, children: Sequence[Mount], place: str) -> None:
 def _clone(source: int, subpath: str) -> int:
     if not subpath:
         return kernel.open_tree(b"", recursive=True, dir_fd=source)
-    with _closing(kernel.open_beneath(source, os.fsencode(subpath))) as part:
-        return kernel.open_tree(b"", recursive=True, dir_fd=part)
+    with _closing(kernel.open_beneath(source, os.fsencode(subpath))) as subtree:
+        return kernel.open_tree(b"", recursive=True, dir_fd=subtree)
 
 
 def _attributes(mount: Mount) -> int:

@@ -137,13 +137,13 @@ class _Server:
             cgroup_fd = cgroup.open_for_clone()
             if cgroup_fd >= 0:
                 always.callback(os.close, cgroup_fd)
-            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            on_error.enter_context(ours)
-            always.enter_context(theirs)
+            server_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            on_error.enter_context(server_end)
+            always.enter_context(child_end)
             pid = kernel.clone3(kernel.CLONE_NEWPID, cgroup_fd)
             if pid == 0:
-                _become_worker(theirs, cgroup if cgroup_fd < 0 else None, self._empty_network)
-            child = _Child(pid, cgroup, ours)
+                _become_worker(child_end, cgroup if cgroup_fd < 0 else None, self._empty_network)
+            child = _Child(pid, cgroup, server_end)
             on_error.pop_all()
         self._watch(child.pidfd, child)
         return child
@@ -170,7 +170,7 @@ class _Server:
 
 
 def _become_worker(inbox: socket.socket, cgroup: Cgroup | None, empty_network: int) -> NoReturn:
-    """Wait for a task and run it. cgroup: the one to join, unless this process was created in it."""
+    """Wait for a task and run it. `cgroup` is the one to join, or None if this process was created in it."""
     status = 1
     try:
         kernel.close_all_but({0, 1, 2, inbox.fileno(), empty_network})

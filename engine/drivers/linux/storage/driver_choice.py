@@ -1,5 +1,4 @@
-"""Chooses the storage driver of a data root: the one that it was created with, else the configured one, else one that
-works.
+"""Chooses the storage driver of a data root: the recorded one, else the configured one, else one that works.
 
 Owns the file `<data-root>/storage-driver`. Layers are stored in one driver's form, so the driver of a data root with
 layers cannot change. Source for the order: moby daemon/graphdriver/driver.go New.
@@ -15,7 +14,7 @@ from engine.config.daemon import ConfigError
 from engine.drivers.linux.sandbox.launcher import SandboxError
 from engine.drivers.linux.sandbox.trees import Bind, Overlay
 from engine.drivers.linux.storage.errors import as_driver_error
-from engine.drivers.linux.storage.paths import Places
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.workers import Workers
 from engine.errors import DriverError
 
@@ -23,62 +22,70 @@ OVERLAY, VFS = "overlay2", "vfs"
 _logger = logging.getLogger(__name__)
 
 
-async def storage_driver(data_root: str, wanted: str) -> str:
-    """wanted: "" for an automatic choice. Raises ConfigError."""
+async def storage_driver(data_root: str, requested: str) -> str:
+    """Return the driver of a data root, and record it in a new one. `requested` is "" for an automatic choice.
+
+    Raises:
+        ConfigError: The requested driver does not work here, or the data root has layers of another.
+    """
     try:
-        begun = _begun_with(data_root)
-        if begun and wanted not in ("", begun):
-            raise ConfigError(f"storage-driver {wanted}: {data_root} has layers of {begun}; use another data-root")
-        if begun:
-            return begun
-        chosen = wanted or await _what_works(data_root)
-        if chosen == OVERLAY and wanted and (trouble := await _trouble_with_overlay(data_root)):
-            raise ConfigError(f"storage-driver {OVERLAY}: not supported on the file system of {data_root}: {trouble}")
-        _begin_with(data_root, chosen)
+        recorded = _recorded_driver(data_root)
+        if recorded and requested not in ("", recorded):
+            raise ConfigError(
+                f"storage-driver {requested}: {data_root} has layers of {recorded}; use another data-root"
+            )
+        if recorded:
+            return recorded
+        chosen = requested or await _detect_driver(data_root)
+        if chosen == OVERLAY and requested and (problem := await _probe_overlay(data_root)):
+            raise ConfigError(f"storage-driver {OVERLAY}: not supported on the file system of {data_root}: {problem}")
+        _record_driver(data_root, chosen)
     except DriverError as error:
         raise ConfigError(error.message) from error
     return chosen
 
 
-def _begun_with(data_root: str) -> str:
+def _recorded_driver(data_root: str) -> str:
     with as_driver_error("storage driver"):
         try:
-            with open(_mark(data_root), "rb") as file:
-                found = file.read().strip().decode(errors="replace")
+            with open(_record_path(data_root), "rb") as file:
+                recorded = file.read().strip().decode(errors="replace")
         except FileNotFoundError:
-            found = ""
-        if found in (OVERLAY, VFS):
-            return found
-        supposed = OVERLAY if os.path.isdir(Places(data_root).layers) else ""
-        if found:
+            recorded = ""
+        if recorded in (OVERLAY, VFS):
+            return recorded
+        assumed = OVERLAY if os.path.isdir(DataRootLayout(data_root).layers) else ""
+        if recorded:
             _logger.error(
-                "%s is damaged: assuming that the storage driver is %s", _mark(data_root), supposed or "not chosen yet"
+                "%s is damaged: assuming that the storage driver is %s",
+                _record_path(data_root),
+                assumed or "not chosen yet",
             )
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(_mark(data_root))
-        return supposed  # From a version before there was a choice.
+                os.unlink(_record_path(data_root))
+        return assumed
 
 
-def _begin_with(data_root: str, chosen: str) -> None:
-    with as_driver_error("storage driver"), open(_mark(data_root), "w") as file:
+def _record_driver(data_root: str, chosen: str) -> None:
+    with as_driver_error("storage driver"), open(_record_path(data_root), "w") as file:
         file.write(f"{chosen}\n")
 
 
-async def _what_works(data_root: str) -> str:
-    trouble = await _trouble_with_overlay(data_root)
-    if not trouble:
+async def _detect_driver(data_root: str) -> str:
+    problem = await _probe_overlay(data_root)
+    if not problem:
         return OVERLAY
     _logger.warning(
-        "cannot mount an overlay on %s (%s): using full copies for layers and containers (vfs)", data_root, trouble
+        "cannot mount an overlay on %s (%s): using full copies for layers and containers (vfs)", data_root, problem
     )
     return VFS
 
 
-async def _trouble_with_overlay(data_root: str) -> str:
+async def _probe_overlay(data_root: str) -> str:
     """Return the reason why no overlay can be mounted on the data root, or ""."""
-    places = Places(data_root)
+    layout = DataRootLayout(data_root)
     with as_driver_error("storage driver"):
-        directory = places.new_temporary("probe")
+        directory = layout.new_temporary("probe")
         lower, upper, work = (f"{directory}/{name}" for name in ("lower", "upper", "work"))
         for path in (directory, lower, upper, work):
             os.mkdir(path, 0o700)
@@ -94,9 +101,9 @@ async def _trouble_with_overlay(data_root: str) -> str:
         return os.strerror(error.errno).lower()
     finally:
         await workers.launcher.retire(idle_s=0)
-        places.discard(directory)
+        layout.discard(directory)
     return ""
 
 
-def _mark(data_root: str) -> str:
+def _record_path(data_root: str) -> str:
     return f"{data_root}/storage-driver"

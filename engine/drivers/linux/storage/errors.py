@@ -24,9 +24,9 @@ def as_driver_error(operation: str) -> Iterator[None]:
         yield
     except OSError as error:
         number = error.errno or 0
-        place = f" {error.filename}" if error.filename else ""
-        words = f"{operation}{place}: {(error.strerror or str(error)).lower()}"
+        path = f" {error.filename}" if error.filename else ""
+        message = f"{operation}{path}: {(error.strerror or str(error)).lower()}"
         retriable = number in (errno.ENOSPC, errno.EDQUOT, errno.EINTR, errno.EAGAIN, errno.EBUSY)
         raise DriverError(
-            operation, words, kind=_ERROR_KINDS.get(number, ErrorKind.SYSTEM), errno=number, retriable=retriable
+            operation, message, kind=_ERROR_KINDS.get(number, ErrorKind.SYSTEM), errno=number, retriable=retriable
         ) from error

@@ -1,4 +1,4 @@
-"""Port Repositories: runs git in the sandbox (storage/tasks/git.py).
+"""Implements `Repositories`: runs git in the sandbox (storage/tasks/git.py).
 
 git and ssh have the network and no capability. Of the host, they see its programs and the settings for names and
 certificates, read-only.
@@ -32,7 +32,7 @@ _WITH_AGENT = msgspec.structs.replace(POLICY, socket_families=(*POLICY.socket_fa
 _FUNCTION = "engine.drivers.linux.storage.tasks.git:check_out"
 _PROXIES = ("http_proxy", "https_proxy", "no_proxy", "all_proxy")
 _PROGRAM_DIRECTORIES = ("/bin", "/lib", "/lib64", "/nix/store", "/usr")
-_BESIDE_PROGRAMS = ("lib", "libexec", "share/git-core", "ssl/cacert.pem", "ssl/certs")
+_PREFIX_DIRECTORIES = ("lib", "libexec", "share/git-core", "ssl/cacert.pem", "ssl/certs")
 """In the prefix of a program that is installed elsewhere. In ~/.local, `share` has all of a user's data."""
 _SETTINGS = """
     /etc/alternatives /etc/ca-certificates /etc/crypto-policies /etc/gai.conf /etc/gnutls /etc/host.conf /etc/hosts
@@ -44,12 +44,12 @@ _SETTINGS = """
 
 
 class LinuxRepositories:
-    """See engine/drivers/interfaces/repositories.py."""
+    """Implements `Repositories`."""
 
     def __init__(self, launcher: Launcher) -> None:
         self._launcher = launcher
 
-    async def check_out(self, repository: Repository, wanted: Checkout, directory: str) -> Commit:
+    async def check_out(self, repository: Repository, checkout: Checkout, directory: str) -> Commit:
         url, credentials = _without_credentials(repository.url)
         variables = ("PATH", *_PROXIES, *map(str.upper, _PROXIES))
         with contextlib.ExitStack() as stack:
@@ -58,7 +58,7 @@ class LinuxRepositories:
                 agent = OpenFile(os.open(repository.agent, os.O_PATH | os.O_CLOEXEC))
                 stack.callback(os.close, agent.fd)
             fields = {
-                **msgspec.structs.asdict(wanted),
+                **msgspec.structs.asdict(checkout),
                 "directory": Bind(directory, writable=True),
                 "url": url,
                 "authorization": repository.authorization or credentials,
@@ -79,7 +79,7 @@ def _host_trees() -> list[Bind]:
         for path in (Path(program), Path(program).resolve()):
             if not any(map(path.is_relative_to, _PROGRAM_DIRECTORIES)):  # It has a prefix of its own.
                 programs.add(str(path.parent))
-                programs.update(str(path.parent.parent / name) for name in _BESIDE_PROGRAMS)
+                programs.update(str(path.parent.parent / name) for name in _PREFIX_DIRECTORIES)
     return [
         *(Bind(path, target=path, optional=True, executable=True) for path in sorted(programs)),
         *(Bind(path, target=path, optional=True) for path in _SETTINGS),
@@ -89,8 +89,11 @@ def _host_trees() -> list[Bind]:
 
 
 def _without_credentials(url: str) -> tuple[str, str]:
-    """Return (the URL without credentials, a header's value). With credentials in the URL, other users would see them
-    in the process list."""
+    """Move a URL's credentials into an Authorization header, so that the process list does not show them.
+
+    Returns:
+        The URL without credentials, and the header's value or "".
+    """
     parts = urlsplit(url) if "://" in url else None
     if parts is None or parts.scheme not in ("http", "https") or "@" not in parts.netloc:
         return url, ""

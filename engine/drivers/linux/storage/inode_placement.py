@@ -26,14 +26,19 @@ TRIES_MAX = 48
 for the next one."""
 REGION_INODES = 16 * 8192
 """The size of a region: ext4 fills a flex group before it uses the next one. The value is mke2fs's for large disks."""
-MANY = 300
+DELETIONS_MAX = 300
 """A region with this many deleted inodes is avoided: ext4 spends 0.1 us on each of them for every new file."""
 FORGOTTEN_AFTER_S = 360.0
 """fs/ext4/ialloc.c: one minute, and five more while the inode's block is not written back."""
 
 
-class Spreading:
-    """Places new trees. new_ground: returns a path for a new ground. clock: seconds. Thread-safe."""
+class InodePlacer:
+    """Creates the directories of new trees in regions without recent deletions. Thread-safe.
+
+    Args:
+        new_ground: Returns a path for a new ground.
+        clock: Returns monotonic seconds.
+    """
 
     def __init__(self, new_ground: Callable[[], str], clock: Callable[[], float] = time.monotonic) -> None:
         self._new_ground = new_ground
@@ -48,17 +53,17 @@ class Spreading:
         """Record the number of deleted inodes by region (`Deletions`)."""
         with self._lock:
             for region, count in counts.items():
-                self._deletions[region] = self._burden(region) + count, self._clock()
+                self._deletions[region] = self._recent_deletions(region) + count, self._clock()
 
     def make(self, path: str, mode: int) -> None:
         """Create the directory of a tree. Raises OSError; nothing is created then."""
         with self._lock:
             while True:
-                region = self._ground()
+                region = self._choose_region()
                 ground = self._grounds[region]
-                born = f"{ground}/{os.path.basename(path)}"
+                child = f"{ground}/{os.path.basename(path)}"
                 try:
-                    os.mkdir(born, mode)
+                    os.mkdir(child, mode)
                 except FileNotFoundError:
                     if os.path.isdir(ground):
                         raise
@@ -66,42 +71,41 @@ class Spreading:
                     continue
                 break
             try:
-                if region_of(born) != region:  # the region is full
+                if region_of(child) != region:  # the region is full
                     self._deletions[region] = REGION_INODES, self._clock()
-                os.rename(born, path)
+                os.rename(child, path)
             except BaseException:
-                os.rmdir(born)
+                os.rmdir(child)
                 raise
 
-    def _ground(self) -> int:
-        """Return the region to use: the last one while it is good, else another good one, else a new one, else the best
-        one."""
+    def _choose_region(self) -> int:
+        """Return the most recently used good region; else a new good one; else the one with the fewest deletions."""
         for region in reversed(self._grounds):
-            if self._burden(region) < MANY:
+            if self._recent_deletions(region) < DELETIONS_MAX:
                 break
         else:
-            region = self._found_ground()
+            region = self._create_ground()
         self._grounds[region] = self._grounds.pop(region)
         return region
 
-    def _found_ground(self) -> int:
-        vain: list[str] = []
+    def _create_ground(self) -> int:
+        unused: list[str] = []
         try:
             for _ in range(TRIES_MAX):
                 path = self._new_ground()
                 os.mkdir(path, 0o700)
-                vain.append(path)
+                unused.append(path)
                 region = region_of(path)
                 if region not in self._grounds:
-                    self._grounds[region] = vain.pop()
-                    if self._burden(region) < MANY:
+                    self._grounds[region] = unused.pop()
+                    if self._recent_deletions(region) < DELETIONS_MAX:
                         return region
         finally:
-            for path in vain:
+            for path in unused:
                 os.rmdir(path)
-        return min(self._grounds, key=self._burden)
+        return min(self._grounds, key=self._recent_deletions)
 
-    def _burden(self, region: int) -> float:
+    def _recent_deletions(self, region: int) -> float:
         """Return the number of deleted inodes in a region, reduced with time."""
         count, since = self._deletions.get(region, (0.0, 0.0))
         return count * max(0.0, 1 - (self._clock() - since) / FORGOTTEN_AFTER_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeVar
 
+from engine.drivers.linux.sandbox.launcher import checked
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.workers import Workers
 
@@ -14,14 +15,16 @@ _BATCH_MAX = 500
 
 
 async def tree_sizes(workers: Workers, trees: Mapping[Name, str]) -> dict[Name, int]:
-    """Return the bytes of files by name. Unreadable trees are omitted; a missing tree has size 0. Only one measurement
-    runs at a time. Raises DriverError."""
+    """Return the total size of each tree's files in bytes. Only one measurement runs at a time.
+
+    An unreadable tree is omitted, and a missing one has the size 0. Raises DriverError.
+    """
     binds = {name: Bind(path, optional=True, follow_links=False) for name, path in trees.items()}
     return await _measured(workers, binds)
 
 
 async def changed_sizes(workers: Workers, trees: Mapping[Name, Mapping[str, object]]) -> dict[Name, int]:
-    """Like `tree_sizes`, only for changed files. The trees are described by the fields of comparison.py."""
+    """Like `tree_sizes`, but only for changed files. The trees are described as `DiffFields`."""
     return await _measured(workers, trees)
 
 
@@ -30,5 +33,6 @@ async def _measured(workers: Workers, trees: Mapping[Name, object]) -> dict[Name
     all_trees = list(trees.values())
     for start in range(0, len(all_trees), _BATCH_MAX):
         async with workers.walking:
-            sizes += await workers.run("measure", {"trees": all_trees[start : start + _BATCH_MAX]})
+            batch = all_trees[start : start + _BATCH_MAX]
+            sizes += checked(await workers.run("measure", {"trees": batch}), list[int])
     return {name: size for name, size in zip(trees, sizes, strict=True) if size >= 0}

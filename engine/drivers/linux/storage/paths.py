@@ -20,8 +20,8 @@ DIRECTORY_MODE = 0o710
 """The mode of everything under the data root, as in moby: only root and its group may pass."""
 
 
-class Places(msgspec.Struct, frozen=True):
-    """Paths under one data root. run: identifies this process, so that it never deletes its own temporary files."""
+class DataRootLayout(msgspec.Struct, frozen=True):
+    """The paths under one data root. `run` identifies this process, so that it never deletes its own temporaries."""
 
     data_root: str
     run: str = ""
@@ -76,15 +76,15 @@ class Places(msgspec.Struct, frozen=True):
             raise DriverError("storage", f"invalid container id {container_id!r}", kind=ErrorKind.INVALID)
         return f"{self.rootfs}/{container_id}"
 
-    def built(self, part: str) -> str:
-        """Return the directory of what a build step wrote."""
-        if len(part) < 2 or not part.isalnum():
-            raise DriverError("storage", f"invalid id {part!r}", kind=ErrorKind.INVALID)
-        return f"{self.builds}/{part}"
+    def snapshot(self, snapshot: str) -> str:
+        """Return the directory of a build snapshot."""
+        if len(snapshot) < 2 or not snapshot.isalnum():
+            raise DriverError("storage", f"invalid id {snapshot!r}", kind=ErrorKind.INVALID)
+        return f"{self.builds}/{snapshot}"
 
-    def new_temporary(self, what: str) -> str:
+    def new_temporary(self, prefix: str) -> str:
         """Return a path for a new file or directory on the same file system, and create its parent."""
-        return f"{_spread(self.temporary)}/{what}-{self.run}-{secrets.token_hex(8)}"
+        return f"{_spread(self.temporary)}/{prefix}-{self.run}-{secrets.token_hex(8)}"
 
     def new_ground(self) -> str:
         """Return a path for a new ground (inode_placement.py)."""

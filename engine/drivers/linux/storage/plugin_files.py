@@ -1,4 +1,4 @@
-"""Port PluginFiles: `<data-root>/plugins/<tree or plugin id>`, and sockets and pipes below `<exec-root>/plugins`.
+"""Implements `PluginFiles`: trees in `<data-root>/plugins`, and sockets and pipes in `<exec-root>/plugins`.
 
 Archives are unpacked by workers, with the checks of image layers.
 """
@@ -26,9 +26,11 @@ from engine.aggregates.values.plugins import CONFIG_BYTES_MAX
 from engine.drivers.interfaces.plugins import PIPES, SOCKETS, Plugin, PluginFolders
 from engine.drivers.linux import libc
 from engine.drivers.linux.host.user_paths import mount_points
+from engine.drivers.linux.sandbox.launcher import checked
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.errors import as_driver_error
-from engine.drivers.linux.storage.paths import Places, hex_of
+from engine.drivers.linux.storage.paths import DataRootLayout, hex_of
+from engine.drivers.linux.storage.tasks.fields import DiffArchive
 from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.drivers.plugins.sockets import pinned
 from engine.errors import DriverError, ErrorKind
@@ -36,53 +38,55 @@ from engine.errors import DriverError, ErrorKind
 logger = logging.getLogger("ishmael.plugins")
 MS_SHARED = 1 << 20
 CHUNK_BYTES = 1 << 20
-DRAIN_S, LOOK_AGAIN_S = 10.0, 0.02
+DRAIN_S, POLL_S = 10.0, 0.02
 
 
 class LinuxPluginFiles:
-    """See engine/drivers/interfaces/plugins.py."""
+    """Implements `PluginFiles`."""
 
-    def __init__(self, places: Places, workers: Workers, exec_root: str) -> None:
-        self._places, self._workers = places, workers
-        self._root, self._running = Path(places.data_root, "plugins"), Path(exec_root, "plugins")
+    def __init__(self, layout: DataRootLayout, workers: Workers, exec_root: str) -> None:
+        self._layout = layout
+        self._workers = workers
+        self._root = Path(layout.data_root, "plugins")
+        self._running = Path(exec_root, "plugins")
         self._limiter = trio.CapacityLimiter(2)
         self._metrics: socket.socket | None = None
 
     async def receive(self, tree: str, archive: AsyncIterator[bytes]) -> tuple[bytes, Descriptor, str]:
         with as_driver_error("create plugin"):
-            folder = self._made(tree)
-            upload, unpacked, plain = folder / "upload", folder / "unpacked", folder / "layer"
+            folder = self._create_folder(tree)
+            upload, unpacked, tar = folder / "upload", folder / "unpacked", folder / "layer"
             await _store(archive, upload, math.inf)
             await self._unpack(upload, unpacked, "")
-            for name, kind, what in (("config.json", stat.S_ISREG, "config"), ("rootfs", stat.S_ISDIR, "rootfs")):
+            for name, kind, label in (("config.json", stat.S_ISREG, "config"), ("rootfs", stat.S_ISDIR, "rootfs")):
                 if not os.path.lexists(unpacked / name) or not kind((unpacked / name).lstat().st_mode):
-                    raise DriverError("create plugin", f"{what} not found", kind=ErrorKind.INVALID)
+                    raise DriverError("create plugin", f"{label} not found", kind=ErrorKind.INVALID)
             with open(unpacked / "config.json", "rb") as file:
                 config = file.read(CONFIG_BYTES_MAX + 1)
             rootfs = (unpacked / "rootfs").rename(folder / "rootfs")
-            fields = {"upper": Bind(str(rootfs)), "lowers": [], "destination": new_output_file(str(plain))}
-            made = await self._workers.run("diff_archive", fields)
-            layer = await trio.to_thread.run_sync(_compressed, plain, limiter=self._limiter)
-            for used in (upload, unpacked, plain):
-                self._places.discard(str(used))
+            fields = {"upper": Bind(str(rootfs)), "lowers": [], "destination": new_output_file(str(tar))}
+            diff = checked(await self._workers.run("diff_archive", fields), DiffArchive)
+            layer = await trio.to_thread.run_sync(_compressed, tar, limiter=self._limiter)
+            for temporary in (upload, unpacked, tar):
+                self._layout.discard(str(temporary))
             await trio.to_thread.run_sync(libc.syncfs, folder, limiter=self._limiter)
-            return config, layer, made["digest"]
+            return config, layer, diff["digest"]
 
     async def unpack(self, tree: str, layers: Sequence[tuple[Descriptor, AsyncIterator[bytes]]]) -> None:
         with as_driver_error("pull plugin"):
-            folder = self._made(tree)
+            folder = self._create_folder(tree)
             rootfs = folder / "rootfs"
             for layer, chunks in layers:
                 blob = folder / hex_of(layer.digest)
                 if await _store(chunks, blob, layer.size) != layer.digest:
-                    words = f"filesystem layer verification failed for digest {layer.digest}"
-                    raise DriverError("pull plugin", words, kind=ErrorKind.INVALID)
+                    message = f"filesystem layer verification failed for digest {layer.digest}"
+                    raise DriverError("pull plugin", message, kind=ErrorKind.INVALID)
                 await self._unpack(blob, folder / "next", str(rootfs) if rootfs.exists() else "")
-                self._places.discard(str(rootfs))
+                self._layout.discard(str(rootfs))
                 (folder / "next").rename(rootfs)
             await trio.to_thread.run_sync(libc.syncfs, folder, limiter=self._limiter)
 
-    def _made(self, name: str) -> Path:
+    def _create_folder(self, name: str) -> Path:
         self._root.mkdir(0o700, exist_ok=True)
         (self._root / name).mkdir()
         return self._root / name
@@ -146,16 +150,20 @@ class LinuxPluginFiles:
         if self._metrics is None:
             path = self._running / "metrics/metrics.sock"
             with as_driver_error("serve metrics"):
-                for place in (SOCKETS, PIPES):  # The folder is read-only, and these are mounted in it.
-                    path.with_name(os.path.basename(place)).mkdir(parents=True, exist_ok=True)
+                for mount_point in (SOCKETS, PIPES):  # The folder is read-only, and these are mounted in it.
+                    path.with_name(os.path.basename(mount_point)).mkdir(parents=True, exist_ok=True)
                 path.unlink(missing_ok=True)
                 self._metrics = socket.create_server(str(path), family=socket.AF_UNIX)
         return self._metrics
 
     async def listens(self, plugin: Plugin) -> bool:
         path = plugin.address.removeprefix("unix://")
-        with contextlib.suppress(OSError), pinned(path) as own, trio.socket.socket(trio.socket.AF_UNIX) as probe:
-            await probe.connect(own)
+        with (
+            contextlib.suppress(OSError),
+            pinned(path) as pinned_path,
+            trio.socket.socket(trio.socket.AF_UNIX) as probe,
+        ):
+            await probe.connect(pinned_path)
             return True
         return False
 
@@ -164,12 +172,12 @@ class LinuxPluginFiles:
             for name in os.listdir(self._root) if self._root.exists() else ():
                 if name not in ids:
                     await self.release(self.folders(name, name))  # or the files of mounted volumes would be deleted
-                    self._places.discard(f"{self._root}/{name}")
+                    self._layout.discard(f"{self._root}/{name}")
 
     def pipe(self, plugin: Plugin, name: str) -> tuple[str, str]:
-        own = dict(plugin.folders).get(PIPES)
-        path = f"{own or self._running / 'pipes'}/{name}"
-        return path, f"{PIPES}/{name}" if own else path
+        plugin_pipes = dict(plugin.folders).get(PIPES)
+        path = f"{plugin_pipes or self._running / 'pipes'}/{name}"
+        return path, f"{PIPES}/{name}" if plugin_pipes else path
 
     @contextlib.contextmanager
     def opened(self, pipe: str) -> Iterator[None]:
@@ -191,13 +199,13 @@ class LinuxPluginFiles:
             poll.register(reader, select.POLLIN)
             with trio.move_on_after(DRAIN_S):
                 while any(events & select.POLLIN for _, events in poll.poll(0)):  # noqa: ASYNC110 - it has no event
-                    await trio.sleep(LOOK_AGAIN_S)
+                    await trio.sleep(POLL_S)
             os.unlink(pipe)
         return True
 
 
 async def _store(chunks: AsyncIterator[bytes], path: Path, bytes_max: float) -> str:
-    """Return the digest."""
+    """Write a stream to a file, and return its digest."""
     digest, size = hashlib.sha256(), 0
     async with await trio.open_file(path, "wb") as file:
         async for chunk in chunks:
@@ -208,13 +216,13 @@ async def _store(chunks: AsyncIterator[bytes], path: Path, bytes_max: float) -> 
     return f"sha256:{digest.hexdigest()}"
 
 
-def _compressed(plain: Path) -> Descriptor:
+def _compressed(tar: Path) -> Descriptor:
     """Write a layer's blob beside its tar. Blocking."""
-    with open(plain, "rb") as source, open(f"{plain}.gz", "xb+") as target:
+    with open(tar, "rb") as source, open(f"{tar}.gz", "xb+") as target:
         with gzip.GzipFile("", "wb", 3, target, mtime=0) as compressing:
             shutil.copyfileobj(source, compressing, CHUNK_BYTES)
         size = target.tell()
         target.seek(0)
         digest = hashlib.file_digest(target, "sha256").hexdigest()
-    os.rename(f"{plain}.gz", plain.with_name(digest))
+    os.rename(f"{tar}.gz", tar.with_name(digest))
     return Descriptor(media_type=DOCKER_LAYER_GZIP, digest=Digest(f"sha256:{digest}"), size=size)

@@ -1,5 +1,4 @@
-"""Limits the size of directory trees with project quotas of the file system (xfs mounted with `pquota`; ext4 with
-`prjquota`).
+"""Limits the size of directory trees with project quotas (xfs mounted with `pquota`, ext4 with `prjquota`).
 
 Owns the choice of project numbers: each limited directory under the data root has its own. A directory is limited while
 it is empty, because new files inherit its project. Sources: linux/dqblk_xfs.h, linux/fs.h; moby
@@ -17,7 +16,7 @@ from collections.abc import Iterator
 
 from engine.drivers.linux import libc
 
-_HOMES = ("rootfs", "volumes", "tmp", "trash")
+_PARENTS = ("rootfs", "volumes", "tmp", "trash")
 """The folders with limited directories. A deleted tree counts for its project until it is really deleted, so the trash
 is included."""
 _SYS_QUOTACTL_FD = 443
@@ -42,7 +41,7 @@ def supported(data_root: str) -> bool:
 
 
 def limit(directory: str, data_root: str, limit_bytes: int) -> None:
-    """Limit the size of an empty directory in one of the `_HOMES`. Raises OSError."""
+    """Limit the size of an empty directory in one of the `_PARENTS`. Raises OSError."""
     with _free_project(data_root) as project:
         _set_limit(directory, project, limit_bytes)
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -55,15 +54,17 @@ def limit(directory: str, data_root: str, limit_bytes: int) -> None:
 
 @contextlib.contextmanager
 def _free_project(data_root: str) -> Iterator[int]:
-    """Yield an unused project number: higher than the data root's own, which an administrator may have set, and than
-    those of all trees that may be limited. Locked, because layers are created concurrently."""
+    """Yield an unused project number, under a lock, because layers are created concurrently.
+
+    It is higher than that of any tree, and than the data root's own, which an administrator may have set.
+    """
     fd = os.open(data_root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)
-        homes = [f"{data_root}/{home}" for home in _HOMES]
-        trees = [tree for home in homes if os.path.isdir(home) for tree in os.scandir(home)]
-        found = [_project_of(tree.path) for tree in trees if tree.is_dir(follow_symlinks=False)]
-        yield max([_project_of(data_root), *map(_project_of, homes), *found]) + 1
+        parents = [f"{data_root}/{parent}" for parent in _PARENTS]
+        trees = [tree for parent in parents if os.path.isdir(parent) for tree in os.scandir(parent)]
+        projects = [_project_of(tree.path) for tree in trees if tree.is_dir(follow_symlinks=False)]
+        yield max([_project_of(data_root), *map(_project_of, parents), *projects]) + 1
     finally:
         os.close(fd)
 

@@ -13,6 +13,7 @@ import trio
 from engine.aggregates.values.container.id_map import IdMap
 from engine.drivers.interfaces.runtime import ConfirmPid
 from engine.drivers.interfaces.storage import RootFilesystems
+from engine.drivers.linux.sandbox.launcher import checked
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
 from engine.drivers.linux.storage.container.files import LinuxFiles
@@ -22,8 +23,9 @@ from engine.drivers.linux.storage.driver_choice import OVERLAY, VFS
 from engine.drivers.linux.storage.image.archives import LinuxImageArchives
 from engine.drivers.linux.storage.image.blobs import LinuxBlobStore
 from engine.drivers.linux.storage.image.layers import LinuxLayerStore
-from engine.drivers.linux.storage.inode_placement import Spreading
-from engine.drivers.linux.storage.paths import Places
+from engine.drivers.linux.storage.inode_placement import InodePlacer
+from engine.drivers.linux.storage.paths import DataRootLayout
+from engine.drivers.linux.storage.tasks.fields import Removal
 from engine.drivers.linux.storage.workers import Workers
 from engine.errors import DriverError
 
@@ -37,8 +39,15 @@ SWEEP_PATIENCE_S = 60.0
 
 
 class LinuxStorage:
-    """The stores of one data root. Attributes are the ports: blobs, layers, rootfs, files, archives, build_trees.
-    driver: from driver_choice.py. confirm_pid: see `LinuxFiles`."""
+    """The stores of one data root: `blobs`, `layers`, `rootfs`, `files`, `archives` and `build_trees`.
+
+    Args:
+        data_root: Where everything is stored.
+        parallel_unpacks: The number of heavy worker tasks that run at once.
+        id_map: The mapping of the containers' user namespaces, if any.
+        driver: The result of `driver_choice.storage_driver`.
+        confirm_pid: See `LinuxFiles`.
+    """
 
     def __init__(
         self,
@@ -49,30 +58,32 @@ class LinuxStorage:
         driver: str = OVERLAY,
         confirm_pid: ConfirmPid | None = None,
     ) -> None:
-        self.places = Places(data_root, secrets.token_hex(4))
-        self.workers = Workers(parallel_unpacks, self.places)
-        self._spreading = Spreading(self.places.new_ground)
+        self.layout = DataRootLayout(data_root, secrets.token_hex(4))
+        self.workers = Workers(parallel_unpacks, self.layout)
+        self._placer = InodePlacer(self.layout.new_ground)
         limiter = trio.CapacityLimiter(8)
-        self.blobs = LinuxBlobStore(self.places, limiter)
+        self.blobs = LinuxBlobStore(self.layout, limiter)
         self.layers = LinuxLayerStore(
-            self.places, self.workers, limiter, self._spreading, self.blobs.growing, whole=driver == VFS
+            self.layout, self.workers, limiter, self._placer, self.blobs.growing, uses_vfs=driver == VFS
         )
-        self.archives = LinuxImageArchives(self.places, self.blobs, self.layers.early, self.workers, limiter)
+        self.archives = LinuxImageArchives(self.layout, self.blobs, self.layers.speculative, self.workers, limiter)
         self.files = LinuxFiles(self.workers, id_map, confirm_pid)
         roots = VfsRootFilesystems if driver == VFS else LinuxRootFilesystems
-        self.rootfs: RootFilesystems = roots(self.places, self.layers, self.workers, limiter)
+        self.rootfs: RootFilesystems = roots(self.layout, self.layers, self.workers, limiter)
         self.build_trees = LinuxBuildTrees(
-            self.places, self.layers, self.workers, limiter, self._spreading, uses_vfs=driver == VFS
+            self.layout, self.layers, self.workers, limiter, self._placer, uses_vfs=driver == VFS
         )
 
     async def sweep(self) -> None:
-        """Run until cancelled: empty the trash and make new layers durable. First deletes what an earlier run left
-        unfinished. The caller must call `repair` before containers start."""
-        self.places.abandon_temporaries()
+        """Empty the trash and make new layers durable, until cancelled.
+
+        It first deletes what an earlier run left unfinished. The caller must call `repair` before containers start.
+        """
+        self.layout.abandon_temporaries()
         try:
             swept_at = trio.current_time()
             while True:
-                if not self.workers.at_work or trio.current_time() - swept_at >= SWEEP_PATIENCE_S:
+                if not self.workers.is_busy or trio.current_time() - swept_at >= SWEEP_PATIENCE_S:
                     try:
                         await self.sweep_once()
                     except DriverError as error:
@@ -89,12 +100,13 @@ class LinuxStorage:
         try:
             return await self._empty_trash()  # first, because the other steps need room on the disk
         finally:
-            await self.layers.settle()
-            await self.build_trees.settle()
+            await self.layers.sync()
+            await self.build_trees.sync()
 
     async def _empty_trash(self) -> int:
-        if self.places.trash_is_empty():
+        if self.layout.trash_is_empty():
             return 0
-        outcome = await self.workers.run("empty_trash", {"trash": Bind(self.places.trash, writable=True)})
-        self._spreading.deleted({int(region): count for region, count in outcome["deleted"].items()})
-        return int(outcome["gone"])
+        fields = {"trash": Bind(self.layout.trash, writable=True)}
+        outcome = checked(await self.workers.run("empty_trash", fields), Removal)
+        self._placer.deleted({int(region): count for region, count in outcome["inodes_by_region"].items()})
+        return outcome["removed"]

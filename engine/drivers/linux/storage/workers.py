@@ -17,7 +17,7 @@ from engine.drivers.linux.sandbox.launcher import Launcher, OnProgress, Task, Wo
 from engine.drivers.linux.sandbox.policy import FILE_CALLS, TREE_CALLS, Capability, Policy
 from engine.drivers.linux.sandbox.protocol import SCRATCH
 from engine.drivers.linux.sandbox.trees import Bind
-from engine.drivers.linux.storage.paths import Places
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.slots import Slots
 
 WRITE_FILES = Policy(syscalls=FILE_CALLS)
@@ -96,19 +96,19 @@ class Workers:
 
     Args:
         parallel: The size of `limiter`, which callers take for heavy tasks.
-        places: Where tasks get a directory for temporary files (spilling.py). Without it, they use only memory.
+        layout: Where tasks get a directory for temporary files (spilling.py). Without it, they use only memory.
     """
 
-    def __init__(self, parallel: int = 2, places: Places | None = None) -> None:
+    def __init__(self, parallel: int = 2, layout: DataRootLayout | None = None) -> None:
         self.launcher = Launcher()
         self.limiter = Slots(parallel)
         self.walking = trio.CapacityLimiter(1)
         """Limits measurements of trees, because other tasks need the disk too."""
-        self._places = places
+        self._layout = layout
         self._running = 0
 
     @property
-    def at_work(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether any task is running."""
         return self._running > 0
 
@@ -143,19 +143,19 @@ class Workers:
         """Yield the directory for a task's temporary files; none if it needs none, or if the disk is full."""
         needs_scratch = set(_SPILLING) <= set(task.imports)
         directory = ""
-        if self._places is not None and needs_scratch:
+        if self._layout is not None and needs_scratch:
             with contextlib.suppress(OSError):
-                path = self._places.new_temporary("scratch")
+                path = self._layout.new_temporary("scratch")
                 os.mkdir(path, 0o700)
                 directory = path
         try:
             yield [Bind(directory, writable=True, target=SCRATCH)] if directory else []
         finally:
-            if directory and self._places is not None:
+            if directory and self._layout is not None:
                 try:
                     os.rmdir(directory)
                 except OSError:
-                    self._places.discard(directory)
+                    self._layout.discard(directory)
 
 
 def new_output_file(path: str) -> Bind:

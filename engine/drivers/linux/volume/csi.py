@@ -1,7 +1,7 @@
-"""Port ClusterStorage with managed plugins. Source: the CSI specification; the paths are those of swarmkit agent/csi.
+"""Implements `ClusterStorage` with managed plugins.
 
-Nothing is remembered between calls, because a plugin may be restarted or upgraded at any time. HTTP/2 is imported at
-the first call.
+Nothing is remembered between calls, because a plugin may be restarted or upgraded at any time. Source: the CSI
+specification; the paths are those of swarmkit agent/csi.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 
 class CsiStorage:
-    """See engine/drivers/interfaces/csi.py."""
+    """Implements `ClusterStorage`."""
 
     def __init__(self, plugins: Plugins) -> None:
         self._plugins = plugins
@@ -69,17 +69,19 @@ class CsiStorage:
             request.capacity.CopyFrom(
                 pb.CapacityRange(required_bytes=size.required_bytes, limit_bytes=size.limit_bytes)
             )
-        if (places := spec.accessibility_requirements) and (places.requisite or places.preferred):
-            request.topology.requisite.extend(pb.Topology(segments=place.segments) for place in places.requisite)
-            request.topology.preferred.extend(pb.Topology(segments=place.segments) for place in places.preferred)
-        made = (await _call(plugin, "Controller/CreateVolume", request, pb.Created)).volume
-        if not made.volume_id:
+        if (requirements := spec.accessibility_requirements) and (requirements.requisite or requirements.preferred):
+            request.topology.requisite.extend(pb.Topology(segments=zone.segments) for zone in requirements.requisite)
+            request.topology.preferred.extend(pb.Topology(segments=zone.segments) for zone in requirements.preferred)
+        created = (await _call(plugin, "Controller/CreateVolume", request, pb.Created)).volume
+        if not created.volume_id:
             raise DriverError("CreateVolume", "CreateVolume: the response names no volume")
         return VolumeInfo(
-            capacity_bytes=made.capacity_bytes,
-            volume_id=made.volume_id,
-            volume_context=sorted_dict(made.volume_context),
-            accessible_topology=tuple(Topology(segments=sorted_dict(each.segments)) for each in made.topology),
+            capacity_bytes=created.capacity_bytes,
+            volume_id=created.volume_id,
+            volume_context=sorted_dict(created.volume_context),
+            accessible_topology=tuple(
+                Topology(segments=sorted_dict(topology.segments)) for topology in created.topology
+            ),
         )
 
     async def delete(self, volume: CsiVolume) -> None:
@@ -88,7 +90,8 @@ class CsiStorage:
             await _undo(plugin, "Controller/DeleteVolume", request)
 
     async def attach(self, volume: CsiVolume, csi_node_id: str) -> Mapping[str, str]:
-        plugin, info = await self._controller(volume, PUBLISH_UNPUBLISH_VOLUME), volume.info
+        plugin = await self._controller(volume, PUBLISH_UNPUBLISH_VOLUME)
+        info = volume.info
         if plugin is None:
             return {}
         request = pb.ControllerPublishVolume(
@@ -112,27 +115,26 @@ class CsiStorage:
     async def _controller(self, volume: CsiVolume, capability: int) -> Plugin | None:
         """Return the volume's plugin if its controller has the capability."""
         plugin = await self._plugins.find(volume.settings.driver, CONTROLLER)
-        if not await _can(plugin, "Identity/GetPluginCapabilities", CONTROLLER_SERVICE):
+        if not await _has_capability(plugin, "Identity/GetPluginCapabilities", CONTROLLER_SERVICE):
             return None
-        return plugin if await _can(plugin, "Controller/ControllerGetCapabilities", capability) else None
+        return plugin if await _has_capability(plugin, "Controller/ControllerGetCapabilities", capability) else None
 
     async def describe(self, plugin: str) -> CsiNode | None:
         if plugin not in self._plugins.active(NODE):
             return None
-        said = await _call(await self._plugins.find(plugin, NODE), "Node/NodeGetInfo", pb.Empty(), pb.NodeInfo)
-        topology = sorted_dict(said.topology.segments)
-        node = CsiNode(plugin=plugin, node_id=said.node_id, volumes_max=said.volumes_max, topology=topology)
+        info = await _call(await self._plugins.find(plugin, NODE), "Node/NodeGetInfo", pb.Empty(), pb.NodeInfo)
+        topology = sorted_dict(info.topology.segments)
+        node = CsiNode(plugin=plugin, node_id=info.node_id, volumes_max=info.volumes_max, topology=topology)
         if not node.node_id or len(msgspec.msgpack.encode(node)) > DESCRIPTION_BYTES_MAX:
             raise DriverError("NodeGetInfo", "NodeGetInfo: the response names no node, or is too long")
         return node
 
     async def mount(self, volume: CsiVolume, context: Mapping[str, str]) -> MountedVolume:
-        plugin, info = await self._plugins.find(volume.settings.driver, NODE), volume.info
-        staging, target, capability = (
-            await _staging_path(plugin, volume),
-            f"{PUBLISHED}/{volume.id}",
-            _capability(volume),
-        )
+        plugin = await self._plugins.find(volume.settings.driver, NODE)
+        info = volume.info
+        staging = await _staging_path(plugin, volume)
+        target = f"{PUBLISHED}/{volume.id}"
+        capability = _capability(volume)
         if staging:
             await _in_thread(_make_directories, plugin, staging)
             stage = pb.NodeStageVolume(
@@ -160,16 +162,19 @@ class CsiStorage:
         return await _in_thread(_mounted, plugin, target)
 
     async def unmount(self, volume: CsiVolume) -> None:
-        plugin, key = await self._plugins.find(volume.settings.driver, NODE), volume.info.volume_id
-        await _undo(plugin, "Node/NodeUnpublishVolume", pb.VolumeAtPath(volume_id=key, path=f"{PUBLISHED}/{volume.id}"))
+        plugin = await self._plugins.find(volume.settings.driver, NODE)
+        volume_id = volume.info.volume_id
+        await _undo(
+            plugin, "Node/NodeUnpublishVolume", pb.VolumeAtPath(volume_id=volume_id, path=f"{PUBLISHED}/{volume.id}")
+        )
         if staging := await _staging_path(plugin, volume):
-            await _undo(plugin, "Node/NodeUnstageVolume", pb.VolumeAtPath(volume_id=key, path=staging))
+            await _undo(plugin, "Node/NodeUnstageVolume", pb.VolumeAtPath(volume_id=volume_id, path=staging))
             with contextlib.suppress(DriverError):  # The plugin may have removed it.
                 await _in_thread(_remove_directory, plugin, staging)
 
 
 async def _call(plugin: Plugin, method: str, request: Message, answer: type[M]) -> M:
-    from engine.drivers.plugins import csi_client
+    from engine.drivers.plugins import csi_client  # noqa: PLC0415 - HTTP/2 is needed only with CSI plugins
 
     return await csi_client.call(plugin.address, method, request, answer)
 
@@ -182,13 +187,17 @@ async def _undo(plugin: Plugin, method: str, request: Message) -> None:
             raise
 
 
-async def _can(plugin: Plugin, method: str, capability: int) -> bool:
+async def _has_capability(plugin: Plugin, method: str, capability: int) -> bool:
     answer = await _call(plugin, method, pb.Empty(), pb.Capabilities)
     return any(offered.kind.type == capability for offered in answer.capabilities)
 
 
 async def _staging_path(plugin: Plugin, volume: CsiVolume) -> str:
-    return f"{STAGED}/{volume.id}" if await _can(plugin, "Node/NodeGetCapabilities", STAGE_UNSTAGE_VOLUME) else ""
+    return (
+        f"{STAGED}/{volume.id}"
+        if await _has_capability(plugin, "Node/NodeGetCapabilities", STAGE_UNSTAGE_VOLUME)
+        else ""
+    )
 
 
 def _capability(volume: CsiVolume) -> pb.VolumeCapability:
@@ -228,13 +237,15 @@ def _remove_directory(plugin: Plugin, path: str) -> None:
 
 
 def _mounted(plugin: Plugin, target: str) -> MountedVolume:
-    """Return the host's path of a published volume. The plugin cannot replace a mount point by a link, unless it may
-    unmount, and then it has all of root's rights anyway."""
+    """Return the host's path of a published volume.
+
+    The plugin cannot replace a mount point by a symlink unless it may unmount, and then it has all of root's rights.
+    """
     parent, name = os.path.split(target)
     with opened_on_host(plugin, parent) as directory:
         if not _has_mount(directory, name):
-            words = f"the host sees no mount at {target}: the plugin's propagatedMount must be {PUBLISHED}"
-            raise DriverError("NodePublishVolume", f"NodePublishVolume: {words}")
+            message = f"the host sees no mount at {target}: the plugin's propagatedMount must be {PUBLISHED}"
+            raise DriverError("NodePublishVolume", f"NodePublishVolume: {message}")
         is_device = stat.S_ISBLK(os.lstat(name, dir_fd=directory).st_mode)
         return MountedVolume(f"{os.readlink(f'/proc/self/fd/{directory}')}/{name}", is_device=is_device)
 

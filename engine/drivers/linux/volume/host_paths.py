@@ -10,14 +10,17 @@ from functools import partial
 from pathlib import Path
 
 from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.host.selinux import relabel
 from engine.errors import DriverError, ErrorKind
 
 
 class LinuxHostPaths:
-    """The HostPaths port. Source of the messages: moby volume/mounts/validate.go, linux_parser.go."""
+    """Implements `HostPaths`, with the messages of moby's volume/mounts/validate.go and linux_parser.go.
+
+    New directories belong to `owner`, the uid and gid of the containers' root if that is remapped.
+    """
 
     def __init__(self, owner: tuple[int, int] | None) -> None:
-        """owner: uid and gid of the containers' root, if it is remapped. It gets the folders that are created."""
         self._owner = owner
 
     async def ensure(self, path: str, *, create: bool) -> None:
@@ -38,11 +41,11 @@ class LinuxHostPaths:
         try:
             self._make(path)
         except OSError as error:
-            raise _not_made(path, error.errno or 0) from error
+            raise _mkdir_failed(path, error.errno or 0) from error
         except RecursionError as error:  # _make calls itself for each folder of the path
-            raise _not_made(path, errno.ENAMETOOLONG) from error
+            raise _mkdir_failed(path, errno.ENAMETOOLONG) from error
         except ValueError as error:  # a zero byte
-            raise _not_made(path, errno.EINVAL) from error
+            raise _mkdir_failed(path, errno.EINVAL) from error
 
     async def check_propagation(self, path: str, propagation: str) -> None:
         if propagation not in ("shared", "rshared", "slave", "rslave"):
@@ -71,7 +74,6 @@ class LinuxHostPaths:
             os.close(folder)
 
     async def relabel(self, path: str, label: str) -> None:
-        from engine.drivers.linux.host.selinux import relabel
 
         await user_paths.run_apart(path, partial(relabel, path, label), math.inf)  # a large tree takes hours
 
@@ -94,6 +96,6 @@ def _mount_of(path: str) -> tuple[str, list[str]]:
     raise DriverError("bind", f"Can't find mount point of {path}")
 
 
-def _not_made(path: str, number: int) -> DriverError:
-    words = os.strerror(number).lower()
-    return DriverError("bind", f"error while creating mount source path '{path}': mkdir {path}: {words}", errno=number)
+def _mkdir_failed(path: str, number: int) -> DriverError:
+    reason = os.strerror(number).lower()
+    return DriverError("bind", f"error while creating mount source path '{path}': mkdir {path}: {reason}", errno=number)

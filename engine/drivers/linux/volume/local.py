@@ -1,4 +1,4 @@
-"""Port Volumes: the local driver, `<data-root>/volumes/<name>/_data`.
+"""Implements `Volumes`: the local driver, `<data-root>/volumes/<name>/_data`.
 
 Owns the directories and, for volumes with options, mounts on them in the engine's own mount namespace. A mount is made
 at first use, found again after a restart, and removed after its last user has stopped, which the log determines.
@@ -26,7 +26,7 @@ from engine.drivers.linux.sandbox.trees import Bind, Overlay, encode_id_map
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
-from engine.drivers.linux.storage.paths import Places
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.options import (
     BIND_CHANGES,
@@ -51,13 +51,13 @@ _BATCH_MAX = 200
 
 
 class LocalVolumes:
-    """See engine/drivers/interfaces/volume.py, Volumes."""
+    """Implements `Volumes` with local directories."""
 
-    def __init__(self, places: Places, workers: Workers, id_map: IdMap | None = None) -> None:
-        self._places = places
+    def __init__(self, layout: DataRootLayout, workers: Workers, id_map: IdMap | None = None) -> None:
+        self._layout = layout
         self._id_map = id_map
         self._workers = workers
-        self._root = f"{places.data_root}/volumes"
+        self._root = f"{layout.data_root}/volumes"
         self._locks: dict[VolumeName, trio.Lock] = {}
 
     async def create(
@@ -68,14 +68,14 @@ class LocalVolumes:
             return self._data(name)
         with as_driver_error("create volume"):
             owner = (0, 0) if self._id_map is None else self._id_map.root
-            _make_directories(self._places.data_root, self._folder(name), owner, size_of(options))
+            _make_directories(self._layout.data_root, self._folder(name), owner, size_of(options))
         return self._data(name)
 
     async def remove(self, name: VolumeName) -> None:
         with as_driver_error("remove volume"):
             if is_mount_point(self._data(name)):
                 raise DriverError("remove volume", "volume has active mounts", kind=ErrorKind.CONFLICT)
-            self._places.discard(self._folder(name))
+            self._layout.discard(self._folder(name))
         self._locks.pop(name, None)
 
     async def mount(self, name: VolumeName, options: Mapping[str, str]) -> str:
@@ -125,13 +125,16 @@ class LocalVolumes:
             return True
 
     async def fill(self, fills: Sequence[Fill], lowers: tuple[str, ...]) -> None:
-        """A marker beside the data names the directory that is being filled. If a crash interrupts this, the next fill
-        adds what is missing, instead of taking the directory for a used volume."""
+        """Fill empty volumes from an image.
+
+        A marker next to the data names the directory that is being filled. After a crash, the next fill therefore adds
+        what is missing, instead of taking the directory for a used volume.
+        """
         waiting: Sequence[Fill] = fills
         while waiting:
             batch, waiting = self._next_batch(waiting)
             async with contextlib.AsyncExitStack() as locks:
-                for name in sorted(each.name for each in batch):  # Sorted, because two containers may share volumes.
+                for name in sorted(fill.name for fill in batch):  # Sorted, because two containers may share volumes.
                     await locks.enter_async_context(self._lock(name))
                 await self._fill(batch, lowers)
 
@@ -149,31 +152,31 @@ class LocalVolumes:
     async def _fill(self, fills: Sequence[Fill], lowers: tuple[str, ...]) -> None:
         marked = []
         with as_driver_error("fill volume"):
-            for each in fills:
-                mark = f"{self._folder(each.name)}/{_FILLING}"
+            for fill in fills:
+                mark = f"{self._folder(fill.name)}/{_FILLING}"
                 if os.path.lexists(mark):
-                    if os.readlink(mark) == (each.subpath or "."):
-                        marked.append((mark, each))
+                    if os.readlink(mark) == (fill.subpath or "."):
+                        marked.append((mark, fill))
                         continue
-                    await self._undo(each.name, mark)
-                data = self._data(each.name)
-                if not await user_paths.access(data, partial(_is_empty, data, each.subpath)):
+                    await self._undo(fill.name, mark)
+                data = self._data(fill.name)
+                if not await user_paths.access(data, partial(_is_empty, data, fill.subpath)):
                     continue
                 # Created with its content in one step, because an incomplete marker could name a larger directory
-                os.symlink(each.subpath or ".", mark)
-                marked.append((mark, each))
+                os.symlink(fill.subpath or ".", mark)
+                marked.append((mark, fill))
         if not marked:
             return
         try:
-            targets = [(self._tree(each.name, each.subpath), each.path) for _, each in marked]
+            targets = [(self._tree(fill.name, fill.subpath), fill.path) for _, fill in marked]
             fields = {"image": Overlay(lowers), "fills": targets, "id_map": encode_id_map(self._id_map)}
             await self._workers.run("fill", fields)
             for mark, _ in marked:
                 os.unlink(mark)
         except DriverError:
-            for mark, each in marked:
+            for mark, fill in marked:
                 with as_driver_error("fill volume"):
-                    await self._undo(each.name, mark)
+                    await self._undo(fill.name, mark)
             raise
 
     async def _undo(self, name: VolumeName, mark: str) -> None:
@@ -187,11 +190,11 @@ class LocalVolumes:
 
     def _folder(self, name: VolumeName) -> str:
         if not RESTRICTED_NAME.fullmatch(name):
-            words = (
+            message = (
                 f'create {name}: "{name}" includes invalid characters for a local volume name, only '
                 '"[a-zA-Z0-9][a-zA-Z0-9_.-]" are allowed. If you intended to pass a host directory, use absolute path'
             )
-            raise DriverError("create volume", words, kind=ErrorKind.INVALID)
+            raise DriverError("create volume", message, kind=ErrorKind.INVALID)
         return f"{self._root}/{name}"
 
     def _data(self, name: VolumeName) -> str:
@@ -217,8 +220,10 @@ def _has_data(folder: str) -> bool:
 
 
 def _may_have(lowers: Sequence[str], path: str) -> bool:
-    """Whether an image may have something at a path. False if a part of the path is in none of its layers. True if a
-    link is on the way, because it may lead elsewhere."""
+    """Whether an image may have something at a path.
+
+    False if a component is in none of its layers. True if a symlink is on the way, because it may lead anywhere.
+    """
     prefix = ""
     for part in path.strip("/").split("/"):
         prefix += f"/{part}"
@@ -256,7 +261,7 @@ def _is_empty(data: str, subpath: str) -> bool:
 
 
 def _make_directories(data_root: str, folder: str, owner: tuple[int, int], size_bytes: int) -> None:
-    """owner: of the data, the containers' root. size_bytes: the limit for the folder, 0 for none."""
+    """Create a volume's folder, limited to `size_bytes` unless that is 0, and its data directory for `owner`."""
     os.makedirs(os.path.dirname(folder), _ROOT_MODE, exist_ok=True)
     if size_bytes and not _has_data(folder):
         if not quota.supported(data_root):
@@ -286,9 +291,9 @@ def mount_once(request: MountRequest, target: str) -> None:
     except OSError as error:
         with contextlib.suppress(OSError):
             libc.umount(target)
-        words = (error.strerror or str(error)).lower()
+        reason = (error.strerror or str(error)).lower()
         device = without_password(request.device)  # the message enters the log
-        message = f"failed to mount local volume: mount {device}:{target}, flags: {request.flags:#x}: {words}"
+        message = f"failed to mount local volume: mount {device}:{target}, flags: {request.flags:#x}: {reason}"
         raise DriverError("mount volume", message, errno=error.errno or 0) from error
 
 
@@ -296,20 +301,20 @@ def with_addresses(request: MountRequest) -> MountRequest:
     """Resolve `addr=<name>`, as mount.nfs does, because the kernel's nfs and cifs accept only addresses."""
     if request.kind not in ("nfs", "nfs4", "cifs"):
         return request
-    words = request.data.split(",") if request.data else []
-    address = next((word[5:] for word in words if word.startswith("addr=")), "")
+    options = request.data.split(",") if request.data else []
+    address = next((option[5:] for option in options if option.startswith("addr=")), "")
     if not address and request.kind == "cifs":
         address = request.device.strip("/").partition("/")[0]
-        words.append(f"addr={address}")
+        options.append(f"addr={address}")
     if not address:
         return request
     try:
-        found = str(socket.getaddrinfo(address.encode(), None, type=socket.SOCK_STREAM)[0][4][0])
+        resolved = str(socket.getaddrinfo(address.encode(), None, type=socket.SOCK_STREAM)[0][4][0])
     except socket.gaierror as error:
         message = f"error resolving passed in network volume address: lookup {address}: no such host"
         raise DriverError("mount volume", message, kind=ErrorKind.INVALID, retriable=True) from error
-    words = [f"addr={found}" if word == f"addr={address}" else word for word in words]
-    return msgspec.structs.replace(request, data=",".join(words))
+    options = [f"addr={resolved}" if option == f"addr={address}" else option for option in options]
+    return msgspec.structs.replace(request, data=",".join(options))
 
 
 def _unmount(target: str) -> None:

@@ -1,4 +1,4 @@
-"""The port `MemoryFiles`: the folder `<exec-root>/tasks`.
+"""Implements `MemoryFiles`: the folder `<exec-root>/tasks`.
 
 If the exec root is on a disk, a tmpfs is mounted on the folder while it has files, as dockerd does for secrets. A file
 system that others share, such as /dev/shm, will not do: containers can be given access to it.
@@ -23,7 +23,7 @@ _TMPFS_MAGIC = 0x01021994
 
 
 class LinuxMemoryFiles:
-    """id_map: of the containers' user namespaces, whose root may pass through the folders."""
+    """Implements `MemoryFiles`. The root of the user namespaces with `id_map` may pass through the folders."""
 
     def __init__(self, exec_root: str, id_map: IdMap | None = None) -> None:
         self._root = Path(exec_root, "tasks")

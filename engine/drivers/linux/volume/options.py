@@ -52,7 +52,7 @@ BIND_CHANGES = libc.MS_RDONLY | libc.MS_NOSUID | libc.MS_NODEV | libc.MS_NOEXEC 
 
 
 class MountRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """The arguments of mount(2). data: may contain a password and is never displayed."""
+    """The arguments of mount(2). `data` may contain a password, and is never displayed."""
 
     device: str
     kind: str
@@ -64,7 +64,7 @@ class MountRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def validate(options: Mapping[str, str]) -> None:
-    """Raises DriverError(INVALID) for unknown options, missing companions and invalid sizes."""
+    """Raise DriverError(INVALID) for an unknown option, a missing companion option, or an invalid size."""
     for name, value in options.items():
         if name not in _VALID:
             raise _invalid(f'invalid option: "{name}"')
@@ -101,14 +101,14 @@ def split_options(text: str) -> tuple[int, str]:
     """Split a mount(8) option string into flags and the options for the file system."""
     flags = 0
     rest: list[str] = []
-    for word in text.split(",") if text else ():
-        known = _FLAGS.get(word)
-        if known is None:
-            rest.append(word)
+    for option in text.split(",") if text else ():
+        if option in _FLAGS:
+            is_set, bits = _FLAGS[option]
+            flags = flags | bits if is_set else flags & ~bits
         else:
-            flags = flags | known[1] if known[0] else flags & ~known[1]
+            rest.append(option)
     return flags, ",".join(rest)
 
 
-def _invalid(words: str) -> DriverError:
-    return DriverError("create volume", words, kind=ErrorKind.INVALID)
+def _invalid(message: str) -> DriverError:
+    return DriverError("create volume", message, kind=ErrorKind.INVALID)

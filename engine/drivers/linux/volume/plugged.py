@@ -1,7 +1,7 @@
-"""Port Volumes with volume plugins (VOL-10): the folder that a plugin provides is bound to the volume's `_data`.
+"""Implements `Volumes` with volume plugins: the folder that a plugin provides is bound to the volume's `_data`.
 
-All other parts therefore treat such a volume like a local one with a device. The plugin sees one mount for the whole
-engine. A marker beside `_data` is written before `Mount`, so that `Unmount` follows even after a crash.
+The rest of the engine therefore treats such a volume like a local one with a device. The plugin sees one mount for the
+whole engine. A marker next to `_data` is written before `Mount`, so that `Unmount` follows even after a crash.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from engine.drivers.interfaces.plugins import VOLUME, Answer, Plugin, PluginRefu
 from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.errors import as_driver_error
-from engine.drivers.linux.storage.paths import Places
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_once
 from engine.drivers.linux.volume.options import mount_request
@@ -38,11 +38,12 @@ class PluggedVolumes(LocalVolumes):
     """Local volumes, and those whose options name a plugin."""
 
     def __init__(
-        self, places: Places, workers: Workers, id_map: IdMap | None, plugins: Plugins, engine_id: str
+        self, layout: DataRootLayout, workers: Workers, id_map: IdMap | None, plugins: Plugins, engine_id: str
     ) -> None:
-        super().__init__(places, workers, id_map)
-        self._plugins, self._engine_id = plugins, engine_id
-        self._calling: dict[VolumeName, trio.Lock] = {}
+        super().__init__(layout, workers, id_map)
+        self._plugins = plugins
+        self._engine_id = engine_id
+        self._plugin_locks: dict[VolumeName, trio.Lock] = {}
 
     async def create(
         self, name: VolumeName, options: Mapping[str, str], *, unless: Callable[[], bool] = lambda: False
@@ -51,23 +52,23 @@ class PluggedVolumes(LocalVolumes):
 
     async def remove(self, name: VolumeName) -> None:
         await super().remove(name)
-        self._calling.pop(name, None)
+        self._plugin_locks.pop(name, None)
 
     async def mount(self, name: VolumeName, options: Mapping[str, str]) -> str:
         if PLUGIN not in options:
             return await super().mount(name, options)
-        async with self._calling.setdefault(name, trio.Lock()):
+        async with self._plugin_locks.setdefault(name, trio.Lock()):
             data = await self.create(name, options)
             if is_mount_point(data):
                 return data
             plugin = await self._plugins.find(options[PLUGIN], VOLUME, patient=True)
             with as_driver_error("mount volume"):
-                asked_before = self._marker(name).exists()
+                had_marker = self._marker(name).exists()
                 self._marker(name).touch()
             try:
                 answer = await self._plugins.call(plugin.name, "VolumeDriver.Mount", self._request(name), _Mounted)
             except PluginRefused:
-                if not asked_before:  # Plugins count mounts: an `Unmount` would take another user's.
+                if not had_marker:  # Plugins count mounts: an `Unmount` would take another user's.
                     self._marker(name).unlink(missing_ok=True)
                 raise
             bind = partial(_bind_mountpoint, plugin, answer.mountpoint, data)
@@ -79,7 +80,7 @@ class PluggedVolumes(LocalVolumes):
     ) -> None:
         if PLUGIN not in options:
             return await super().unmount(name, options, unless=unless)
-        async with self._calling.setdefault(name, trio.Lock()):
+        async with self._plugin_locks.setdefault(name, trio.Lock()):
             if unless() or not self._marker(name).exists():
                 return None
             await super().unmount(name, _bind(self._data(name)))

@@ -1,5 +1,4 @@
-"""The available volume drivers. A new driver needs one file and one line here. bootstrap.py passes the records to the
-rules."""
+"""The available volume drivers. A new driver is one file and one line here."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ async def test_dots_in_the_source_of_a_copy_do_not_move_its_destination(storage:
     for part, (source, expected) in zip(PARTS[1:], copied.items(), strict=False):
         action = copy(source, "/", dir_contents=False, always_replace=True)
         await storage.build_trees.edit(part, (), [action], [(CONTEXT,)])
-        assert os.listdir(storage.places.built(part)) == ["diff"], source
+        assert os.listdir(storage.layout.snapshot(part)) == ["diff"], source
         assert names(where(storage, part)) == expected, source
 
 

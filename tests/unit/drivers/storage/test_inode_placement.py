@@ -9,14 +9,14 @@ import pytest
 
 from engine.drivers.linux.storage import inode_placement
 from engine.drivers.linux.storage.inode_placement import (
+    DELETIONS_MAX,
     FORGOTTEN_AFTER_S,
-    MANY,
     REGION_INODES,
     TRIES_MAX,
     Deletions,
-    Spreading,
+    InodePlacer,
 )
-from engine.drivers.linux.storage.tar.unpack import remove_tree
+from engine.drivers.linux.storage.tree.removal import remove_tree
 
 
 class Ground:
@@ -32,7 +32,7 @@ class Ground:
         self._trees.mkdir()
         self._names = map(str, count())
         self._regions: dict[str, int] = {}
-        self.spreading = Spreading(self._new_ground, lambda: self.now)
+        self.spreading = InodePlacer(self._new_ground, lambda: self.now)
         monkeypatch.setattr(inode_placement, "region_of", self._region_of)
 
     def _new_ground(self) -> str:
@@ -64,7 +64,7 @@ def ground(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ground:
 def test_trees_share_a_region_until_much_is_deleted_there(ground: Ground) -> None:
     ground.coming = iter([7, 7, 7, 8])
     assert [ground.make(), ground.make()] == [7, 7]
-    ground.spreading.deleted({7: MANY - 1})
+    ground.spreading.deleted({7: DELETIONS_MAX - 1})
     assert ground.make() == 7
     ground.spreading.deleted({7: 1})
     assert [ground.make(), ground.make()] == [8, 8]
@@ -74,10 +74,10 @@ def test_trees_share_a_region_until_much_is_deleted_there(ground: Ground) -> Non
 def test_deletions_are_forgotten(ground: Ground) -> None:
     ground.coming = iter([7, 8])
     ground.make()
-    ground.spreading.deleted({7: MANY, 8: MANY - 1})
+    ground.spreading.deleted({7: DELETIONS_MAX, 8: DELETIONS_MAX - 1})
     assert ground.make() == 8
     ground.now += FORGOTTEN_AFTER_S
-    ground.spreading.deleted({8: MANY})
+    ground.spreading.deleted({8: DELETIONS_MAX})
     assert ground.make() == 7
 
 
@@ -91,7 +91,7 @@ def test_a_full_region_is_left(ground: Ground) -> None:
 
 def test_where_everything_was_deleted_a_tree_begins_where_least_was(ground: Ground) -> None:
     ground.coming = chain([1, 2, 3], repeat(1))
-    ground.spreading.deleted({1: MANY + 2, 2: MANY, 3: MANY + 1})
+    ground.spreading.deleted({1: DELETIONS_MAX + 2, 2: DELETIONS_MAX, 3: DELETIONS_MAX + 1})
     assert ground.make() == 2
     assert len(list(ground.grounds.iterdir())) == 3
     assert int(next(ground._names)) <= TRIES_MAX + 2
@@ -113,7 +113,7 @@ def test_a_tree_that_cannot_be_made_leaves_nothing(ground: Ground, tmp_path: Pat
 def test_a_place_without_room_for_a_ground_is_an_error(tmp_path: Path) -> None:
     paths: Callable[[], str] = (tmp_path / "missing" / "1").__str__
     with pytest.raises(FileNotFoundError):
-        Spreading(paths).make(str(tmp_path / "tree"), 0o710)
+        InodePlacer(paths).make(str(tmp_path / "tree"), 0o710)
 
 
 def test_deleted_inodes_are_counted_by_region() -> None:

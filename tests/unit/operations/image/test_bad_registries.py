@@ -94,7 +94,7 @@ async def check_store(engine: TestEngine) -> None:
     for name in inventory.blobs:
         with open(engine.storage.blobs.path(name), "rb") as file:
             assert "sha256:" + hashlib.file_digest(file, "sha256").hexdigest() == name
-    assert not list(Path(engine.storage.places.temporary).glob("*"))
+    assert not list(Path(engine.storage.layout.temporary).glob("*"))
     assert (await engine.ask("POST", "/images/prune"))[0] == 200
     inventory = await engine.storage.layers.inventory()
     assert (inventory.blobs, inventory.partial, inventory.layers) == ((), (), ())

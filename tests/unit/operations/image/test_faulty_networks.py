@@ -106,4 +106,4 @@ async def check_store(engine: TestEngine) -> None:
     for state in engine.reactor_context.views.images:
         assert state.blobs <= set(inventory.blobs)
         assert set(state.chain) <= set(inventory.layers)
-    assert not list(Path(engine.storage.places.temporary).glob("*"))
+    assert not list(Path(engine.storage.layout.temporary).glob("*"))

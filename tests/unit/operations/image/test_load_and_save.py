@@ -132,10 +132,10 @@ async def test_a_client_that_leaves_in_the_middle_of_its_archive_leaves_nothing(
         await engine.until(
             lambda: isinstance([*engine.reactor_context.application.read(0, 100)][-1].event, TransferFailed)
         )
-        await engine.until(lambda: not engine.storage.workers.at_work)
+        await engine.until(lambda: not engine.storage.workers.is_busy)
         inventory = await engine.storage.layers.inventory()
         assert (inventory.blobs, inventory.layers) == ((), ())
-        assert os.listdir(engine.storage.places.temporary) == []
+        assert os.listdir(engine.storage.layout.temporary) == []
         assert await engine.lines("POST", "/images/load", body) == [{"stream": "Loaded image: mine:v1\n"}]
 
 

@@ -195,7 +195,7 @@ async def test_a_blob_that_came_in_pieces_that_do_not_fit_is_fetched_anew(tmp_pa
     registry = breaking_registry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
         assert "error" in (await engine.lines("POST", pull("alpine")))[-1]
-        partial = Path(engine.storage.places.partial_blob(Digest(LARGE_BLOB)))
+        partial = Path(engine.storage.layout.partial_blob(Digest(LARGE_BLOB)))
         partial.write_bytes(bytes(partial.stat().st_size))
         registry.begun.clear()
         assert "error" not in (await engine.lines("POST", pull("alpine")))[-1]

@@ -93,7 +93,7 @@ async def test_a_download_that_starts_over_is_unpacked_from_the_start(tmp_path: 
     forged = image_of(layer_of({"first": b"forged!", "extra": b"", "noise": NOISE}))
     partial = forged.blobs[json.loads(forged.manifest)["layers"][0]["digest"]][: 4 << 20]
     async with running_engine(tmp_path, registry_port=registry) as engine:
-        path = Path(engine.storage.places.partial_blob(BLOB))
+        path = Path(engine.storage.layout.partial_blob(BLOB))
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(partial)
         assert "error" not in (await engine.lines("POST", PULL))[-1]
@@ -112,7 +112,7 @@ async def test_a_cancelled_pull_leaves_no_files_and_no_worker(tmp_path: Path) ->
             await wait_for_early_file(engine)
             nursery.cancel_scope.cancel()
         assert early_files(engine) == []
-        assert not engine.storage.workers.at_work
+        assert not engine.storage.workers.is_busy
 
 
 async def test_a_load_does_not_wait_for_a_stalled_pull_of_the_same_layer(tmp_path: Path) -> None:

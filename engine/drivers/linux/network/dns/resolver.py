@@ -1,4 +1,4 @@
-"""The `Resolver` port on Linux: the engine's side of the resolver process.
+"""Implements `Resolver` on Linux: the engine's side of the resolver process.
 
 Owns: the sockets at 127.0.0.11 inside sandboxes, the zones, and the lifetime of the process, which gets a copy of both.
 The engine never reads a query. It keeps the sockets open, so queries wait in them while a resolver starts, and neither
@@ -74,7 +74,7 @@ class _Ports(NamedTuple):
 
 
 class LinuxResolver:
-    """The `Resolver` port."""
+    """Implements `Resolver`."""
 
     def __init__(self, kernel: Kernel, exec_root: Path) -> None:
         self._kernel = kernel

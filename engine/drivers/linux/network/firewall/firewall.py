@@ -229,7 +229,7 @@ class NftablesFirewall:
         self._port_changed(publications, False)
 
     def _assert_free(self, publications: Sequence[Publication]) -> None:
-        """Raises DriverError for a port that a container of another engine uses, even if that engine does not run."""
+        """Raise DriverError for a port that a container of another engine uses, even if that engine does not run."""
         keys = {publication.place for publication in publications}
         own_publications = frozenset(self.published())
         for publication in self._all_published():

@@ -1,4 +1,4 @@
-"""The port `Overlays` on Linux: VXLAN devices, the routing mesh, and virtual addresses (docs/design/overlay.md).
+"""Implements `Overlays` on Linux: VXLAN devices, the routing mesh, and virtual addresses (docs/design/overlay.md).
 
 A cluster of one node gets no VXLAN device at all. Does not know: services and tasks, and the bridges (networks.py).
 """

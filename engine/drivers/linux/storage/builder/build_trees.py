@@ -1,4 +1,4 @@
-"""Port BuildTrees: stores what the steps of builds write.
+"""Implements `BuildTrees`: stores what the steps of builds write.
 
 Owns `<data-root>/builds`. Each snapshot has a directory, with its files in `diff` and, until the snapshot is committed,
 the overlay's `work`. A snapshot is the upper directory of an overlay, so a result need not be copied. Workers process
@@ -37,7 +37,7 @@ from engine.drivers.interfaces.build_trees import (
 )
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Claim, ImportedLayer, Layer, Progress
-from engine.drivers.linux.sandbox.launcher import PIPE
+from engine.drivers.linux.sandbox.launcher import PIPE, checked
 from engine.drivers.linux.sandbox.trees import Bind, Overlay
 from engine.drivers.linux.storage.builder.durability import names_in, recover_snapshots, sync_snapshots
 from engine.drivers.linux.storage.builder.lent_snapshots import discard_snapshot, lend
@@ -49,10 +49,11 @@ from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.image.incoming import exchange, feed, save
 from engine.drivers.linux.storage.image.layers import LayerMeta, LinuxLayerStore, boot_id
 from engine.drivers.linux.storage.image.trees import LAYER_ROOT_MODE
-from engine.drivers.linux.storage.inode_placement import Spreading
+from engine.drivers.linux.storage.inode_placement import InodePlacer
 from engine.drivers.linux.storage.measuring import tree_sizes
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.drivers.linux.storage.slots import Slots
+from engine.drivers.linux.storage.tasks.fields import DiffArchive, Transfer
 from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.errors import DriverError, ErrorKind
 from engine.llb import operations
@@ -68,19 +69,19 @@ class LinuxBuildTrees:
 
     def __init__(
         self,
-        places: Places,
+        layout: DataRootLayout,
         layers: LinuxLayerStore,
         workers: Workers,
         limiter: trio.CapacityLimiter,
-        spreading: Spreading,
+        placer: InodePlacer,
         *,
         uses_vfs: bool,
     ) -> None:
-        self._places = places
+        self._layout = layout
         self._layers = layers
         self._workers = workers
         self._limiter = limiter
-        self._spreading = spreading
+        self._placer = placer
         self._uses_vfs = uses_vfs
         self._tasks = Slots(max(2, len(os.sched_getaffinity(0))))
         """Limits the workers: a graph may have thousands of vertices that are ready."""
@@ -93,7 +94,7 @@ class LinuxBuildTrees:
     ) -> RootFilesystem:
         lowers = self.directories(below)
         with as_driver_error("begin step"):
-            init_layer = make_init_layer(self._places, dockerenv=dockerenv)
+            init_layer = make_init_layer(self._layout, dockerenv=dockerenv)
             directory = self._make(snapshot, lowers)
         return RootFilesystem(
             lowers=lowers if bare and lowers else (*lowers, init_layer),
@@ -106,11 +107,11 @@ class LinuxBuildTrees:
         self, snapshot: SnapshotID, stubs: Sequence[str] = (), *, below: Tree = (), with_parents: bool = False
     ) -> None:
         with as_driver_error("seal step"):
-            directory = self._places.built(snapshot)
+            directory = self._layout.snapshot(snapshot)
             if stubs:
                 trees = {"upper": _files_of(directory), "below": self._overlay(below)}
                 await self._run("remove_stubs", {**trees, "paths": stubs, "with_parents": with_parents})
-            self._places.discard(f"{directory}/work")
+            self._layout.discard(f"{directory}/work")
 
     async def cache_directory(self, name: str, tree: Tree, selector: str) -> str:
         directory = self._cache(name)
@@ -119,7 +120,7 @@ class LinuxBuildTrees:
         with as_driver_error("use cache mount"):
             # The runtime would follow a link on the host. A step cannot replace this entry, which is its mount's root.
             if stat.S_IFMT(os.lstat(f"{directory}/diff/cache").st_mode) not in (stat.S_IFDIR, stat.S_IFREG):
-                self._places.discard(directory)
+                self._layout.discard(directory)
                 raise DriverError(
                     "build", f"the source of the cache mount {name} is no directory", kind=ErrorKind.INVALID
                 )
@@ -128,7 +129,7 @@ class LinuxBuildTrees:
 
     async def cache_mounts(self) -> tuple[CacheMount, ...]:
         directories = {
-            name: f"{self._places.cache_mounts}/{name}" for name in sorted(names_in(self._places.cache_mounts))
+            name: f"{self._layout.cache_mounts}/{name}" for name in sorted(names_in(self._layout.cache_mounts))
         }
         sizes = await tree_sizes(self._workers, {name: f"{directory}/diff" for name, directory in directories.items()})
         mounts = []
@@ -149,15 +150,15 @@ class LinuxBuildTrees:
         directory = self._cache(name)
         existed = os.path.isdir(directory)
         with as_driver_error("discard cache mount"):
-            self._places.discard(directory)
+            self._layout.discard(directory)
         return existed
 
     def _cache(self, name: str) -> str:
-        return f"{self._places.cache_mounts}/{hashlib.sha256(name.encode()).hexdigest()}"
+        return f"{self._layout.cache_mounts}/{hashlib.sha256(name.encode()).hexdigest()}"
 
     async def disk(self) -> Disk:
         with as_driver_error("statfs"):
-            usage = os.statvfs(self._places.data_root)
+            usage = os.statvfs(self._layout.data_root)
         return Disk(
             total=usage.f_blocks * usage.f_frsize,
             free=usage.f_bavail * usage.f_frsize,
@@ -184,14 +185,14 @@ class LinuxBuildTrees:
 
     async def _place_cache(self, staging: SnapshotID, name: str, directory: str) -> None:
         with as_driver_error("make cache mount"):
-            await trio.Path(f"{self._places.built(staging)}/{_NAME}").write_text(name)
-            os.makedirs(self._places.cache_mounts, DIRECTORY_MODE, exist_ok=True)
+            await trio.Path(f"{self._layout.snapshot(staging)}/{_NAME}").write_text(name)
+            os.makedirs(self._layout.cache_mounts, DIRECTORY_MODE, exist_ok=True)
             try:
-                os.rename(self._places.built(staging), directory)
+                os.rename(self._layout.snapshot(staging), directory)
             except OSError as error:
                 if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
                     raise
-                self._places.discard(self._places.built(staging))
+                self._layout.discard(self._layout.snapshot(staging))
 
     def secret_directory(self) -> contextlib.AbstractContextManager[SecretDirectory]:
         return open_secret_directory()
@@ -220,7 +221,7 @@ class LinuxBuildTrees:
         async with self._new_snapshot(snapshot, ()) as directory:
             fields = {"directory": _files_of(directory), "preload": preload[:PATHS_MAX]}
             contents = await feed(self._workers, "receive_tree", fields, archive, progress)
-        self._preloaded.add(snapshot, contents)
+        self._preloaded.add(snapshot, checked(contents, dict[str, str | None]))
 
     async def synchronize(
         self,
@@ -230,7 +231,7 @@ class LinuxBuildTrees:
         progress: Progress | None = None,
         preload: Sequence[str] = (),
     ) -> Received:
-        previous_directory = self._places.built(previous) if previous else ""
+        previous_directory = self._layout.snapshot(previous) if previous else ""
         if previous_directory and not os.path.isdir(f"{previous_directory}/diff"):
             previous_directory = ""
         async with self._new_snapshot(snapshot, ()) as directory:
@@ -244,16 +245,15 @@ class LinuxBuildTrees:
                 "preload": preload[:PATHS_MAX],
             }
             if previous_directory:  # Unchanged files become hard links.
-                fields["directory"] = Bind(f"{directory}/diff", writable=True, shared_parent=self._places.builds)
+                fields["directory"] = Bind(f"{directory}/diff", writable=True, shared_parent=self._layout.builds)
                 fields["previous"] = Bind(
-                    f"{previous_directory}/diff", writable=True, shared_parent=self._places.builds
+                    f"{previous_directory}/diff", writable=True, shared_parent=self._layout.builds
                 )
                 fields["previous_listing"] = Bind(f"{previous_directory}/{_RECEIVED}")
-            outcome = await exchange(self._workers, "receive_files", fields, peer, progress)
+            outcome = checked(await exchange(self._workers, "receive_files", fields, peer, progress), Transfer)
             with as_driver_error("receive files"):
-                if (
-                    previous_directory and outcome["unchanged"] and os.path.getsize(listing.source)
-                ):  # only times of directories differ
+                # A listing was written although nothing has changed: only the times of directories differ.
+                if previous_directory and outcome["unchanged"] and os.path.getsize(listing.source):
                     os.replace(listing.source, f"{previous_directory}/{_RECEIVED}")
         if outcome["unchanged"]:
             await self.discard(snapshot)
@@ -305,17 +305,17 @@ class LinuxBuildTrees:
         )
         fields = {
             "tree": self._overlay(tree),
-            "noted": has_cached_digests,
+            "use_cached_digests": has_cached_digests,
             "selections": msgspec.to_builtins(selections),
         }
-        return tuple(await self._run("digest_tree", fields))
+        return tuple(checked(await self._run("digest_tree", fields), list[str]))
 
     async def read(self, tree: Tree, paths: Sequence[str], offset: int = 0, length: int = 0) -> Mapping[str, bytes]:
         preloaded = self._preloaded.read(tree, paths, offset, length)
         if preloaded is not None:
             return preloaded
         fields = {"tree": self._overlay(tree), "paths": list(paths), "offset": offset, "length": length}
-        contents = await self._run("read_tree", fields)
+        contents = checked(await self._run("read_tree", fields), list[str | None])
         return {path: base64.b64decode(data) for path, data in zip(paths, contents, strict=True) if data is not None}
 
     async def store(self, snapshot: SnapshotID, imported: ImportedLayer, parent: ChainID | None) -> Layer:
@@ -329,15 +329,15 @@ class LinuxBuildTrees:
         if existing is not None:
             return existing
         with as_driver_error("store layer"):
-            directory = self._places.new_temporary("layer")
+            directory = self._layout.new_temporary("layer")
             size = b""
             with contextlib.suppress(FileNotFoundError):  # `pack` notes it if the blob omits nothing
-                size = _read_metadata(f"{self._places.built(snapshot)}/{_SIZE}")
+                size = _read_metadata(f"{self._layout.snapshot(snapshot)}/{_SIZE}")
         try:
             with as_driver_error("store layer"):
                 below = self._layers.lowers((parent,) if parent else ())
                 is_exact = size.isdigit() and _root_of(self.directories((snapshot,))) == _root_of(below)
-                is_lent = is_exact and lend(self._places, snapshot, chain_id, directory)
+                is_lent = is_exact and lend(self._layout, snapshot, chain_id, directory)
             if not is_lent:
                 return await self._layers.unpack(
                     imported.blob.digest, imported.blob.media_type, imported.diff_id, parent
@@ -348,11 +348,11 @@ class LinuxBuildTrees:
             )  # fmt: skip
             return await self._layers.install(directory, meta)
         finally:
-            self._places.discard(directory)
+            self._layout.discard(directory)
 
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[operations.Stat, ...]:
         fields = {"tree": self._overlay(tree), "path": path, "inside": inside, "pattern": pattern}
-        encoded = await self._run("list_entries", fields)
+        encoded = checked(await self._run("list_entries", fields), list[str])
         entries = (to_value(decode(base64.b64decode(entry), llb_pb2.Stat), operations.Stat) for entry in encoded)
         return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
 
@@ -366,7 +366,7 @@ class LinuxBuildTrees:
 
     async def opaque_snapshots(self, snapshots: Sequence[SnapshotID]) -> frozenset[SnapshotID]:
         layers = [Bind(self.directories((snapshot,))[0]) for snapshot in snapshots]
-        verdicts = await self._run("find_opaque", {"layers": layers})
+        verdicts = checked(await self._run("find_opaque", {"layers": layers}), list[bool])
         return frozenset(snapshot for snapshot, is_opaque in zip(snapshots, verdicts, strict=True) if is_opaque)
 
     async def archive_time(self, snapshot: SnapshotID) -> int:
@@ -382,7 +382,7 @@ class LinuxBuildTrees:
         """Unpacks the blob a second time, because only snapshots lend their files."""
         lowers = self.directories((layer,))
         async with self._new_snapshot(snapshot, lowers) as directory, self._tasks:
-            with as_driver_error("restore step"), io.FileIO(self._places.blob(imported.blob.digest)) as blob:
+            with as_driver_error("restore step"), io.FileIO(self._layout.blob(imported.blob.digest)) as blob:
                 await self._layers.trees.unpack(blob.fileno(), directory)
                 await self._layers.trees.inherit_directories(directory, lowers)
                 _write_metadata(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
@@ -406,43 +406,43 @@ class LinuxBuildTrees:
         except (FileNotFoundError, msgspec.DecodeError):
             return None
         await claim([layer.blob.digest])
-        return layer if os.path.exists(self._places.blob(layer.blob.digest)) else None
+        return layer if os.path.exists(self._layout.blob(layer.blob.digest)) else None
 
     async def _write_blobs(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None
     ) -> dict[SnapshotID, ImportedLayer]:
         with as_driver_error("pack layer"), contextlib.ExitStack() as cleanup:
-            paths = [self._places.new_temporary("diff") for _ in snapshots]
+            paths = [self._layout.new_temporary("diff") for _ in snapshots]
             requests = []
             for snapshot, path in zip(snapshots, paths, strict=True):
-                cleanup.callback(self._places.discard, path)
-                upper = Bind(f"{self._places.built(snapshot)}/diff")
+                cleanup.callback(self._layout.discard, path)
+                upper = Bind(f"{self._layout.snapshot(snapshot)}/diff")
                 requests.append(
                     {"upper": upper, "lowers": [], "destination": new_output_file(path), "latest_s": latest_s}
                 )
-            archives = await self._run("diff_archives", {"layers": requests})
+            archives = checked(await self._run("diff_archives", {"layers": requests}), list[DiffArchive])
             digests = [Digest(archive["digest"]) for archive in archives]
             await claim(digests)
             for path, digest in zip(paths, digests, strict=True):
-                await trio.to_thread.run_sync(adopt, self._places, path, digest, limiter=self._limiter)
+                await trio.to_thread.run_sync(adopt, self._layout, path, digest, limiter=self._limiter)
         return {
             snapshot: self._record_blob(snapshot, archive, latest_s)
             for snapshot, archive in zip(snapshots, archives, strict=True)
         }
 
-    def _record_blob(self, snapshot: SnapshotID, archive: Mapping[str, Any], latest_s: int | None) -> ImportedLayer:
+    def _record_blob(self, snapshot: SnapshotID, archive: DiffArchive, latest_s: int | None) -> ImportedLayer:
         """Write the result of `diff_archive` beside a snapshot."""
-        blob = Descriptor(media_type=LAYER_TAR, digest=archive["digest"], size=archive["size"])
+        blob = Descriptor(media_type=LAYER_TAR, digest=Digest(archive["digest"]), size=archive["size"])
         layer = ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
         with as_driver_error("store layer"):
             if archive["exact"]:
-                _write_metadata(f"{self._places.built(snapshot)}/{_SIZE}", b"%d" % archive["content"])
+                _write_metadata(f"{self._layout.snapshot(snapshot)}/{_SIZE}", b"%d" % archive["content"])
             _write_metadata(self._blob_metadata_path(snapshot, latest_s), msgspec.json.encode(layer))
         return layer
 
     def _blob_metadata_path(self, snapshot: SnapshotID, latest_s: int | None) -> str:
         suffix = "" if latest_s is None else f".{latest_s}"
-        return f"{self._places.built(snapshot)}/{_LAYER}{suffix}"
+        return f"{self._layout.snapshot(snapshot)}/{_LAYER}{suffix}"
 
     async def has(self, tree: Tree) -> bool:
         return all(os.path.isdir(path) for path in self._paths(tree))
@@ -450,27 +450,27 @@ class LinuxBuildTrees:
     async def discard(self, snapshot: SnapshotID) -> None:
         self._preloaded.remove(snapshot)
         with as_driver_error("discard step"):
-            discard_snapshot(self._places, snapshot)
+            discard_snapshot(self._layout, snapshot)
 
     async def snapshots(self) -> tuple[SnapshotID, ...]:
         with as_driver_error("list steps"):
-            names = names_in(self._places.builds)
+            names = names_in(self._layout.builds)
         return tuple(sorted(name for name in names if len(name) == 64 and name not in self._unlisted))
 
     async def usages(self, snapshots: Sequence[SnapshotID]) -> Mapping[SnapshotID, int]:
         return await tree_sizes(
-            self._workers, {snapshot: f"{self._places.built(snapshot)}/diff" for snapshot in snapshots}
+            self._workers, {snapshot: f"{self._layout.snapshot(snapshot)}/diff" for snapshot in snapshots}
         )
 
     async def recover(self) -> tuple[SnapshotID, ...]:
         with as_driver_error("recover builds"):
-            await trio.to_thread.run_sync(recover_snapshots, self._places, limiter=self._limiter)
+            await trio.to_thread.run_sync(recover_snapshots, self._layout, limiter=self._limiter)
         return await self.snapshots()
 
-    async def settle(self) -> None:
+    async def sync(self) -> None:
         """Flush the file system once and record all snapshots that were committed before as synced. Idempotent."""
         with as_driver_error("sync builds"):
-            await trio.to_thread.run_sync(sync_snapshots, self._places, limiter=self._limiter)
+            await trio.to_thread.run_sync(sync_snapshots, self._layout, limiter=self._limiter)
 
     # -- snapshots
     # ---------------------------------------------------------------------------------------------------------
@@ -480,9 +480,9 @@ class LinuxBuildTrees:
 
         Its root takes the attributes of the root below, because an overlay shows those of its upper directory.
         """
-        directory = self._places.built(snapshot)
-        os.makedirs(self._places.builds, DIRECTORY_MODE, exist_ok=True)
-        self._spreading.make(directory, DIRECTORY_MODE)
+        directory = self._layout.snapshot(snapshot)
+        os.makedirs(self._layout.builds, DIRECTORY_MODE, exist_ok=True)
+        self._placer.make(directory, DIRECTORY_MODE)
         os.mkdir(f"{directory}/work", 0o700)
         os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
         mode, uid, gid = _root_of(lowers)
@@ -500,7 +500,7 @@ class LinuxBuildTrees:
             yield directory
             await self.commit(snapshot)
         except BaseException:
-            self._places.discard(directory)
+            self._layout.discard(directory)
             raise
 
     def directories(self, tree: Tree) -> tuple[str, ...]:
@@ -523,9 +523,9 @@ class LinuxBuildTrees:
     def _paths(self, tree: Tree) -> Iterator[str]:
         for snapshot in tree:
             layer = (
-                self._places.layer(ChainID(snapshot))
+                self._layout.layer(ChainID(snapshot))
                 if snapshot.startswith("sha256:")
-                else self._places.built(snapshot)
+                else self._layout.snapshot(snapshot)
             )
             yield f"{layer}/diff"
 

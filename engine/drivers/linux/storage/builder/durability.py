@@ -12,7 +12,7 @@ import os
 
 from engine.drivers.linux.storage.builder.lent_snapshots import discard_snapshot
 from engine.drivers.linux.storage.image.layers import boot_id
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, mark_durable
 
 _BOOT, _SYNCED = "boot", "synced"
 
@@ -24,25 +24,25 @@ def names_in(path: str) -> list[str]:
         return []
 
 
-def recover_snapshots(places: Places) -> None:
-    os.makedirs(places.builds, DIRECTORY_MODE, exist_ok=True)
-    boot_file = f"{places.builds}/{_BOOT}"
+def recover_snapshots(layout: DataRootLayout) -> None:
+    os.makedirs(layout.builds, DIRECTORY_MODE, exist_ok=True)
+    boot_file = f"{layout.builds}/{_BOOT}"
     boot = boot_id()
     with contextlib.suppress(FileNotFoundError), open(boot_file) as file:
         if file.read() == boot:
             return
-    for name in names_in(places.builds):
-        if len(name) == 64 and not os.path.exists(f"{places.builds}/{name}/{_SYNCED}"):
-            discard_snapshot(places, name)
+    for name in names_in(layout.builds):
+        if len(name) == 64 and not os.path.exists(f"{layout.builds}/{name}/{_SYNCED}"):
+            discard_snapshot(layout, name)
     with open(boot_file, "w") as file:
         file.write(boot)
 
 
-def sync_snapshots(places: Places) -> None:
-    directories = (f"{places.builds}/{name}" for name in names_in(places.builds) if len(name) == 64)
+def sync_snapshots(layout: DataRootLayout) -> None:
+    directories = (f"{layout.builds}/{name}" for name in names_in(layout.builds) if len(name) == 64)
     unsynced = [
         directory
         for directory in directories
         if not os.path.exists(f"{directory}/{_SYNCED}") and not os.path.exists(f"{directory}/work")
     ]
-    mark_durable(places.builds, unsynced, _SYNCED)
+    mark_durable(layout.builds, unsynced, _SYNCED)

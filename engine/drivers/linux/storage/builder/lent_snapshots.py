@@ -12,19 +12,19 @@ import os
 
 from engine.aggregates.values.ids import ChainID
 from engine.drivers.linux import libc
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, hex_of
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, hex_of
 
 _BORROWER = "borrower"
 """A link beside the snapshot's `diff` to the layer, which need not exist."""
 
 
-def lend(places: Places, snapshot: str, layer: ChainID, directory: str) -> bool:
+def lend(layout: DataRootLayout, snapshot: str, layer: ChainID, directory: str) -> bool:
     """Create `directory` with a link to the snapshot's files. The caller renames it to the layer. Raises OSError.
 
     Returns:
         False if the snapshot is already lent to another layer, because an overlay takes a directory only once.
     """
-    borrower_link, target = f"{places.built(snapshot)}/{_BORROWER}", f"../../layers/{hex_of(layer)}"
+    borrower_link, target = f"{layout.snapshot(snapshot)}/{_BORROWER}", f"../../layers/{hex_of(layer)}"
     with contextlib.suppress(FileExistsError):
         os.symlink(target, borrower_link)
     if os.readlink(borrower_link) != target:
@@ -34,14 +34,14 @@ def lend(places: Places, snapshot: str, layer: ChainID, directory: str) -> bool:
     return True
 
 
-def discard_snapshot(places: Places, snapshot: str) -> None:
+def discard_snapshot(layout: DataRootLayout, snapshot: str) -> None:
     """Leave the files to the layer that has borrowed them, and discard the rest. Idempotent. Raises OSError."""
-    directory = places.built(snapshot)
+    directory = layout.snapshot(snapshot)
     borrowed = f"{directory}/{_BORROWER}/diff"
     with contextlib.suppress(FileNotFoundError):
         if os.path.islink(borrowed) and os.readlink(borrowed) == _link_to(snapshot):
             libc.exchange(f"{directory}/diff", borrowed)
-    places.discard(directory)
+    layout.discard(directory)
 
 
 def _link_to(snapshot: str) -> str:

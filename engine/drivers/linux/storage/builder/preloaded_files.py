@@ -1,5 +1,4 @@
-"""Small files that a worker returned with the snapshot that it received, so that reading them needs no further
-worker."""
+"""Small files that a worker returned with a received snapshot, so that reading them needs no further worker."""
 
 from __future__ import annotations
 

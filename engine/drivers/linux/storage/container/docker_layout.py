@@ -11,17 +11,17 @@ import contextlib
 import os
 
 from engine.aggregates.values.ids import ContainerID
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 
 
-def add_mount_id(places: Places, driver: str, container_id: ContainerID) -> None:
+def add_mount_id(layout: DataRootLayout, driver: str, container_id: ContainerID) -> None:
     """Idempotent. Errors are ignored, so that a full disk does not fail a start for this."""
-    directory = places.container(container_id)
-    layerdb = f"{places.data_root}/image/{driver}/layerdb"
+    directory = layout.container(container_id)
+    layerdb = f"{layout.data_root}/image/{driver}/layerdb"
     with contextlib.suppress(OSError):
         if not os.path.islink(f"{layerdb}/mounts"):
             os.makedirs(layerdb, DIRECTORY_MODE, exist_ok=True)
-            os.symlink(os.path.relpath(places.rootfs, layerdb), f"{layerdb}/mounts")
+            os.symlink(os.path.relpath(layout.rootfs, layerdb), f"{layerdb}/mounts")
         if not os.path.islink(f"{directory}/diff"):
             with open(f"{directory}/mount-id", "w") as file:
                 file.write(f"../rootfs/{container_id}")

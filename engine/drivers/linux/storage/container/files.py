@@ -1,4 +1,4 @@
-"""Port Files: files inside a container, accessed by workers that enter its tree (tasks/container_files.py).
+"""Implements `Files` with workers that enter a container's tree (tasks/container_files.py).
 
 Owns the engine's side: streaming between a worker's pipes and the caller, with back-pressure in both directions.
 """
@@ -22,10 +22,13 @@ _CHUNK = 256 << 10
 
 
 class LinuxFiles:
-    """See engine/drivers/interfaces/storage.py, Files.
+    """Implements `Files`.
 
     Args:
-        confirm_pid: None if the caller itself keeps pids from being used again, as the parent of the processes.
+        workers: Run the tasks.
+        id_map: The mapping of the containers' user namespaces, if any.
+        confirm_pid: Checks that a pid is still the container's. None if the caller is the parent of the processes, and
+            so keeps their pids from being reused.
     """
 
     def __init__(self, workers: Workers, id_map: IdMap | None = None, confirm_pid: ConfirmPid | None = None) -> None:
@@ -112,8 +115,11 @@ class LinuxFiles:
 
 
 def _overlay(root: FilesRoot, *, writable: bool) -> Overlay:
-    """To read without mounts, a read-only overlay that includes the upper layer is enough: it changes nothing, and also
-    works while the container runs. Mounts may need new mount points in the read-write layer, as at a start."""
+    """Return the overlay of a container's root.
+
+    For reading without mounts, a read-only overlay that includes the upper layer is enough: it changes nothing, and
+    works while the container runs. Mounts may need new mount points in the read-write layer, as at a start.
+    """
     rootfs = root.rootfs
     if writable or root.mounts or root.working_directory:
         return Overlay(rootfs.lowers, rootfs.upper, rootfs.work)

@@ -14,7 +14,7 @@ import trio
 
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.linux.storage.errors import as_driver_error
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 
 FILE_MODE = 0o644
 EDIT_BYTES_MAX = 1 << 20
@@ -23,12 +23,12 @@ _FLAGS = os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC
 
 
 class LinuxContainerFolders:
-    """The ContainerFolders port. owner: uid and gid of the containers' root."""
+    """Implements `ContainerFolders`. The files belong to `owner`, the uid and gid of the containers' root."""
 
-    def __init__(self, places: Places, owner: tuple[int, int] = (0, 0)) -> None:
-        self._places = places
+    def __init__(self, layout: DataRootLayout, owner: tuple[int, int] = (0, 0)) -> None:
+        self._layout = layout
         self._owner = owner
-        self._root = f"{places.data_root}/containers"
+        self._root = f"{layout.data_root}/containers"
 
     def path(self, container_id: ContainerID) -> str:
         return f"{self._root}/{container_id}"
@@ -38,7 +38,7 @@ class LinuxContainerFolders:
         folder = self.path(container_id)
         os.makedirs(folder, DIRECTORY_MODE, exist_ok=True)
         for name, content in files.items():
-            fd = _emptied(f"{folder}/{name}")
+            fd = _open_truncated(f"{folder}/{name}")
             try:
                 os.write(fd, content.encode())
                 if self._owner != (0, 0):
@@ -56,7 +56,7 @@ class LinuxContainerFolders:
                 os.close(fd)
 
     async def discard(self, container_id: ContainerID) -> None:
-        self._places.discard(self.path(container_id))
+        self._layout.discard(self.path(container_id))
 
     async def list_folders(self) -> tuple[ContainerID, ...]:
         try:
@@ -66,7 +66,7 @@ class LinuxContainerFolders:
         return tuple(ContainerID(name) for name in names)
 
 
-def _emptied(path: str) -> int:
+def _open_truncated(path: str) -> int:
     try:
         return os.open(path, _FLAGS | os.O_CREAT | os.O_TRUNC, FILE_MODE)
     except BlockingIOError:  # A container that shares the file keeps the old one.

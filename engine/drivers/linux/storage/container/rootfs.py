@@ -1,4 +1,4 @@
-"""Port RootFilesystems: the read-write layer of each container.
+"""Implements `RootFilesystems`: the read-write layer of each container.
 
 Owns `<data-root>/rootfs`, and `layers/init`, the lowest layer of every root, with the mount points that a container
 needs (moby's init layer). Unlike moby's, it is below the image and not above it. So one init layer serves all images,
@@ -27,7 +27,8 @@ from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.image.layers import LinuxLayerStore
 from engine.drivers.linux.storage.measuring import tree_sizes
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
+from engine.drivers.linux.storage.tasks.fields import DiffArchive
 from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.errors import DriverError, ErrorKind
 
@@ -40,54 +41,54 @@ class Roots:
     """What overlays and copies (vfs.py) have in common: the paths of roots and of their layers."""
 
     def __init__(
-        self, places: Places, layers: LinuxLayerStore, workers: Workers, limiter: trio.CapacityLimiter
+        self, layout: DataRootLayout, layers: LinuxLayerStore, workers: Workers, limiter: trio.CapacityLimiter
     ) -> None:
-        self._places = places
+        self._layout = layout
         self._layers = layers
         self._workers = workers
         self._limiter = limiter
 
     async def discard_rootfs(self, container_id: ContainerID) -> None:
         with as_driver_error("discard rootfs"):
-            self._places.discard(self._places.container(container_id))
+            self._layout.discard(self._layout.container(container_id))
 
     def lowers(self, chain: Sequence[ChainID]) -> tuple[str, ...]:
         return self._layers.lowers(chain)
 
 
 class LinuxRootFilesystems(Roots):
-    """See engine/drivers/interfaces/storage.py, RootFilesystems."""
+    """Implements `RootFilesystems` with overlays."""
 
     async def prepare(
         self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
     ) -> RootFilesystem:
         with as_driver_error("prepare rootfs"):
-            directory = self._places.container(container_id)
-            lowers = (*self._layers.lowers(chain), f"{self._places.layers}/init/diff")
-            make_init_layer(self._places)
+            directory = self._layout.container(container_id)
+            lowers = (*self._layers.lowers(chain), f"{self._layout.layers}/init/diff")
+            make_init_layer(self._layout)
             for chain_id, lower in zip(reversed(chain), lowers, strict=False):
                 if not os.path.isdir(lower):
                     raise DriverError("prepare rootfs", f"layer {chain_id} does not exist", kind=ErrorKind.NOT_FOUND)
             if not os.path.isdir(directory):
-                _make_layer(self._places, directory, lowers, limit_bytes)
+                _make_layer(self._layout, directory, lowers, limit_bytes)
             else:
                 # The kernel puts this mark into the work directory of a volatile overlay, and refuses to mount the
                 # overlay again.
                 with contextlib.suppress(FileNotFoundError):
                     shutil.rmtree(f"{directory}/work/work/incompat")
-        add_mount_id(self._places, "overlay2", container_id)
+        add_mount_id(self._layout, "overlay2", container_id)
         return RootFilesystem(lowers=lowers, upper=f"{directory}/upper", work=f"{directory}/work", volatile=volatile)
 
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
-        directory = self._places.container(container_id)
+        directory = self._layout.container(container_id)
         return {
-            "LowerDir": ":".join((*self._layers.lowers(chain), f"{self._places.layers}/init/diff")),
+            "LowerDir": ":".join((*self._layers.lowers(chain), f"{self._layout.layers}/init/diff")),
             "UpperDir": f"{directory}/upper",
             "WorkDir": f"{directory}/work",
         }
 
     async def usages(self, container_ids: Sequence[ContainerID]) -> Mapping[ContainerID, int]:
-        uppers = {each: f"{self._places.container(each)}/upper" for each in container_ids}
+        uppers = {container_id: f"{self._layout.container(container_id)}/upper" for container_id in container_ids}
         return await tree_sizes(self._workers, uppers)
 
     async def changes(self, container_id: ContainerID) -> tuple[Change, ...]:
@@ -95,10 +96,10 @@ class LinuxRootFilesystems(Roots):
 
     async def diff_layer(self, container_id: ContainerID, claim: Claim) -> ImportedLayer:
         fields = self._layer_fields(container_id)
-        return await archived_diff(self._places, self._workers, self._limiter, fields, claim)
+        return await archived_diff(self._layout, self._workers, self._limiter, fields, claim)
 
     def _layer_fields(self, container_id: ContainerID) -> dict[str, object]:
-        return diff_fields(self._places.container(container_id))
+        return diff_fields(self._layout.container(container_id))
 
 
 def diff_fields(directory: str) -> dict[str, object]:
@@ -109,65 +110,67 @@ def diff_fields(directory: str) -> dict[str, object]:
 
 
 async def changes_of(workers: Workers, fields: Mapping[str, object]) -> tuple[Change, ...]:
-    """Return the changes in a container's tree. fields: see tasks/diffing.py."""
-    found = checked(await workers.run("changes", fields), list[str])
-    return tuple(Change(path=change[1:], kind=int(change[0])) for change in found)
+    """Return the changes in a container's tree, which `fields` describes as `DiffFields`."""
+    changes = checked(await workers.run("changes", fields), list[str])
+    return tuple(Change(path=change[1:], kind=int(change[0])) for change in changes)
 
 
 async def archived_diff(
-    places: Places, workers: Workers, limiter: trio.CapacityLimiter, fields: Mapping[str, object], claim: Claim
+    layout: DataRootLayout, workers: Workers, limiter: trio.CapacityLimiter, fields: Mapping[str, object], claim: Claim
 ) -> ImportedLayer:
     """Store the changes in a container's tree as a layer's blob."""
     with as_driver_error("commit"):
-        destination = places.new_temporary("diff")
+        destination = layout.new_temporary("diff")
         output = new_output_file(destination)
     try:
         async with workers.limiter:
-            found = await workers.run("diff_archive", {**fields, "destination": output})
-        digest = Digest(found["digest"])
+            archive = checked(await workers.run("diff_archive", {**fields, "destination": output}), DiffArchive)
+        digest = Digest(archive["digest"])
         await claim([digest])
         with as_driver_error("commit"):
-            await trio.to_thread.run_sync(adopt, places, destination, digest, limiter=limiter)
+            await trio.to_thread.run_sync(adopt, layout, destination, digest, limiter=limiter)
     finally:
-        places.discard(destination)
+        layout.discard(destination)
     return ImportedLayer(
-        diff_id=DiffID(digest), blob=Descriptor(media_type=LAYER_TAR, digest=digest, size=found["size"])
+        diff_id=DiffID(digest), blob=Descriptor(media_type=LAYER_TAR, digest=digest, size=archive["size"])
     )
 
 
-def _make_layer(places: Places, directory: str, lowers: tuple[str, ...], limit_bytes: int) -> None:
-    """Create the read-write layer. `upper` takes the attributes of the root below, because the container sees them as
-    those of `/`. The list of `lowers` is stored beside it for `changes`, which gets only the container's id."""
-    temporary = places.new_temporary("rootfs")
+def _make_layer(layout: DataRootLayout, directory: str, lowers: tuple[str, ...], limit_bytes: int) -> None:
+    """Create a read-write layer.
+
+    `upper` takes the attributes of the root below, because the container sees them as those of `/`. The list of
+    `lowers` is stored next to it for `changes`, which gets only the container's id.
+    """
+    temporary = layout.new_temporary("rootfs")
     os.mkdir(temporary, DIRECTORY_MODE)
     if limit_bytes:
-        quota.limit(temporary, places.data_root, limit_bytes)
+        quota.limit(temporary, layout.data_root, limit_bytes)
     os.mkdir(f"{temporary}/work", 0o700)
     os.mkdir(f"{temporary}/upper")
-    found = os.stat(lowers[0])
-    os.chown(f"{temporary}/upper", found.st_uid, found.st_gid)
-    os.chmod(f"{temporary}/upper", stat.S_IMODE(found.st_mode))
+    status = os.stat(lowers[0])
+    os.chown(f"{temporary}/upper", status.st_uid, status.st_gid)
+    os.chmod(f"{temporary}/upper", stat.S_IMODE(status.st_mode))
     with open(f"{temporary}/lowers", "wb") as file:
         file.write(os.fsencode("\n".join(lowers)))
-    if not os.path.isdir(places.rootfs):
-        os.makedirs(places.rootfs, DIRECTORY_MODE, exist_ok=True)
+    if not os.path.isdir(layout.rootfs):
+        os.makedirs(layout.rootfs, DIRECTORY_MODE, exist_ok=True)
     os.rename(temporary, directory)
 
 
-def make_init_layer(places: Places, *, dockerenv: bool = True) -> str:
+def make_init_layer(layout: DataRootLayout, *, dockerenv: bool = True) -> str:
     """Create the lowest layer of every root, once, and return its directory.
 
-    Args:
-        dockerenv: With the file by which programs recognise a container. BuildKit's steps do not have it.
+    `dockerenv` includes the file by which programs recognise a container. BuildKit's steps do not have it.
     """
-    layer = f"{places.layers}/init"
+    layer = f"{layout.layers}/init"
     if not dockerenv:
-        make_init_layer(places)
+        make_init_layer(layout)
         layer += "/steps"
     if os.path.isdir(layer):
         return f"{layer}/diff"
-    os.makedirs(places.layers, DIRECTORY_MODE, exist_ok=True)
-    temporary = places.new_temporary("init")
+    os.makedirs(layout.layers, DIRECTORY_MODE, exist_ok=True)
+    temporary = layout.new_temporary("init")
     root = f"{temporary}/diff"
     for path in ("", *_INIT_DIRECTORIES):
         os.makedirs(f"{root}/{path}")

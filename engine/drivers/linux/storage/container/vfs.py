@@ -1,4 +1,4 @@
-"""Port RootFilesystems for data roots on which no overlay can be mounted (`--storage-driver vfs`): copies.
+"""Implements `RootFilesystems` for data roots on which no overlay can be mounted (`--storage-driver vfs`): copies.
 
 Each container has a complete tree, copied from its topmost layer, which is a complete tree itself (layers.py). Changes
 are found by comparing the two. This costs disk space and time, but works on every file system, also on an overlay.
@@ -18,63 +18,66 @@ from engine.drivers.linux.storage.container.docker_layout import add_mount_id
 from engine.drivers.linux.storage.container.rootfs import Roots, archived_diff, changes_of, diff_fields, make_init_layer
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import changed_sizes
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.errors import DriverError, ErrorKind
 
 
 class VfsRootFilesystems(Roots):
-    """See engine/drivers/interfaces/storage.py, RootFilesystems."""
+    """Implements `RootFilesystems` with full copies."""
 
     async def prepare(
         self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
     ) -> RootFilesystem:
         assert not limit_bytes, "the rules refuse it: what a copy holds is the image's, too"
-        directory = self._places.container(container_id)
+        directory = self._layout.container(container_id)
         if not os.path.isdir(directory):
             await self._copy(chain, directory)
-        add_mount_id(self._places, "vfs", container_id)
+        add_mount_id(self._layout, "vfs", container_id)
         return RootFilesystem(lowers=(), upper=f"{directory}/upper", work="", volatile=volatile)
 
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
         return {}
 
     async def usages(self, container_ids: Sequence[ContainerID]) -> Mapping[ContainerID, int]:
-        there = [each for each in container_ids if os.path.isdir(self._places.container(each))]
-        measured = await changed_sizes(self._workers, {each: self._fields(each) for each in there})
-        return {**dict.fromkeys(set(container_ids) - set(there), 0), **measured}
+        existing = [
+            container_id for container_id in container_ids if os.path.isdir(self._layout.container(container_id))
+        ]
+        measured = await changed_sizes(
+            self._workers, {container_id: self._fields(container_id) for container_id in existing}
+        )
+        return {**dict.fromkeys(set(container_ids) - set(existing), 0), **measured}
 
     async def changes(self, container_id: ContainerID) -> tuple[Change, ...]:
         return await changes_of(self._workers, self._fields(container_id))
 
     async def diff_layer(self, container_id: ContainerID, claim: Claim) -> ImportedLayer:
-        return await archived_diff(self._places, self._workers, self._limiter, self._fields(container_id), claim)
+        return await archived_diff(self._layout, self._workers, self._limiter, self._fields(container_id), claim)
 
     async def _copy(self, chain: Sequence[ChainID], directory: str) -> None:
         with as_driver_error("prepare rootfs"):
-            make_init_layer(self._places)
-            lowers = (*self._layers.lowers(chain), f"{self._places.layers}/init/diff")
+            make_init_layer(self._layout)
+            lowers = (*self._layers.lowers(chain), f"{self._layout.layers}/init/diff")
             if not os.path.isdir(lowers[0]):
                 raise DriverError("prepare rootfs", f"layer {chain[-1]} does not exist", kind=ErrorKind.NOT_FOUND)
-            temporary = _begun(self._places, lowers)
+            temporary = _new_root_directory(self._layout, lowers)
         try:
             async with self._workers.limiter:
                 target = Bind(f"{temporary}/upper", writable=True)
                 await self._workers.run("copy_root", {"lowers": [Bind(lower) for lower in lowers], "target": target})
             with as_driver_error("prepare rootfs"):
-                os.makedirs(self._places.rootfs, DIRECTORY_MODE, exist_ok=True)
+                os.makedirs(self._layout.rootfs, DIRECTORY_MODE, exist_ok=True)
                 if not os.path.isdir(directory):  # another task may have been faster
                     os.rename(temporary, directory)
         finally:
-            self._places.discard(temporary)
+            self._layout.discard(temporary)
 
     def _fields(self, container_id: ContainerID) -> dict[str, object]:
-        return {**diff_fields(self._places.container(container_id)), "whole": True}
+        return {**diff_fields(self._layout.container(container_id)), "is_full_tree": True}
 
 
-def _begun(places: Places, lowers: Sequence[str]) -> str:
-    """Create a directory for a new root. The list of `lowers` is stored beside it for calls that get only the
-    container's id."""
-    temporary = places.new_temporary("rootfs")
+def _new_root_directory(layout: DataRootLayout, lowers: Sequence[str]) -> str:
+    """Create a temporary directory for a root. `lowers` is stored in it for calls that get only the container's id."""
+    temporary = layout.new_temporary("rootfs")
     os.makedirs(f"{temporary}/upper", DIRECTORY_MODE)
     with open(f"{temporary}/lowers", "w") as file:
         file.write("\n".join(lowers))

@@ -44,13 +44,21 @@ _LAYER_KINDS = {"1f8b": ".gzip", "28b52ffd": ".zstd"}
 
 
 class FoundLayer(msgspec.Struct, frozen=True, kw_only=True):
+    """A layer's blob in an archive, and the DiffID that its image expects."""
+
     diff_id: DiffID
     blob: Descriptor
 
 
 class FoundImage(msgspec.Struct, frozen=True, kw_only=True):
-    """manifest_body: b"" if the archive has none. references: canonical names with tags. index: the index that they
-    stand for, if the image is part of one. attestations: their manifest in that index, then its blobs."""
+    """An image in an archive.
+
+    Attributes:
+        manifest_body: b"" if the archive has no manifest for it.
+        references: Its canonical names, with tags.
+        index: The index that the references stand for, if the image is part of one.
+        attestations: The attestation manifest in that index, followed by its blobs.
+    """
 
     config: Descriptor
     layers: tuple[FoundLayer, ...]
@@ -108,8 +116,7 @@ class Archive:
 
 
 def find_images(archive: Archive, platforms: Sequence[Platform] = ()) -> tuple[FoundImage, ...]:
-    """Return the images in the archive's order, each once. platforms: the images of an index to take; by default all
-    that exist."""
+    """Return the images in the archive's order, each once. Of an index, take those of `platforms`, or else all."""
     docker = archive.member("manifest.json")
     layout = archive.member("index.json")
     named = _docker_images(archive, archive.read(docker)) if docker is not None else ()
@@ -133,7 +140,7 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
     if not isinstance(index, ImageIndex):
         raise _invalid("index.json is no image index")
     names: dict[Digest, list[str]] = {}
-    found: dict[Digest, tuple[Descriptor, Descriptor | None]] = {}
+    manifests: dict[Digest, tuple[Descriptor, Descriptor | None]] = {}
     images: dict[Descriptor, list[Descriptor]] = {}
     for entry in index.entries:
         if ATTESTATION in entry.annotations:
@@ -141,30 +148,31 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
         inner = entry.descriptor if entry.descriptor.media_type in INDEXES else None
         if entry.descriptor not in images:
             images[entry.descriptor] = _images_of(archive, entry, platforms)
-        own_names = _names(entry)
+        entry_names = _names(entry)
         for chosen in images[entry.descriptor]:
             archive.spend()
-            found.setdefault(chosen.digest, (chosen, inner))
-            names.setdefault(chosen.digest, []).extend(own_names)
-    attested = {inner: _attestations(archive, inner) for inner in {inner for _, inner in found.values()} if inner}
+            manifests.setdefault(chosen.digest, (chosen, inner))
+            names.setdefault(chosen.digest, []).extend(entry_names)
+    attested = {inner: _attestations(archive, inner) for inner in {inner for _, inner in manifests.values()} if inner}
     return tuple(
         msgspec.structs.replace(
             _image_by_manifest(archive, descriptor, tuple(dict.fromkeys(names[digest])), inner),
             attestations=attested[inner].get(digest, ()) if inner else (),
         )
-        for digest, (descriptor, inner) in found.items()
+        for digest, (descriptor, inner) in manifests.items()
     )
 
 
 def _attestations(archive: Archive, index: Descriptor) -> dict[str, tuple[Descriptor, ...]]:
     """Return the complete attestations of an index, by the digest of the manifest that they describe."""
-    inner, found = _parsed(archive, index), {}
+    inner = _parsed(archive, index)
+    attestations = {}
     for entry in inner.entries if isinstance(inner, ImageIndex) else ():
         if ATTESTATION in entry.annotations and (blobs := _blobs_of(archive, entry)):
             if len(blobs) > _ATTESTATIONS_MAX:
                 raise _invalid(f"{entry.descriptor.digest} has too many attestations")
-            found[entry.annotations.get(ATTESTATION_OF, "")] = (entry.descriptor, *blobs)
-    return found
+            attestations[entry.annotations.get(ATTESTATION_OF, "")] = (entry.descriptor, *blobs)
+    return attestations
 
 
 def _parsed(archive: Archive, descriptor: Descriptor) -> Manifest | ImageIndex | None:
@@ -184,13 +192,15 @@ def _images_of(archive: Archive, entry: IndexEntry, platforms: Sequence[Platform
         raise _invalid(f"{entry.descriptor.digest} is no image index")
     if len(inner.entries) > _ENTRIES_MAX:
         raise _invalid(f"the index {entry.descriptor.digest} has more than {_ENTRIES_MAX} entries")
-    there = tuple(one for one in inner.entries if ATTESTATION not in one.annotations and _blobs_of(archive, one))
+    present = tuple(
+        image for image in inner.entries if ATTESTATION not in image.annotations and _blobs_of(archive, image)
+    )
     if platforms:
-        some = msgspec.structs.replace(inner, entries=there)
-        return [choose(some, platform).descriptor for platform in platforms]
-    if not there:
+        available = msgspec.structs.replace(inner, entries=present)
+        return [choose(available, platform).descriptor for platform in platforms]
+    if not present:
         raise _invalid(f"no image of the index {entry.descriptor.digest} is in the archive")
-    return [one.descriptor for one in there]
+    return [image.descriptor for image in present]
 
 
 def _blobs_of(archive: Archive, entry: IndexEntry) -> tuple[Descriptor, ...]:
@@ -233,7 +243,7 @@ def _docker_images(archive: Archive, body: bytes) -> tuple[FoundImage, ...]:
 
 
 def _check_names(counts: Sequence[int]) -> None:
-    """counts: the number of names of each image."""
+    """Reject an archive with too many names, given their number for each image."""
     if max(counts, default=0) > _NAMES_PER_IMAGE_MAX or sum(counts) > _NAMES_MAX:
         raise _invalid(f"invalid archive: more than {_NAMES_PER_IMAGE_MAX} names for an image, or {_NAMES_MAX} in all")
 
@@ -296,5 +306,5 @@ def _names(entry: IndexEntry) -> list[str]:
     return [] if reference.digest else [str(reference.with_default_tag())]
 
 
-def _invalid(words: str) -> Rejected:
-    return Rejected(Reason.INVALID, words)
+def _invalid(message: str) -> Rejected:
+    return Rejected(Reason.INVALID, message)

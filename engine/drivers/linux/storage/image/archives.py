@@ -1,4 +1,4 @@
-"""Port ImageArchives: images as tar archives, for `docker load`, `import` and `save`.
+"""Implements `ImageArchives`: images as tar archives, for `docker load`, `import` and `save`.
 
 Owns the formats: OCI image layout, and Docker's own (`manifest.json`) with old and new member names. A worker splits an
 incoming archive into files; this module decides which of them become blobs, and the rest is deleted. Layers are kept
@@ -18,7 +18,7 @@ from typing import Any, cast
 import msgspec
 import trio
 
-from engine.aggregates.values.ids import Digest
+from engine.aggregates.values.ids import DiffID, Digest
 from engine.aggregates.values.image.descriptor import (
     DOCKER_LAYERS,
     DOCKER_MANIFEST,
@@ -41,26 +41,33 @@ from engine.drivers.interfaces.storage import (
     SavedImage,
     SavedIndex,
 )
+from engine.drivers.linux.sandbox.launcher import checked
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.archive_index import Archive, FoundImage, find_images
 from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
 from engine.drivers.linux.storage.image.incoming import feed
-from engine.drivers.linux.storage.image.speculative_unpack import EarlyLayers, Guess
-from engine.drivers.linux.storage.paths import Places
+from engine.drivers.linux.storage.image.speculative_unpack import Speculate, SpeculativeUnpacker
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.tar.writer import RECORD_END, header, padding
+from engine.drivers.linux.storage.tasks.fields import WrittenFile
 from engine.drivers.linux.storage.workers import Workers, new_output_file
 from engine.errors import DriverError, ErrorKind, Rejected
 
 
 class LinuxImageArchives:
-    """See engine/drivers/interfaces/storage.py, ImageArchives."""
+    """Implements `ImageArchives`."""
 
     def __init__(
-        self, places: Places, blobs: BlobStore, early: EarlyLayers, workers: Workers, limiter: trio.CapacityLimiter
+        self,
+        layout: DataRootLayout,
+        blobs: BlobStore,
+        speculative: SpeculativeUnpacker,
+        workers: Workers,
+        limiter: trio.CapacityLimiter,
     ) -> None:
-        self._early = early
-        self._places = places
+        self._speculative = speculative
+        self._layout = layout
         self._blobs = blobs
         self._workers = workers
         self._limiter = limiter
@@ -73,9 +80,9 @@ class LinuxImageArchives:
         platforms: Sequence[Platform] = (),
         progress: Progress | None = None,
     ) -> AsyncIterator[tuple[LoadedImage, ...]]:
-        async with self._early.of_archive() as guess:
+        async with self._speculative.of_archive() as speculate:
             # With a choice of platforms, it is not known yet which layers are needed.
-            images = await self._load(source, claim, platforms, progress, None if platforms else guess)
+            images = await self._load(source, claim, platforms, progress, None if platforms else speculate)
             yield images
 
     async def _load(
@@ -84,22 +91,24 @@ class LinuxImageArchives:
         claim: Claim,
         platforms: Sequence[Platform],
         progress: Progress | None,
-        guess: Guess | None,
+        speculate: Speculate | None,
     ) -> tuple[LoadedImage, ...]:
-        def found(member: dict[str, Any]) -> None:
-            if guess is not None:
-                guess(_file_of(directory, member), Digest(member["digest"]), plain=member["plain"])
+        def on_layer(member: dict[str, Any]) -> None:
+            if speculate is not None:
+                speculate(
+                    _file_of(directory, member), Digest(member["digest"]), is_uncompressed=member["is_uncompressed"]
+                )
 
         with self._temporary("load") as directory:
             fields = {"directory": Bind(directory, writable=True)}
-            received = await feed(self._workers, "receive_archive", fields, source, progress, found)
+            received = await feed(self._workers, "receive_archive", fields, source, progress, on_layer)
             members = received["members"]
             archive = Archive([{**member, "file": _file_of(directory, member)} for member in members])
             try:
                 images = await trio.to_thread.run_sync(find_images, archive, platforms, limiter=self._limiter)
             except Rejected as error:
                 raise DriverError("load", error.message, kind=ErrorKind.INVALID) from error
-            return tuple([await self._keep(image, archive, claim) for image in images])
+            return tuple([await self._store_image(image, archive, claim) for image in images])
 
     async def import_layer(
         self, source: AsyncIterator[bytes], claim: Claim, progress: Progress | None = None
@@ -108,11 +117,11 @@ class LinuxImageArchives:
             path = f"{directory}/layer"
             with as_driver_error("import"):
                 fields = {"file": new_output_file(path)}
-            found = await feed(self._workers, "receive_layer", fields, source, progress)
-            await claim([Digest(found["digest"])])
-            await self._adopt(path, Digest(found["digest"]))
-        blob = Descriptor(media_type=LAYER_TAR, digest=Digest(found["digest"]), size=found["size"])
-        return ImportedLayer(diff_id=found["digest"], blob=blob)
+            written = checked(await feed(self._workers, "receive_layer", fields, source, progress), WrittenFile)
+            await claim([Digest(written["digest"])])
+            await self._adopt(path, Digest(written["digest"]))
+        blob = Descriptor(media_type=LAYER_TAR, digest=Digest(written["digest"]), size=written["size"])
+        return ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
 
     async def compress_layer(
         self, blob: Digest, claim: Claim, progress: Progress | None = None, codec: Codec = GZIP
@@ -121,42 +130,43 @@ class LinuxImageArchives:
             path = f"{directory}/layer"
             with as_driver_error("compress"):
                 fields = {"file": new_output_file(path), "codec": codec.name, "level": codec.level}
-            found = await feed(self._workers, "compress_layer", fields, self._blobs.stream(blob), progress)
-            await claim([Digest(found["digest"])])
-            await self._adopt(path, Digest(found["digest"]))
-        return Descriptor(media_type=DOCKER_LAYERS[codec.name], digest=Digest(found["digest"]), size=found["size"])
+            written = checked(
+                await feed(self._workers, "compress_layer", fields, self._blobs.stream(blob), progress), WrittenFile
+            )
+            await claim([Digest(written["digest"])])
+            await self._adopt(path, Digest(written["digest"]))
+        return Descriptor(media_type=DOCKER_LAYERS[codec.name], digest=Digest(written["digest"]), size=written["size"])
 
     async def save(
         self, images: Sequence[SavedImage], indexes: Sequence[SavedIndex] = ()
     ) -> AsyncGenerator[bytes, None]:
         written: set[Digest] = set()
         entries: list[dict[str, Any]] = []
-        by_index = {reference for one in indexes for reference in one.references}
+        by_index = {reference for saved_index in indexes for reference in saved_index.references}
         for image in images:
             manifest_body = await self._manifest_body(image)
-            manifest = _described(manifest_body, image.manifest)
-            yield _small(_blob_name(manifest.digest), manifest_body)
+            manifest = _manifest_descriptor(manifest_body, image.manifest)
+            yield _tar_entry(_blob_name(manifest.digest), manifest_body)
             written.add(manifest.digest)
             for blob in (image.config, *(layer.blob for layer in image.layers)):
                 if blob.digest not in written:
                     written.add(blob.digest)
                     async for chunk in self._blob(blob.digest):
                         yield chunk
-            own = [reference for reference in image.references if reference not in by_index]
-            if own or not (image.references or image.part):
-                entries += _index_entries(manifest, own, image.annotations)
-        for one in indexes:
-            for blob in dict.fromkeys((*one.blobs, one.index)):
+            direct_names = [reference for reference in image.references if reference not in by_index]
+            if direct_names or not (image.references or image.part):
+                entries += _index_entries(manifest, direct_names, image.annotations)
+        for saved_index in indexes:
+            for blob in dict.fromkeys((*saved_index.blobs, saved_index.index)):
                 async for chunk in self._blob(blob.digest):
                     yield chunk
-            entries += _index_entries(one.index, one.references, one.annotations)
-        for name, body in _tables(entries, images):
-            yield _small(name, body)
+            entries += _index_entries(saved_index.index, saved_index.references, saved_index.annotations)
+        for name, body in _index_files(entries, images):
+            yield _tar_entry(name, body)
         yield RECORD_END
 
-    async def _keep(self, image: FoundImage, archive: Archive, claim: Claim) -> LoadedImage:
-        """Store the members of one image as blobs. A layer may be shared with an earlier image, or be in the store
-        already."""
+    async def _store_image(self, image: FoundImage, archive: Archive, claim: Claim) -> LoadedImage:
+        """Store the members of one image as blobs, unless they are stored already."""
         body = image.manifest_body or render_manifest(image.config, [layer.blob for layer in image.layers])
         members = [image.config.digest, *(layer.blob.digest for layer in image.layers)]
         if image.index is not None:
@@ -178,7 +188,7 @@ class LinuxImageArchives:
     async def _adopt(self, path: str, digest: Digest) -> None:
         """Make a file that is synced and hashed a blob. Does nothing if the blob exists."""
         with as_driver_error("store blob"):
-            await trio.to_thread.run_sync(adopt, self._places, path, digest, limiter=self._limiter)
+            await trio.to_thread.run_sync(adopt, self._layout, path, digest, limiter=self._limiter)
 
     async def _manifest_body(self, image: SavedImage) -> bytes:
         if image.manifest is not None and await self._blobs.has(image.manifest.digest):
@@ -195,14 +205,14 @@ class LinuxImageArchives:
         yield padding(size)
 
     @contextmanager
-    def _temporary(self, what: str) -> Iterator[str]:
-        with as_driver_error(what):
-            directory = self._places.new_temporary(what)
+    def _temporary(self, operation: str) -> Iterator[str]:
+        with as_driver_error(operation):
+            directory = self._layout.new_temporary(operation)
             os.mkdir(directory, 0o700)
         try:
             yield directory
         finally:
-            self._places.discard(directory)
+            self._layout.discard(directory)
 
 
 def _file_of(directory: str, member: Mapping[str, Any]) -> str:
@@ -210,24 +220,26 @@ def _file_of(directory: str, member: Mapping[str, Any]) -> str:
     return f"{directory}/{int(member.get('number', -1))}"
 
 
-def _described(body: bytes, said: Descriptor | None) -> Descriptor:
-    manifest = parse_manifest(body, said.media_type if said is not None else "")
+def _manifest_descriptor(body: bytes, declared: Descriptor | None) -> Descriptor:
+    manifest = parse_manifest(body, declared.media_type if declared is not None else "")
     assert isinstance(manifest, Manifest), "an image's manifest is no index"
     return descriptor_of(body, manifest.media_type)
 
 
-def _index_entries(manifest: Descriptor, references: Sequence[str], notes: Mapping[str, str]) -> list[dict[str, Any]]:
+def _index_entries(
+    manifest: Descriptor, references: Sequence[str], extra_annotations: Mapping[str, str]
+) -> list[dict[str, Any]]:
     """Return one entry per name, as containerd's exporter writes them."""
     entry = {"mediaType": manifest.media_type, "digest": manifest.digest, "size": manifest.size}
     named = []
     for text in references:
         reference = parse_reference(text)
         annotations = {"io.containerd.image.name": str(reference), "org.opencontainers.image.ref.name": reference.tag}
-        named.append({**entry, "annotations": {**annotations, **notes}})
-    return named or [{**entry, "annotations": notes} if notes else entry]
+        named.append({**entry, "annotations": {**annotations, **extra_annotations}})
+    return named or [{**entry, "annotations": extra_annotations} if extra_annotations else entry]
 
 
-def _tables(entries: Sequence[dict[str, Any]], images: Sequence[SavedImage]) -> Iterator[tuple[str, bytes]]:
+def _index_files(entries: Sequence[dict[str, Any]], images: Sequence[SavedImage]) -> Iterator[tuple[str, bytes]]:
     """Yield (name, body) of the files that list the images, OCI's and Docker's."""
     yield "index.json", _json({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries})
     named = [image for image in images if not image.part]
@@ -261,7 +273,7 @@ def _blob_name(digest: Digest) -> str:
     return f"blobs/sha256/{digest.partition(':')[2]}"
 
 
-def _small(name: str, body: bytes) -> bytes:
+def _tar_entry(name: str, body: bytes) -> bytes:
     return header(name.encode(), size=len(body)) + body + padding(len(body))
 
 

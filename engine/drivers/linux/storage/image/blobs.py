@@ -1,4 +1,4 @@
-"""Port BlobStore on a file system: verified content by digest.
+"""Implements `BlobStore` on a file system: verified content by digest.
 
 Owns `<data-root>/content/`. A blob is written to a temporary file, hashed while writing, fsynced, and then renamed to
 its digest, so every file in `sha256/` is complete. If two writers store the same digest, one file remains. Blobs that
@@ -21,7 +21,7 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.drivers.interfaces.storage import Progress
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, hex_of, sync_directory
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, hex_of, sync_directory
 from engine.errors import DriverError, ErrorKind
 
 T = TypeVar("T")
@@ -37,10 +37,10 @@ LAYER_TAR = "application/vnd.docker.image.rootfs.diff.tar"
 
 
 class LinuxBlobStore:
-    """See engine/drivers/interfaces/storage.py, BlobStore."""
+    """Implements `BlobStore`."""
 
-    def __init__(self, places: Places, limiter: trio.CapacityLimiter) -> None:
-        self._places = places
+    def __init__(self, layout: DataRootLayout, limiter: trio.CapacityLimiter) -> None:
+        self._layout = layout
         self._limiter = limiter
         self.growing = GrowingBlobs(limiter)
 
@@ -56,7 +56,7 @@ class LinuxBlobStore:
         if expected is not None:
             hex_of(expected)
         with as_driver_error("ingest"):
-            writer = await self._in_thread(_Writer, self._places, expected if resume else None)
+            writer = await self._in_thread(_Writer, self._layout, expected if resume else None)
         try:
             if expected is None or size is None or not resume:
                 digest = await self._store(writer, source, expected, size, progress)
@@ -64,10 +64,10 @@ class LinuxBlobStore:
                 digest = await self._store_download(writer, source, expected, size, progress)
         except DriverError as error:
             if error.kind is ErrorKind.DISK_FULL:
-                writer.doubt()  # the disk is full, so do not keep a partial blob
+                writer.discard_on_close()  # the disk is full, so do not keep a partial blob
             raise
         finally:
-            writer.abandon()
+            writer.close()
         return Descriptor(media_type="application/octet-stream", digest=digest, size=writer.size)
 
     async def _store_download(
@@ -98,33 +98,33 @@ class LinuxBlobStore:
         await self._write(writer, source, size, progress)
         if size is not None and writer.size != size:
             if writer.size > size:
-                writer.doubt()
+                writer.discard_on_close()
             raise _mismatch(f"expected {size} bytes, got {writer.size}")
         digest = writer.digest()
         if expected is not None and digest != expected:
-            writer.doubt()
+            writer.discard_on_close()
             raise _mismatch(f"filesystem layer verification failed for digest {expected}")
         with as_driver_error("ingest"):
-            await self._in_thread(writer.publish, self._places.blob(digest))
+            await self._in_thread(writer.publish, self._layout.blob(digest))
         return digest
 
     async def _write(
         self, writer: _Writer, source: AsyncIterator[bytes], size: int | None, progress: Progress | None
     ) -> None:
-        waiting: list[bytes] = []
+        batch: list[bytes] = []
         length = 0
         async with _closing(source):
             async for chunk in source:
-                waiting.append(chunk)
+                batch.append(chunk)
                 length += len(chunk)
                 if size is not None and writer.size + length > size:
-                    writer.doubt()
+                    writer.discard_on_close()
                     raise _mismatch(f"more than the expected {size} bytes")
                 if length >= _BATCH:
-                    await self._flush(writer, waiting, size, progress)
-                    waiting, length = [], 0
-        if waiting:
-            await self._flush(writer, waiting, size, progress)
+                    await self._flush(writer, batch, size, progress)
+                    batch, length = [], 0
+        if batch:
+            await self._flush(writer, batch, size, progress)
 
     async def _flush(self, writer: _Writer, chunks: list[bytes], size: int | None, progress: Progress | None) -> None:
         with as_driver_error("ingest"):
@@ -137,23 +137,23 @@ class LinuxBlobStore:
 
     async def partial(self, digest: Digest) -> int:
         try:
-            return os.stat(self._places.partial_blob(digest)).st_size
+            return os.stat(self._layout.partial_blob(digest)).st_size
         except FileNotFoundError:
             return 0
 
     def path(self, digest: Digest) -> str:
-        return self._places.blob(digest)
+        return self._layout.blob(digest)
 
     async def has(self, digest: Digest) -> bool:
-        return os.path.exists(self._places.blob(digest))
+        return os.path.exists(self._layout.blob(digest))
 
     async def read(self, digest: Digest) -> bytes:
         with as_driver_error("read blob"):
-            return await self._in_thread(_read, self._places.blob(digest))
+            return await self._in_thread(_read, self._layout.blob(digest))
 
     async def stream(self, digest: Digest, offset: int = 0) -> AsyncGenerator[bytes, None]:
         with as_driver_error("read blob"):
-            fd = os.open(self._places.blob(digest), os.O_RDONLY | os.O_CLOEXEC)
+            fd = os.open(self._layout.blob(digest), os.O_RDONLY | os.O_CLOEXEC)
         try:
             os.lseek(fd, offset, os.SEEK_SET)
             while chunk := await self._in_thread(os.read, fd, _BATCH):
@@ -163,40 +163,42 @@ class LinuxBlobStore:
 
     async def discard(self, digest: Digest) -> None:
         with as_driver_error("discard blob"):
-            self._places.discard(self._places.blob(digest))
+            self._layout.discard(self._layout.blob(digest))
         await self.discard_partial(digest)
 
     async def discard_partial(self, digest: Digest) -> None:
         with as_driver_error("discard blob"):
-            self._places.discard(self._places.partial_blob(digest))
+            self._layout.discard(self._layout.partial_blob(digest))
 
 
-def adopt(places: Places, path: str, digest: Digest) -> None:
+def adopt(layout: DataRootLayout, path: str, digest: Digest) -> None:
     """Rename a file that is synced and hashed to its blob. Does nothing if the blob exists."""
-    target = places.blob(digest)
+    target = layout.blob(digest)
     if os.path.exists(target):
         return
-    os.makedirs(places.content, DIRECTORY_MODE, exist_ok=True)
+    os.makedirs(layout.content, DIRECTORY_MODE, exist_ok=True)
     os.rename(path, target)
-    sync_directory(places.content)
+    sync_directory(layout.content)
 
 
 class _Writer:
-    """One blob being written. Its methods block; they run in threads, one at a time. resumed: whether to continue a
-    partial blob, and to keep it if the stream breaks off."""
+    """One blob being written. Its methods block, and run in threads one at a time.
 
-    def __init__(self, places: Places, resumed: Digest | None) -> None:
-        os.makedirs(places.content, DIRECTORY_MODE, exist_ok=True)
+    With `resumed`, it continues the partial blob of that digest, and keeps it if the stream breaks off.
+    """
+
+    def __init__(self, layout: DataRootLayout, resumed: Digest | None) -> None:
+        os.makedirs(layout.content, DIRECTORY_MODE, exist_ok=True)
         self._hash = hashlib.sha256()
         self.size = 0
-        self._kept = resumed is not None
+        self._keeps_partial = resumed is not None
         if resumed is None:
-            self._path = places.new_temporary("blob")
+            self._path = layout.new_temporary("blob")
             self.fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         else:
-            os.makedirs(places.partial, DIRECTORY_MODE, exist_ok=True)
-            self._path = places.partial_blob(resumed)
-            self.fd = _open_alone(self._path)
+            os.makedirs(layout.partial, DIRECTORY_MODE, exist_ok=True)
+            self._path = layout.partial_blob(resumed)
+            self.fd = _open_exclusively(self._path)
             while chunk := os.read(self.fd, _BATCH):
                 self._hash.update(chunk)
                 self.size += len(chunk)
@@ -220,21 +222,24 @@ class _Writer:
         os.rename(self._path, path)
         sync_directory(os.path.dirname(path))
 
-    def doubt(self) -> None:
-        """The received data is wrong: do not keep it."""
-        self._kept = False
+    def discard_on_close(self) -> None:
+        """Do not keep the received data for a later attempt."""
+        self._keeps_partial = False
 
-    def abandon(self) -> None:
+    def close(self) -> None:
         os.close(self.fd)
-        if self._kept:
+        if self._keeps_partial:
             return
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._path)
 
 
-def _open_alone(path: str) -> int:
-    """Open a file that no other task writes to. A cancelled task may still be about to close it; after waiting for
-    that, the name may refer to another file or to none, so check again."""
+def _open_exclusively(path: str) -> int:
+    """Open and lock a file that no other task writes to.
+
+    A cancelled task may still be about to close it. After waiting for that, the name may refer to another file or to
+    none, so it is checked again.
+    """
     while True:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         fcntl.flock(fd, fcntl.LOCK_EX)
@@ -263,5 +268,5 @@ def _read(path: str) -> bytes:
     return body
 
 
-def _mismatch(words: str) -> DriverError:
-    return DriverError("ingest", words, kind=ErrorKind.INVALID, retriable=True)
+def _mismatch(message: str) -> DriverError:
+    return DriverError("ingest", message, kind=ErrorKind.INVALID, retriable=True)

@@ -76,11 +76,7 @@ class GrowingBlobs:
 
     @contextlib.contextmanager
     def writing(self, digest: Digest, fd: int, size: int) -> Iterator[GrowingBlob]:
-        """Offer a file to readers during the block.
-
-        Args:
-            size: The size that the complete blob has.
-        """
+        """Offer a file to readers during the block. `size` is that of the complete blob."""
         blob = self._blobs[digest] = GrowingBlob(fd, size, self._limiter)
         self._added.set()
         self._added = trio.Event()

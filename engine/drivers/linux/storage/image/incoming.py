@@ -1,11 +1,11 @@
-"""Bytes on their way in: archives, fed to a worker that unpacks them, and single files."""
+"""Streams incoming bytes: archives to a worker that unpacks them, and single files to the disk."""
 
 from __future__ import annotations
 
 import hashlib
 import os
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -15,11 +15,9 @@ import trio
 from engine.aggregates.values.ids import Digest
 from engine.drivers.interfaces.build_trees import NewFile, Peer
 from engine.drivers.interfaces.storage import Progress
-from engine.drivers.linux.sandbox.launcher import PIPE
+from engine.drivers.linux.sandbox.launcher import PIPE, OnFound
 from engine.drivers.linux.storage.workers import Workers
 from engine.errors import DriverError
-
-Found = Callable[[dict[str, Any]], None]
 
 
 async def feed(
@@ -28,10 +26,9 @@ async def feed(
     fields: dict[str, Any],
     source: AsyncIterator[bytes],
     progress: Progress | None = None,
-    found: Found | None = None,
+    on_found: OnFound | None = None,
 ) -> Any:
-    """Feed a worker and read its reports at the same time. Returns its result. Raises the DriverError that it
-    reported."""
+    """Run a task with `source` as its input, and return its result. Raises the DriverError that it reports."""
     done = 0
 
     def advance(size: int) -> None:
@@ -42,16 +39,16 @@ async def feed(
 
     async with workers.start(task, fields, stdin=PIPE) as worker:
         outcome: Any = None
-        trouble: DriverError | None = None
+        failure: DriverError | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(worker.feed, source), name=f"feed {task}")
             try:
-                outcome = await worker.outcome(advance, found)
+                outcome = await worker.outcome(advance, on_found)
             except DriverError as error:
-                trouble = error  # raised outside the nursery, which would wrap it in a group
+                failure = error  # raised outside the nursery, which would wrap it in a group
             nursery.cancel_scope.cancel()
-        if trouble is not None:
-            raise trouble
+        if failure is not None:
+            raise failure
         return outcome
 
 
@@ -73,8 +70,7 @@ async def save(directory: str, file: NewFile, chunks: AsyncIterator[bytes]) -> D
 async def exchange(
     workers: Workers, task: str, fields: dict[str, Any], peer: Peer, progress: Progress | None = None
 ) -> Any:
-    """Run a task that communicates with a remote peer: its stdin is a socket for both directions. Returns its result.
-    Raises errors of the task and of the peer."""
+    """Run a task whose stdin is a socket to a remote peer, and return its result. Raises the errors of both."""
     done = 0
 
     def advance(size: int) -> None:
@@ -83,36 +79,36 @@ async def exchange(
         if progress is not None:
             progress(done, 0)
 
-    ours, theirs = socket.socketpair()
-    ours.setblocking(False)
-    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)  # as far as the host allows
+    engine_end, worker_end = socket.socketpair()
+    engine_end.setblocking(False)
+    engine_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)  # as far as the host allows
     outcome: Any = None
-    trouble: DriverError | None = None
-    with theirs:
-        stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
+    failure: DriverError | None = None
+    with worker_end:
+        stream = trio.SocketStream(trio.socket.from_stdlib_socket(engine_end))
         async with stream, trio.open_nursery() as nursery:
-            spoken = trio.Event()
+            all_sent = trio.Event()
 
-            async def speak() -> None:
+            async def forward_to_peer() -> None:
                 while data := await stream.receive_some(1 << 18):
                     await peer.send(bytes(data))
-                spoken.set()
+                all_sent.set()
 
-            nursery.start_soon(speak, name=f"{task} speaks")
-            nursery.start_soon(_listen, stream, peer, name=f"{task} listens")
+            nursery.start_soon(forward_to_peer, name=f"{task} to peer")
+            nursery.start_soon(_forward_to_worker, stream, peer, name=f"{task} from peer")
             try:
-                outcome = await workers.run(task, fields, stdin=theirs.fileno(), on_progress=advance)
-                theirs.shutdown(socket.SHUT_WR)
-                await spoken.wait()
+                outcome = await workers.run(task, fields, stdin=worker_end.fileno(), on_progress=advance)
+                worker_end.shutdown(socket.SHUT_WR)
+                await all_sent.wait()
             except DriverError as error:
-                trouble = error  # raised outside the nursery, which would wrap it in a group
+                failure = error  # raised outside the nursery, which would wrap it in a group
             nursery.cancel_scope.cancel()
-    if trouble is not None:
-        raise trouble
+    if failure is not None:
+        raise failure
     return outcome
 
 
-async def _listen(stream: trio.SocketStream, peer: Peer) -> None:
+async def _forward_to_worker(stream: trio.SocketStream, peer: Peer) -> None:
     with suppress(trio.BrokenResourceError):
         while data := await peer.receive():
             await stream.send_all(data)

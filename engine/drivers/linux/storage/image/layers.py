@@ -1,11 +1,11 @@
-"""Port LayerStore: unpacked layers, stacked by ChainID.
+"""Implements `LayerStore`: unpacked layers, stacked by ChainID.
 
 Owns `<data-root>/layers`. A blob is unpacked in a temporary directory (trees.py), which is renamed when the parent
 layer exists. So the layers of an image can be unpacked concurrently, and two pulls of one layer share one unpacking.
 Directories without an entry in the archive take their attributes from the layers below, as a copy-up of the overlay
 would do.
 
-Durability: see docs/design/storage.md. `settle` makes new layers durable. `doubtful` returns those that a power failure
+Durability: see docs/design/storage.md. `sync` makes new layers durable. `possibly_damaged` returns those that a crash
 may have damaged, and `repair` unpacks them again.
 """
 
@@ -26,10 +26,10 @@ from engine.aggregates.values.image.layers import chain_id as chain_id_of
 from engine.drivers.interfaces.storage import Layer, Progress, StorageInventory
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
-from engine.drivers.linux.storage.image.speculative_unpack import GUESSES_MAX, EarlyLayers
+from engine.drivers.linux.storage.image.speculative_unpack import SPECULATIONS_MAX, SpeculativeUnpacker
 from engine.drivers.linux.storage.image.trees import Tree, Trees
-from engine.drivers.linux.storage.inode_placement import Spreading
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places, mark_durable
+from engine.drivers.linux.storage.inode_placement import InodePlacer
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, mark_durable
 from engine.drivers.linux.storage.workers import Workers
 from engine.errors import DriverError, ErrorKind
 
@@ -37,8 +37,13 @@ _DURABLE = "durable"
 
 
 class LayerMeta(msgspec.Struct, frozen=True, kw_only=True):
-    """`meta.json` of a layer. boot: the boot in which it was written. blob, media_type: what it can be unpacked from
-    again."""
+    """The `meta.json` of a layer.
+
+    Attributes:
+        size: The total size of its files in bytes.
+        blob: The blob from which it can be unpacked again.
+        boot: The id of the boot in which it was written.
+    """
 
     chain_id: ChainID
     diff_id: DiffID
@@ -59,55 +64,54 @@ class _Unpacking:
 
 
 class LinuxLayerStore:
-    """See engine/drivers/interfaces/storage.py, LayerStore."""
+    """Implements `LayerStore`. With `uses_vfs`, each layer is a complete tree that includes the layers below it."""
 
     def __init__(
         self,
-        places: Places,
+        layout: DataRootLayout,
         workers: Workers,
         limiter: trio.CapacityLimiter,
-        spreading: Spreading,
+        placer: InodePlacer,
         growing: GrowingBlobs,
         *,
-        whole: bool = False,
+        uses_vfs: bool = False,
     ) -> None:
-        """whole: each layer is stored as a complete tree, including the layers below it (vfs)."""
-        self._whole = whole
-        self._places = places
+        self._uses_vfs = uses_vfs
+        self._layout = layout
         self._limiter = limiter
-        self.trees = Trees(places, workers, spreading, limiter)
-        self.early = EarlyLayers(places, self.trees, growing, at_most=0 if whole else GUESSES_MAX)
-        self._under_way: dict[ChainID, _Unpacking] = {}
-        self._asked_for: Counter[ChainID] = Counter()
+        self.trees = Trees(layout, workers, placer, limiter)
+        self.speculative = SpeculativeUnpacker(layout, self.trees, growing, limit=0 if uses_vfs else SPECULATIONS_MAX)
+        self._in_progress: dict[ChainID, _Unpacking] = {}
+        self._demand: Counter[ChainID] = Counter()
         """The number of callers that need each layer, including those that wait for another caller's unpacking."""
 
     async def unpack(
         self, blob: Digest, media_type: str, diff_id: DiffID, parent: ChainID | None, progress: Progress | None = None
     ) -> Layer:
         chain_id = chain_id_of(parent, diff_id)
-        with self._asking_for(chain_id):
-            while (others := self._under_way.get(chain_id)) is not None:
-                await others.ended.wait()
+        with self._demanding(chain_id):
+            while (other := self._in_progress.get(chain_id)) is not None:
+                await other.ended.wait()
             layer = await self.lookup(chain_id)
             if layer is not None:
                 return layer
-            own = self._under_way[chain_id] = _Unpacking()
+            unpacking = self._in_progress[chain_id] = _Unpacking()
             try:
                 return await self._unpack(chain_id, blob, media_type, diff_id, parent, progress)
             except DriverError as error:
-                own.error = error
+                unpacking.error = error
                 raise
             finally:
-                del self._under_way[chain_id]
-                own.ended.set()
+                del self._in_progress[chain_id]
+                unpacking.ended.set()
 
     def unpacking_ahead(self, blob: Descriptor, diff_id: DiffID) -> contextlib.AbstractAsyncContextManager[None]:
-        return self.early.of_download(blob, diff_id)
+        return self.speculative.of_download(blob, diff_id)
 
     async def install(self, directory: str, meta: LayerMeta) -> Layer:
         """Rename a directory with the layer's files in `diff` to its final path. Does nothing if the layer exists."""
         with as_driver_error("store layer"):
-            await trio.to_thread.run_sync(_install, self._places, directory, meta, limiter=self._limiter)
+            await trio.to_thread.run_sync(_install, self._layout, directory, meta, limiter=self._limiter)
         return Layer(chain_id=meta.chain_id, diff_id=meta.diff_id, size=meta.size)
 
     async def lookup(self, chain_id: ChainID) -> Layer | None:
@@ -117,32 +121,34 @@ class LinuxLayerStore:
     async def meta(self, chain_id: ChainID) -> LayerMeta | None:
         """Return the metadata of a layer, or None."""
         with as_driver_error("look up layer"):
-            return _read_meta(self._places.layer(chain_id))
+            return _read_meta(self._layout.layer(chain_id))
 
     async def discard_layer(self, chain_id: ChainID) -> None:
         with as_driver_error("discard layer"):
-            self._places.discard(self._places.layer(chain_id))
+            self._layout.discard(self._layout.layer(chain_id))
 
     async def inventory(self) -> StorageInventory:
         with as_driver_error("inventory"):
-            return await trio.to_thread.run_sync(_inventory, self._places, limiter=self._limiter)
+            return await trio.to_thread.run_sync(_inventory, self._layout, limiter=self._limiter)
 
-    async def settle(self) -> None:
+    async def sync(self) -> None:
         """Flush the file system once and record all layers that were complete before as durable. Idempotent."""
         with as_driver_error("sync layers"):
-            await trio.to_thread.run_sync(_settle, self._places, limiter=self._limiter)
+            await trio.to_thread.run_sync(_sync, self._layout, limiter=self._limiter)
 
-    async def doubtful(self) -> tuple[ChainID, ...]:
-        """Return layers from an earlier boot that were never made durable, and all layers on top of them, lowest
-        first."""
+    async def possibly_damaged(self) -> tuple[ChainID, ...]:
+        """Return the layers of an earlier boot that were never synced, and those on top of them, lowest first."""
         with as_driver_error("check layers"):
-            return await trio.to_thread.run_sync(_doubtful, self._places, limiter=self._limiter)
+            return await trio.to_thread.run_sync(_possibly_damaged, self._layout, limiter=self._limiter)
 
     async def repair(self) -> tuple[ChainID, ...]:
-        """Unpack doubtful layers again from their blobs. Layers without a blob are discarded and returned. Call it at
-        the start, before any container starts."""
+        """Unpack the possibly damaged layers again from their blobs. Call it before any container starts.
+
+        Returns:
+            The layers that had to be discarded, because they have no blob.
+        """
         lost: list[ChainID] = []
-        for chain_id in await self.doubtful():
+        for chain_id in await self.possibly_damaged():
             meta = await self.meta(chain_id)
             await self.discard_layer(chain_id)
             try:
@@ -155,21 +161,20 @@ class LinuxLayerStore:
         return tuple(lost)
 
     def lowers(self, chain: Sequence[ChainID]) -> tuple[str, ...]:
-        """Return the directories of a chain, topmost first, as the overlay needs them. The chain is given lowest
-        first."""
-        if self._whole:
+        """Return the directories of a chain that is lowest first, topmost first as the overlay needs them."""
+        if self._uses_vfs:
             chain = chain[-1:]
-        return tuple(f"{self._places.layer(chain_id)}/diff" for chain_id in reversed(chain))
+        return tuple(f"{self._layout.layer(chain_id)}/diff" for chain_id in reversed(chain))
 
     @contextlib.contextmanager
-    def _asking_for(self, chain_id: ChainID) -> Iterator[None]:
-        self._asked_for[chain_id] += 1
+    def _demanding(self, chain_id: ChainID) -> Iterator[None]:
+        self._demand[chain_id] += 1
         try:
             yield
         finally:
-            self._asked_for[chain_id] -= 1
-            if not self._asked_for[chain_id]:
-                del self._asked_for[chain_id]
+            self._demand[chain_id] -= 1
+            if not self._demand[chain_id]:
+                del self._demand[chain_id]
 
     async def _unpack(
         self,
@@ -180,8 +185,8 @@ class LinuxLayerStore:
         parent: ChainID | None,
         progress: Progress | None,
     ) -> Layer:
-        ancestors = await self._ancestors(parent) if self._whole else ()
-        below = (self.lowers(ancestors)[0] if ancestors else "") if self._whole else None
+        ancestors = await self._ancestors(parent) if self._uses_vfs else ()
+        below = (self.lowers(ancestors)[0] if ancestors else "") if self._uses_vfs else None
         tree = await self._tree(blob, diff_id, below, progress)
         try:
             ancestors = await self._ancestors(parent)
@@ -192,35 +197,39 @@ class LinuxLayerStore:
             await self.trees.inherit_directories(tree.directory, self.lowers(ancestors))
             return await self.install(tree.directory, meta)
         finally:
-            self._places.discard(tree.directory)
+            self._layout.discard(tree.directory)
 
     async def _tree(self, blob: Digest, diff_id: DiffID, below: str | None, progress: Progress | None) -> Tree:
         with as_driver_error("unpack"):
-            file = os.open(self._places.blob(blob), os.O_RDONLY | os.O_CLOEXEC)
+            file = os.open(self._layout.blob(blob), os.O_RDONLY | os.O_CLOEXEC)
         try:
-            early = await self.early.take(blob, diff_id, progress)
-            if early is not None:
+            tree = await self.speculative.take(blob, diff_id, progress)
+            if tree is not None:
                 if progress is not None:
-                    progress(size := os.fstat(file).st_size, size)
-                return early
-            known = str(blob) == diff_id  # An uncompressed blob was verified when it was received.
-            return await self.trees.make(file, expects=diff_id, hashed=not known, below=below, progress=progress)
+                    size = os.fstat(file).st_size
+                    progress(size, size)
+                return tree
+            is_verified = str(blob) == diff_id  # An uncompressed blob was verified when it was received.
+            return await self.trees.make(file, expects=diff_id, hashed=not is_verified, below=below, progress=progress)
         finally:
             os.close(file)
 
     async def _ancestors(self, parent: ChainID | None) -> tuple[ChainID, ...]:
-        """Return the chain up to `parent`, lowest first. Waits for layers that another caller unpacks. Raises
-        DriverError(NOT_FOUND)."""
+        """Return the chain up to `parent`, lowest first, waiting for layers that another caller is unpacking.
+
+        Raises:
+            DriverError: NOT_FOUND, or the error with which an ancestor failed.
+        """
         chain: list[ChainID] = []
         while parent is not None:
             error: DriverError | None = None
-            while (meta := await self.meta(parent)) is None and self._asked_for[parent]:
-                others = self._under_way.get(parent)
-                if others is None:  # the caller that unpacked it was cancelled, and the next one has not started yet
+            while (meta := await self.meta(parent)) is None and self._demand[parent]:
+                other = self._in_progress.get(parent)
+                if other is None:  # the caller that unpacked it was cancelled, and the next one has not started yet
                     await trio.lowlevel.checkpoint()
                 else:
-                    await others.ended.wait()
-                    error = others.error
+                    await other.ended.wait()
+                    error = other.error
             if meta is None and error is not None:
                 raise error.again()  # raise the parent's error, so that both failures have the same reason
             if meta is None:
@@ -230,14 +239,14 @@ class LinuxLayerStore:
         return tuple(reversed(chain))
 
 
-def _install(places: Places, directory: str, meta: LayerMeta) -> None:
+def _install(layout: DataRootLayout, directory: str, meta: LayerMeta) -> None:
     with open(f"{directory}/meta.json", "wb") as file:
         file.write(msgspec.json.encode(meta))
         file.flush()
         os.fsync(file.fileno())
-    os.makedirs(places.layers, DIRECTORY_MODE, exist_ok=True)
+    os.makedirs(layout.layers, DIRECTORY_MODE, exist_ok=True)
     try:
-        os.rename(directory, places.layer(meta.chain_id))
+        os.rename(directory, layout.layer(meta.chain_id))
     except OSError as error:
         if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
             raise  # Otherwise the layer exists already. It is the same one, because layers are addressed by content.
@@ -251,12 +260,12 @@ def _read_meta(layer: str) -> LayerMeta | None:
         return None  # No layer, or a meta.json that a power failure damaged. Both count as missing.
 
 
-def _inventory(places: Places) -> StorageInventory:
+def _inventory(layout: DataRootLayout) -> StorageInventory:
     return StorageInventory(
-        blobs=tuple(Digest(f"sha256:{name}") for name in _names(places.content)),
-        partial=tuple(Digest(f"sha256:{name}") for name in _names(places.partial)),
-        layers=tuple(ChainID(f"sha256:{name}") for name in _names(places.layers)),
-        containers=tuple(ContainerID(name) for name in _names(places.rootfs)),
+        blobs=tuple(Digest(f"sha256:{name}") for name in _names(layout.content)),
+        partial=tuple(Digest(f"sha256:{name}") for name in _names(layout.partial)),
+        layers=tuple(ChainID(f"sha256:{name}") for name in _names(layout.layers)),
+        containers=tuple(ContainerID(name) for name in _names(layout.rootfs)),
     )
 
 
@@ -267,33 +276,32 @@ def _names(path: str) -> list[str]:
         return []
 
 
-def _settle(places: Places) -> None:
-    fresh = [
-        layer for name in _names(places.layers)
-        if not os.path.exists(f"{(layer := f'{places.layers}/{name}')}/{_DURABLE}")
-    ]  # fmt: skip
-    mark_durable(places.layers, fresh, _DURABLE)
+def _sync(layout: DataRootLayout) -> None:
+    layers = (f"{layout.layers}/{name}" for name in _names(layout.layers))
+    unsynced = [layer for layer in layers if not os.path.exists(f"{layer}/{_DURABLE}")]
+    mark_durable(layout.layers, unsynced, _DURABLE)
 
 
-def _doubtful(places: Places) -> tuple[ChainID, ...]:
+def _possibly_damaged(layout: DataRootLayout) -> tuple[ChainID, ...]:
     boot = boot_id()
-    doubtful: list[tuple[int, ChainID]] = []
-    for name in _names(places.layers):
-        layer = f"{places.layers}/{name}"
-        has_files = os.path.isdir(f"{layer}/diff")  # they may be a part's (lent_snapshots.py)
+    by_depth: list[tuple[int, ChainID]] = []
+    for name in _names(layout.layers):
+        layer = f"{layout.layers}/{name}"
+        has_files = os.path.isdir(f"{layer}/diff")  # they may be a build snapshot's (lent_snapshots.py)
         if has_files and os.path.exists(f"{layer}/{_DURABLE}"):
             continue
         meta = _read_meta(layer)
         if meta is None or meta.boot != boot or not has_files:
             chain_id = ChainID(f"sha256:{name}")
-            doubtful.append((_depth(places, meta), chain_id))
-    return tuple(chain_id for _, chain_id in sorted(doubtful))
+            by_depth.append((_depth(layout, meta), chain_id))
+    return tuple(chain_id for _, chain_id in sorted(by_depth))
 
 
-def _depth(places: Places, meta: LayerMeta | None) -> int:
+def _depth(layout: DataRootLayout, meta: LayerMeta | None) -> int:
     depth = 0
     while meta is not None and meta.parent is not None:
-        depth, meta = depth + 1, _read_meta(places.layer(meta.parent))
+        depth += 1
+        meta = _read_meta(layout.layer(meta.parent))
     return depth
 
 

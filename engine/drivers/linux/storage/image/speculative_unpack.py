@@ -24,10 +24,10 @@ from engine.drivers.interfaces.storage import Progress
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlob, GrowingBlobs
 from engine.drivers.linux.storage.image.trees import Tree, Trees
-from engine.drivers.linux.storage.paths import Places
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.errors import DriverError
 
-GUESSES_MAX = 127
+SPECULATIONS_MAX = 127
 """moby's maximum number of layers per image. Files stay open until they have been read."""
 DOWNLOADS_MAX = 4
 """How many downloads are unpacked while they arrive. Further ones are unpacked when they are complete."""
@@ -35,13 +35,14 @@ DOWNLOAD_BYTES_MIN = 2 << 20
 """A smaller blob is written in one or two steps, so there is nothing to overlap."""
 
 
-class Guess(Protocol):
-    def __call__(self, path: str, blob: Digest, *, plain: bool) -> None:
-        """Report a file with this digest that looks like a layer. It may be renamed right afterwards. plain: not
-        compressed."""
+class Speculate(Protocol):
+    """Reports a file that looks like a layer."""
+
+    def __call__(self, path: str, blob: Digest, *, is_uncompressed: bool) -> None:
+        """Start unpacking the file with the digest `blob`. It may be renamed right afterwards."""
 
 
-class _Guess:
+class _Speculation:
     def __init__(self, download: GrowingBlob | None = None) -> None:
         self.download = download
         self.ended = trio.Event()
@@ -50,21 +51,22 @@ class _Guess:
         self.progress: Progress | None = None
 
 
-class EarlyLayers:
-    """The trees of all archives that are being received, by the digest of their blob. at_most: per archive."""
+class SpeculativeUnpacker:
+    """The trees that were unpacked before they were requested, by blob digest. `limit` applies to each archive."""
 
-    def __init__(self, places: Places, trees: Trees, growing: GrowingBlobs, *, at_most: int = GUESSES_MAX) -> None:
-        self._places = places
+    def __init__(
+        self, layout: DataRootLayout, trees: Trees, growing: GrowingBlobs, *, limit: int = SPECULATIONS_MAX
+    ) -> None:
+        self._layout = layout
         self._trees = trees
         self._growing = growing
         self._downloads = trio.CapacityLimiter(DOWNLOADS_MAX)
-        self._at_most = at_most
-        self._guesses: dict[Digest, _Guess] = {}
+        self._limit = limit
+        self._speculations: dict[Digest, _Speculation] = {}
 
     @asynccontextmanager
-    async def of_archive(self) -> AsyncIterator[Guess]:
-        """Yield a function that reports a file which looks like a layer. The resulting trees exist until the end of the
-        block."""
+    async def of_archive(self) -> AsyncIterator[Speculate]:
+        """Yield a function that reports likely layers. Their trees exist until the end of the block."""
         async with _background() as nursery:
             yield partial(self._begin, nursery)
 
@@ -72,90 +74,94 @@ class EarlyLayers:
     async def of_download(self, blob: Descriptor, diff_id: DiffID) -> AsyncIterator[None]:
         """Unpack a blob if it is downloaded during the block. The tree exists until the end of the block."""
         async with _background() as nursery:
-            if self._at_most and blob.size >= DOWNLOAD_BYTES_MIN:
+            if self._limit and blob.size >= DOWNLOAD_BYTES_MIN:
                 nursery.start_soon(self._follow, blob, diff_id, name=f"early layer {short(blob.digest)}")
             yield
 
     async def take(self, blob: Digest, diff_id: DiffID, progress: Progress | None = None) -> Tree | None:
-        """Return the tree of a blob, which then belongs to the caller; None if there is none with this DiffID. Waits
-        for a tree in progress."""
-        guess = self._guesses.get(blob)
-        if guess is None:
+        """Hand a blob's tree over to the caller, waiting if it is in progress. Return None if none has this DiffID."""
+        speculation = self._speculations.get(blob)
+        if speculation is None:
             return None
-        if guess.download is not None and not guess.download.is_verified:
+        if speculation.download is not None and not speculation.download.is_verified:
             return None  # The caller has the blob from elsewhere, and must not wait for a registry.
-        guess.progress = progress
-        await guess.ended.wait()
-        if guess.diff_id != diff_id:
+        speculation.progress = progress
+        await speculation.ended.wait()
+        if speculation.diff_id != diff_id:
             return None
-        tree, guess.tree = guess.tree, None
+        tree, speculation.tree = speculation.tree, None
         return tree
 
-    def _begin(self, nursery: trio.Nursery, path: str, blob: Digest, *, plain: bool) -> None:
+    def _begin(self, nursery: trio.Nursery, path: str, blob: Digest, *, is_uncompressed: bool) -> None:
         """Start unpacking, unless the blob was stored before: then its layer most likely exists too."""
         if (
-            len(nursery.child_tasks) >= self._at_most
-            or blob in self._guesses
-            or os.path.exists(self._places.blob(blob))
+            len(nursery.child_tasks) >= self._limit
+            or blob in self._speculations
+            or os.path.exists(self._layout.blob(blob))
         ):
             return
         with as_driver_error("unpack"):
             file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)  # opened now, because it will be renamed
-        guess = self._guesses[blob] = _Guess()
-        nursery.start_soon(partial(self._make, guess, file, blob, plain=plain), name=f"early layer {short(blob)}")
+        speculation = self._speculations[blob] = _Speculation()
+        nursery.start_soon(
+            partial(self._make, speculation, file, blob, is_uncompressed=is_uncompressed),
+            name=f"early layer {short(blob)}",
+        )
 
-    async def _make(self, guess: _Guess, file: int, blob: Digest, *, plain: bool) -> None:
+    async def _make(self, speculation: _Speculation, file: int, blob: Digest, *, is_uncompressed: bool) -> None:
         try:
             try:
-                guess.tree = tree = await self._trees.make(file, hashed=not plain)
-                guess.diff_id = str(blob) if plain else tree.diff_id
+                speculation.tree = tree = await self._trees.make(file, hashed=not is_uncompressed)
+                speculation.diff_id = str(blob) if is_uncompressed else tree.diff_id
             except DriverError:
                 return  # the layer store reports the error when the layer is requested
             finally:
                 os.close(file)
-                guess.ended.set()
+                speculation.ended.set()
             await trio.sleep_forever()
         finally:
-            del self._guesses[blob]
-            if guess.tree is not None:
-                self._places.discard(guess.tree.directory)
+            del self._speculations[blob]
+            if speculation.tree is not None:
+                self._layout.discard(speculation.tree.directory)
 
     async def _follow(self, blob: Descriptor, diff_id: DiffID) -> None:
         """Unpack each attempt to download a blob, until one succeeds."""
         while True:
             download = await self._growing.wait_for(blob.digest)
-            if blob.digest not in self._guesses and self._downloads.available_tokens:
+            if blob.digest not in self._speculations and self._downloads.available_tokens:
                 await self._offer_download(download, blob, diff_id)
             await download.ended.wait()
 
     async def _offer_download(self, download: GrowingBlob, blob: Descriptor, diff_id: DiffID) -> None:
         """Return if the download or the unpacking fails. Otherwise keep the tree until this task is cancelled."""
-        guess = self._guesses[blob.digest] = _Guess(download)
+        speculation = self._speculations[blob.digest] = _Speculation(download)
         try:
-            guess.tree = await self._unpack_download(download, blob, diff_id, guess)
+            speculation.tree = await self._unpack_download(download, blob, diff_id, speculation)
             await download.ended.wait()
             if download.is_verified:
-                guess.diff_id = diff_id
-                guess.ended.set()
+                speculation.diff_id = diff_id
+                speculation.ended.set()
                 await trio.sleep_forever()
         except* (DriverError, OSError):
             pass  # The layer store unpacks the verified blob itself, and reports the error.
         finally:
-            guess.ended.set()
-            del self._guesses[blob.digest]
-            if guess.tree is not None:
-                self._places.discard(guess.tree.directory)
+            speculation.ended.set()
+            del self._speculations[blob.digest]
+            if speculation.tree is not None:
+                self._layout.discard(speculation.tree.directory)
 
-    async def _unpack_download(self, download: GrowingBlob, blob: Descriptor, diff_id: DiffID, guess: _Guess) -> Tree:
+    async def _unpack_download(
+        self, download: GrowingBlob, blob: Descriptor, diff_id: DiffID, speculation: _Speculation
+    ) -> Tree:
         def report(done: int) -> None:
-            if guess.progress is not None:
-                guess.progress(done, blob.size)
+            if speculation.progress is not None:
+                speculation.progress(done, blob.size)
 
-        is_plain = str(blob.digest) == diff_id  # Then the download's verification covers the DiffID.
+        is_uncompressed = str(blob.digest) == diff_id  # Then the download's verification covers the DiffID.
         self._downloads.acquire_nowait()
         try:
             async with download.open(report) as chunks:
-                return await self._trees.make_from_stream(chunks, expects=diff_id, hashed=not is_plain)
+                return await self._trees.make_from_stream(chunks, expects=diff_id, hashed=not is_uncompressed)
         finally:
             self._downloads.release()
 

@@ -9,20 +9,21 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
 import trio
 
 from engine.drivers.interfaces.storage import Progress
-from engine.drivers.linux.sandbox.launcher import OnProgress
+from engine.drivers.linux.sandbox.launcher import OnProgress, checked
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.incoming import feed
-from engine.drivers.linux.storage.inode_placement import Spreading
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, Places
+from engine.drivers.linux.storage.inode_placement import InodePlacer
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.drivers.linux.storage.tar.inheritance import inherit
+from engine.drivers.linux.storage.tasks.fields import UnpackedLayer
 from engine.drivers.linux.storage.workers import Workers, new_output_file
 
 LAYER_ROOT_MODE = 0o755
@@ -31,7 +32,13 @@ IMPLIED = "implied"
 
 
 class Tree(msgspec.Struct, frozen=True, kw_only=True):
-    """directory: the caller renames or discards it; the files are in `diff`. diff_id: "" if it was not requested."""
+    """An unpacked layer that is not in the store yet.
+
+    Attributes:
+        directory: Has the files in `diff`. The caller renames or discards it.
+        size: The total size of the files in bytes.
+        diff_id: "" if it was not computed.
+    """
 
     directory: str
     size: int
@@ -40,11 +47,15 @@ class Tree(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Trees:
-    def __init__(self, places: Places, workers: Workers, spreading: Spreading, limiter: trio.CapacityLimiter) -> None:
+    """Unpacks blobs into temporary directories."""
+
+    def __init__(
+        self, layout: DataRootLayout, workers: Workers, placer: InodePlacer, limiter: trio.CapacityLimiter
+    ) -> None:
         self._limiter = limiter
-        self._places = places
+        self._layout = layout
         self._workers = workers
-        self._spreading = spreading
+        self._placer = placer
 
     async def make(
         self,
@@ -55,9 +66,18 @@ class Trees:
         below: str | None = None,
         progress: Progress | None = None,
     ) -> Tree:
-        """Unpack a layer. blob: an fd at its start; `Workers` limits how many are read concurrently. expects: the
-        DiffID that it must have, if hashed. below: the layer is applied to a copy of this tree ("" for an empty one).
-        Raises DriverError(INVALID) for a corrupt or malicious archive; nothing is left then."""
+        """Unpack a layer, as soon as the workers' limit allows.
+
+        Args:
+            blob: A descriptor at the start of the blob.
+            expects: The DiffID that it must have, if it is computed.
+            hashed: Whether to compute the DiffID.
+            below: Apply the layer to a copy of this tree, or to an empty one for "" (vfs).
+            progress: Called with the compressed bytes that were read.
+
+        Raises:
+            DriverError: INVALID for a corrupt or malicious archive. Nothing is left behind.
+        """
         with as_driver_error("unpack"):
             size = os.fstat(blob).st_size
         async with self._new_directory() as directory, self._workers.limiter:
@@ -76,15 +96,15 @@ class Trees:
     async def _new_directory(self) -> AsyncIterator[str]:
         """Yield a directory with an empty `diff`. It is discarded if the block fails."""
         with as_driver_error("unpack"):
-            directory = self._places.new_temporary("layer")
-            await trio.to_thread.run_sync(self._spreading.make, directory, DIRECTORY_MODE, limiter=self._limiter)
+            directory = self._layout.new_temporary("layer")
+            await trio.to_thread.run_sync(self._placer.make, directory, DIRECTORY_MODE, limiter=self._limiter)
         try:
             with as_driver_error("unpack"):
                 os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
                 os.chmod(f"{directory}/diff", LAYER_ROOT_MODE)
             yield directory
         except BaseException:
-            self._places.discard(directory)
+            self._layout.discard(directory)
             raise
 
     async def unpack(
@@ -107,11 +127,11 @@ class Trees:
         Raises:
             DriverError: The disk failed.
         """
-        diff, implied = f"{directory}/diff", f"{directory}/{IMPLIED}"
+        diff = f"{directory}/diff"
+        implied = f"{directory}/{IMPLIED}"
         with as_driver_error("unpack"):
-            if (
-                stat.S_IMODE(os.stat(diff).st_mode) == LAYER_ROOT_MODE
-            ):  # otherwise the archive has an entry for its root
+            # With another mode, the archive has an entry for its root.
+            if stat.S_IMODE(os.stat(diff).st_mode) == LAYER_ROOT_MODE:
                 await trio.to_thread.run_sync(inherit, diff, b".", lowers, limiter=self._limiter)
             if lowers and os.path.getsize(implied):
                 fields = {"directory": Bind(diff, writable=True), "implied": Bind(implied)}
@@ -132,5 +152,6 @@ def _fields(directory: str, expects: str, *, hashed: bool, below: str | None) ->
     }
 
 
-def _tree_of(directory: str, outcome: Mapping[str, Any]) -> Tree:
-    return Tree(directory=directory, size=outcome["size"], entries=outcome["entries"], diff_id=outcome["diff_id"])
+def _tree_of(directory: str, result: object) -> Tree:
+    layer = checked(result, UnpackedLayer)
+    return Tree(directory=directory, size=layer["size"], entries=layer["entries"], diff_id=layer["diff_id"])

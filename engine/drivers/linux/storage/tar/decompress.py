@@ -21,7 +21,7 @@ class CompressionError(ValueError):
     """The compressed stream is damaged or incomplete."""
 
 
-def plain_source(raw: io.RawIOBase) -> Callable[[], bytes]:
+def decompressed(raw: io.RawIOBase) -> Callable[[], bytes]:
     """Return a function that returns the next decompressed bytes of `raw`, b"" at the end. Raises CompressionError."""
     magic = b""
     while len(magic) < MAGIC_BYTES and (part := raw.read(MAGIC_BYTES - len(magic))):
@@ -32,11 +32,11 @@ def plain_source(raw: io.RawIOBase) -> Callable[[], bytes]:
     if magic.startswith(ZSTD):
         return _guarded(_zstd(file))
     if magic.startswith(XZ):
-        import lzma  # Imported when needed: most layers are gzip, and a worker is started for each.
+        import lzma  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
         return _guarded(cast("BinaryIO", lzma.LZMAFile(file)))
     if magic.startswith(BZIP2):
-        import bz2
+        import bz2  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
         return _guarded(cast("BinaryIO", bz2.BZ2File(file)))
     return lambda: file.read1(CHUNK)
@@ -61,13 +61,13 @@ class _Rejoined(io.RawIOBase):
 
 
 def _gzip(file: BinaryIO) -> BinaryIO:
-    from isal import igzip
+    from isal import igzip  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
     return cast("BinaryIO", igzip.IGzipFile(fileobj=file, mode="rb"))  # type: ignore[no-untyped-call] # no types
 
 
 def _zstd(file: BinaryIO) -> BinaryIO:
-    import zstandard
+    import zstandard  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
     return cast("BinaryIO", zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True))
 

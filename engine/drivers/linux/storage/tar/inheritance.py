@@ -1,5 +1,7 @@
-"""Gives a directory of a layer that has no entry in its archive the attributes that it has in the layers below, as a
-copy-up of the overlay would. Standard library only, because workers import it."""
+"""Gives a layer's directories that have no entry in its archive the attributes that they have in the layers below.
+
+A copy-up of the overlay would do the same. Standard library only, because workers import it.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +26,20 @@ def inherit(diff: str, path: bytes, lowers: Sequence[str]) -> None:
                 if error.errno not in libc.NO_DIRECTORY:
                     raise
                 continue
-            found = os.stat(source)
-            os.chown(target, found.st_uid, found.st_gid)
-            os.chmod(target, stat.S_IMODE(found.st_mode))
+            status = os.stat(source)
+            os.chown(target, status.st_uid, status.st_gid)
+            os.chmod(target, stat.S_IMODE(status.st_mode))
             copy_xattrs(source, target, follow=True)
-            os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns))
+            os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
             return
 
 
 @contextlib.contextmanager
 def _directory_in(root: str, path: bytes) -> Iterator[str]:
-    """Yield a name for a directory of a layer. No link is followed: a later entry of the archive may have replaced the
-    directory by a link to the host. Raises OSError."""
+    """Yield a /proc path for a directory of a layer. Raises OSError.
+
+    No symlink is followed: a later entry of the archive may have replaced the directory by a link to the host.
+    """
     with _opened(root) as root_fd:
         fd = libc.openat2(root_fd, path, _PATH_DIR, resolve=libc.RESOLVE_BENEATH | libc.RESOLVE_NO_SYMLINKS)
     try:

@@ -41,7 +41,13 @@ class TarError(ValueError):
 
 
 class Entry:
-    """One member. Times in ns. data_size: bytes in the archive. size: of the file, which is larger if it is sparse."""
+    """One member of an archive.
+
+    Attributes:
+        size: The size of the file in bytes.
+        data_size: The size of its data in the archive, which is smaller for a sparse file.
+        sparse: The (offset, size) of a sparse file's data segments.
+    """
 
     __slots__ = (
         *("data_size", "gid", "kind", "link", "major", "minor", "mode"),
@@ -64,10 +70,9 @@ class Entry:
 
 
 class TarReader:
-    """Iterate over the entries, and read the current one's data with `chunks()` before the next. Unread data is
-    skipped.
+    """Iterates over the entries of an archive. Read an entry's data with `chunks` before the next, or it is skipped.
 
-    source: returns the next bytes of the archive, b"" at its end.
+    `source` returns the next bytes of the archive, and b"" at its end.
     """
 
     def __init__(self, source: Callable[[], bytes]) -> None:
@@ -114,9 +119,8 @@ class TarReader:
             self._data_left -= len(part)
             yield part
 
-    def rest_at_hand(self) -> memoryview | None:
-        """Return the unread data of the current entry if all of it is buffered, which is the case for most files.
-        Otherwise return None; use `chunks` then."""
+    def buffered_data(self) -> memoryview | None:
+        """Return the current entry's unread data if all of it is buffered, as for most files. Otherwise return None."""
         part = self._buffer[self._position : self._position + self._data_left]
         if len(part) < self._data_left:
             return None
@@ -222,8 +226,10 @@ class TarReader:
     def _sparse_1_0(self) -> list[tuple[int, int]]:
         """The map is at the start of the data: decimal numbers, one per line, padded to a block."""
         numbers: list[int] = []
-        text, wanted, map_size = b"", -1, 0
-        while wanted < 0 or len(numbers) < wanted:
+        text = b""
+        count = -1
+        map_size = 0
+        while count < 0 or len(numbers) < count:
             if self._data_left < BLOCK:
                 raise TarError("archive/tar: damaged sparse map")
             map_size += BLOCK
@@ -233,9 +239,9 @@ class TarReader:
             self._data_left -= BLOCK
             *lines, text = text.split(b"\n")
             numbers += [_decimal(line) for line in lines]
-            if wanted < 0 and numbers:
-                wanted = 2 * numbers.pop(0)
-        return list(zip(numbers[0:wanted:2], numbers[1:wanted:2], strict=True))
+            if count < 0 and numbers:
+                count = 2 * numbers.pop(0)
+        return list(zip(numbers[0:count:2], numbers[1:count:2], strict=True))
 
     def _extended(self, size: int) -> bytes:
         if size > EXTENDED_BYTES_MAX:
@@ -262,8 +268,11 @@ class TarReader:
         return rest[:BLOCK]
 
     def _skip_entry(self) -> bool:
-        """Skip what is left of the current entry. False at the end of the archive: the last entry may have no padding,
-        as for Go's reader. The docker CLI sends such a context when the Dockerfile is not in it."""
+        """Skip the rest of the current entry, and return False at the end of the archive.
+
+        The last entry may lack its padding, as for Go's reader. The docker CLI sends such a context when the Dockerfile
+        is not in it.
+        """
         for _ in self.chunks():
             pass
         padding, self._padding = self._padding, 0
@@ -308,21 +317,26 @@ def _decimal(text: bytes) -> int:
 
 
 def _verify_checksum(header: bytes, field: bytes) -> None:
-    """Compare the sum of all bytes, with the checksum field as spaces. The low half of Adler-32 is this sum plus one
-    (modulo 65,521), and it is computed in C. The exact sums, unsigned and signed, are computed only if it differs."""
-    said = _number(field)
-    others = sum(field)
-    if (zlib.adler32(header) - 1 - others + 256 - said) & 0xFFFF == 0:
+    """Compare the sum of all bytes, with the checksum field counted as spaces.
+
+    The low half of Adler-32 is this sum plus one (modulo 65,521), and is computed in C. The exact sums, unsigned and
+    signed, are computed only if it differs.
+    """
+    stored = _number(field)
+    field_sum = sum(field)
+    if (zlib.adler32(header) - 1 - field_sum + 256 - stored) & 0xFFFF == 0:
         return
-    unsigned = sum(header) - others + 256
+    unsigned = sum(header) - field_sum + 256
     signed = unsigned - 256 * sum(byte > 127 for byte in header[:148] + header[156:])
-    if said not in (unsigned, signed):
+    if stored not in (unsigned, signed):
         raise TarError("archive/tar: invalid tar header")
 
 
 def _pax_records(data: bytes) -> dict[bytes, bytes]:
-    """Parse `<length> <key>=<value>\\n`; the length includes itself. The sparse format 0.0 repeats two keys, whose
-    values are collected as the map of format 0.1."""
+    """Parse records of the form `<length> <key>=<value>` and a newline. The length includes itself.
+
+    The sparse format 0.0 repeats two keys, whose values are collected as the map of format 0.1.
+    """
     records: dict[bytes, bytes] = {}
     sparse_map: list[bytes] = []
     position = 0

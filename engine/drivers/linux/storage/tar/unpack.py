@@ -15,7 +15,6 @@ import errno
 import os
 import stat
 from collections.abc import Callable
-from itertools import islice
 from posixpath import normpath
 
 from engine.drivers.linux.libc import RESOLVE_IN_ROOT, RESOLVE_NO_XDEV, openat2
@@ -30,6 +29,8 @@ from engine.drivers.linux.storage.tar.reader import (
     Entry,
     TarReader,
 )
+from engine.drivers.linux.storage.tree.overlay_view import is_whiteout
+from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.spilling import Table
 from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR, UNPRIVILEGED, is_private
 
@@ -38,9 +39,6 @@ WHITEOUT_META_PREFIX = b".wh..wh."
 OPAQUE_MARKER = b".wh..wh..opq"
 
 _DIR_CACHE_MAX = 256
-_LISTED_DIR = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-_DEPTH_MAX = 500
-_REMOVED_AT_ONCE = 20_000
 _IMPLIED_MODE = 0o755
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _PATH_DIR = os.O_PATH | os.O_DIRECTORY
@@ -53,9 +51,11 @@ class UnpackError(ValueError):
 class Rules:
     """How entries are applied.
 
-    layer: convert whiteouts, and refuse to cross a mount. merged: the parent layer is in the same tree, so whiteouts
-    delete from it. keep_directories: a directory is never replaced by another type, or the reverse
-    (`noOverwriteDirNonDir`). owner: replaces the archive's owners (`copyUIDGID`).
+    Attributes:
+        layer: Convert whiteouts, and refuse to cross a mount.
+        merged: The parent layer is in the same tree, so whiteouts delete from it.
+        keep_directories: Never replace a directory by another type, or the reverse (`noOverwriteDirNonDir`).
+        owner: The uid and gid that replace the archive's (`copyUIDGID`).
     """
 
     __slots__ = ("keep_directories", "layer", "merged", "owner")
@@ -85,7 +85,7 @@ class Unpacker:
         self._dirs: dict[bytes, int] = {}
         self._directory_times = Table()
         """In ns, as digits."""
-        self._brought: set[bytes] = set()
+        self._created: set[bytes] = set()
         """The paths that this archive created, if it is merged with existing files."""
         self._makers: dict[int, Callable[[Entry, int, bytes, TarReader], None]] = {
             REGULAR: self._regular,
@@ -135,7 +135,7 @@ class Unpacker:
             return
         directory = self._parent(parent)
         if self._rules.merged:
-            self._bring(path)
+            self._record_created(path)
         self._makers[entry.kind](entry, directory, base, reader)
         if entry.kind == DIRECTORY:
             self._directory_times[path] = b"%d" % entry.mtime_ns
@@ -152,7 +152,7 @@ class Unpacker:
         try:
             if entry.sparse is not None:
                 _write_sparse(fd, entry, reader)
-            elif (small := reader.rest_at_hand()) is not None:
+            elif (small := reader.buffered_data()) is not None:
                 _write_all(fd, small)
             else:
                 for chunk in reader.chunks():
@@ -172,11 +172,11 @@ class Unpacker:
         try:
             os.mkdir(base, entry.mode, dir_fd=directory)
         except FileExistsError:
-            found = os.stat(base, dir_fd=directory, follow_symlinks=False)
-            if not stat.S_ISDIR(found.st_mode):
+            status = os.stat(base, dir_fd=directory, follow_symlinks=False)
+            if not stat.S_ISDIR(status.st_mode):
                 self._make_room(entry, directory, base)
                 os.mkdir(base, entry.mode, dir_fd=directory)
-                if self._rules.layer and _is_whiteout(found):
+                if self._rules.layer and is_whiteout(status):
                     _set_opaque(directory, base)  # a whiteout hid the lower directory, so this one starts empty
         self._finish(entry, directory, base)
 
@@ -196,12 +196,12 @@ class Unpacker:
             self._forget_dirs(keep=directory)
         source = self._parent(target_parent, make=False)
         try:
-            found = os.stat(base, dir_fd=directory, follow_symlinks=False)
+            status = os.stat(base, dir_fd=directory, follow_symlinks=False)
         except FileNotFoundError:
-            found = None
-        if found is not None:
-            there = os.stat(target, dir_fd=source, follow_symlinks=False)
-            if (there.st_dev, there.st_ino) == (found.st_dev, found.st_ino):
+            status = None
+        if status is not None:
+            target_status = os.stat(target, dir_fd=source, follow_symlinks=False)
+            if (target_status.st_dev, target_status.st_ino) == (status.st_dev, status.st_ino):
                 return  # a link to itself, or one that exists
             self._make_room(entry, directory, base)
             source = self._parent(target_parent, make=False)
@@ -239,19 +239,18 @@ class Unpacker:
             if stat.S_ISDIR(os.stat(hidden, dir_fd=directory, follow_symlinks=False).st_mode):
                 _set_opaque(directory, hidden)
 
-    def _bring(self, path: bytes) -> None:
+    def _record_created(self, path: bytes) -> None:
         """Record a path and its parent directories."""
-        while path and path not in self._brought:
-            self._brought.add(path)
+        while path and path not in self._created:
+            self._created.add(path)
             path = path.rpartition(b"/")[0]
 
     def _remove(self, parent: bytes, base: bytes) -> None:
-        """Apply a whiteout in a tree that contains the parent layer: delete what it hides, except files of this
-        layer."""
+        """Apply a whiteout in a merged tree: delete what it hides, except files of this layer."""
         if base != OPAQUE_MARKER and base.startswith(WHITEOUT_META_PREFIX):
             return
         directory = self._parent(parent)
-        self._bring(parent)
+        self._record_created(parent)
         if base == OPAQUE_MARKER:
             self._remove_below(directory, parent)
         else:
@@ -261,11 +260,11 @@ class Unpacker:
     def _remove_one(self, directory: int, parent: bytes, name: bytes) -> None:
         path = parent + b"/" + name if parent else name
         try:
-            found = os.stat(name, dir_fd=directory, follow_symlinks=False)
+            status = os.stat(name, dir_fd=directory, follow_symlinks=False)
         except FileNotFoundError:
             return
-        is_directory = stat.S_ISDIR(found.st_mode)
-        if path not in self._brought:
+        is_directory = stat.S_ISDIR(status.st_mode)
+        if path not in self._created:
             if is_directory:
                 remove_tree(directory, name)
             else:
@@ -282,8 +281,7 @@ class Unpacker:
             self._remove_one(directory, path, os.fsencode(name))
 
     def _root_entry(self, entry: Entry) -> None:
-        """`./`: the attributes of the root itself. When copying into a container, the destination keeps its attributes,
-        as in moby."""
+        """Apply the entry `./` to a layer's root. A container's destination keeps its attributes, as in moby."""
         if not self._rules.layer:
             return
         self._finish(entry, self._root_fd, b".")
@@ -312,25 +310,29 @@ class Unpacker:
                 if error.errno not in (errno.ENOTSUP, errno.EPERM):
                     raise
 
-    # --- places ------------------------------------------------------------------------------------------------------
+    # --- paths -------------------------------------------------------------------------------------------------------
 
     def _make_room(self, entry: Entry, directory: int, base: bytes) -> None:
         """Remove what is in the way. Not called for a directory that replaces a directory."""
-        found = os.stat(base, dir_fd=directory, follow_symlinks=False)
-        is_directory = stat.S_ISDIR(found.st_mode)
+        status = os.stat(base, dir_fd=directory, follow_symlinks=False)
+        is_directory = stat.S_ISDIR(status.st_mode)
         if self._rules.keep_directories and is_directory != (entry.kind == DIRECTORY):
             name = _text(_clean(entry.name))
             if is_directory:
-                raise UnpackError(f'cannot overwrite directory "{name}" with non-directory "{_text(self._place())}"')
-            raise UnpackError(f'cannot overwrite non-directory "{name}" with directory "{_text(self._place())}"')
+                raise UnpackError(
+                    f'cannot overwrite directory "{name}" with non-directory "{_text(self._absolute_destination())}"'
+                )
+            raise UnpackError(
+                f'cannot overwrite non-directory "{name}" with directory "{_text(self._absolute_destination())}"'
+            )
         if is_directory:
             remove_tree(directory, base)
         else:
             os.unlink(base, dir_fd=directory)
-        if not stat.S_ISREG(found.st_mode):
+        if not stat.S_ISREG(status.st_mode):
             self._forget_dirs(keep=directory)
 
-    def _place(self) -> bytes:
+    def _absolute_destination(self) -> bytes:
         return b"/" + self._destination
 
     def _parent(self, parent: bytes, *, make: bool = True) -> int:
@@ -359,18 +361,18 @@ class Unpacker:
 
     def _make_parent(self, parent: bytes, path: bytes) -> int:
         """Create a missing directory after its parents. In a layer, it replaces a whiteout."""
-        above, _, base = parent.rpartition(b"/")
-        directory = self._parent(above)
+        grandparent, _, base = parent.rpartition(b"/")
+        directory = self._parent(grandparent)
         try:
             os.mkdir(base, _IMPLIED_MODE, dir_fd=directory)
         except FileExistsError:
-            found = os.stat(base, dir_fd=directory, follow_symlinks=False)
-            below = self._rules.merged and parent not in self._brought
-            if not below and (not self._rules.layer or not _is_whiteout(found)):
+            status = os.stat(base, dir_fd=directory, follow_symlinks=False)
+            is_from_lower_layer = self._rules.merged and parent not in self._created
+            if not is_from_lower_layer and (not self._rules.layer or not is_whiteout(status)):
                 raise UnpackError(f'"{_text(parent)}" is not a directory') from None
             os.unlink(base, dir_fd=directory)
             os.mkdir(base, _IMPLIED_MODE, dir_fd=directory)
-            if not below:
+            if not is_from_lower_layer:
                 _set_opaque(directory, base)
         else:
             if self._rules.layer:
@@ -379,13 +381,13 @@ class Unpacker:
 
     def _forget_dirs(self, keep: int = -1) -> None:
         """Close cached fds, except `keep`, which is still in use and stays in the cache."""
-        kept = {}
+        remaining = {}
         for path, fd in self._dirs.items():
             if fd == keep:
-                kept[path] = fd
+                remaining[path] = fd
             else:
                 os.close(fd)
-        self._dirs = kept
+        self._dirs = remaining
 
     def _set_directory_time(self, path: bytes, mtime_ns: int) -> None:
         parent, _, base = path.rpartition(b"/")
@@ -394,42 +396,6 @@ class Unpacker:
             os.utime(base or b".", ns=(mtime_ns, mtime_ns), dir_fd=directory, follow_symlinks=False)
         except (FileNotFoundError, NotADirectoryError):
             return  # a later entry replaced it
-
-
-def remove_tree(directory: int, base: bytes, removed: Callable[[int], None] | None = None) -> None:
-    """Delete a tree below a directory fd without following links. removed: called with the inode of everything in
-    it."""
-    top = os.open(base, _LISTED_DIR, dir_fd=directory)
-    try:
-        _empty(top, top, 0, removed)
-    finally:
-        os.close(top)
-    os.rmdir(base, dir_fd=directory)
-
-
-def _empty(fd: int, top: int, depth: int, removed: Callable[[int], None] | None) -> None:
-    """A container can nest directories without limit, so very deep ones are moved to the top and deleted from there."""
-    while True:
-        with os.scandir(fd) as found:
-            children = [
-                (it.name, it.inode(), it.is_dir(follow_symlinks=False)) for it in islice(found, _REMOVED_AT_ONCE)
-            ]
-        for name, inode, is_directory in children:
-            if not is_directory:
-                os.unlink(name, dir_fd=fd)
-            elif depth == _DEPTH_MAX:
-                os.rename(name, os.urandom(16).hex(), src_dir_fd=fd, dst_dir_fd=top)
-            else:
-                below = os.open(name, _LISTED_DIR, dir_fd=fd)
-                try:
-                    _empty(below, top, depth + 1, removed)
-                finally:
-                    os.close(below)
-                os.rmdir(name, dir_fd=fd)
-            if removed is not None:
-                removed(inode)
-        if len(children) < (_REMOVED_AT_ONCE if depth else 1):
-            return
 
 
 def _clean(name: bytes) -> bytes:
@@ -448,10 +414,6 @@ def _hidden(parent: bytes, base: bytes) -> bytes:
     if not hidden or hidden in (b".", b".."):
         raise UnpackError(f"invalid whiteout {_text(parent + b'/' + base)!r}")
     return hidden
-
-
-def _is_whiteout(found: os.stat_result) -> bool:
-    return stat.S_ISCHR(found.st_mode) and found.st_rdev == 0
 
 
 def _set_opaque(directory: int, base: bytes) -> None:

@@ -7,13 +7,13 @@ their first name. The xattrs security.capability and user.* are kept. Standard l
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 import zlib
 from collections.abc import Collection, Mapping
 
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
+from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
 from engine.drivers.linux.storage.tree.xattrs import is_private
 
 BLOCK = 512
@@ -73,23 +73,15 @@ def padding(size: int) -> bytes:
     return bytes(-size % BLOCK)
 
 
-class left_out:  # noqa: N801 - used like a function, for each file
-    """Omits files that vanish while the tree is read, and those that are too deep for a path, as dockerd does."""
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, _: object) -> bool:
-        return isinstance(error, OSError) and error.errno in (
-            errno.ENOENT,
-            errno.ELOOP,
-            errno.ENOTDIR,
-            errno.ENAMETOOLONG,
-        )
-
-
 class TreeWriter:
-    """Writes entries to a file descriptor (a pipe or a file), in the order of the calls. `finish` ends the archive."""
+    """Writes entries in the order of the calls. `finish` ends the archive.
+
+    Args:
+        fd: A pipe or a file.
+        hidden: Directories whose contents are omitted.
+        emptied: Files whose contents are omitted.
+        latest_s: A Unix time that replaces later ones.
+    """
 
     def __init__(
         self,
@@ -99,12 +91,11 @@ class TreeWriter:
         emptied: Collection[os.stat_result] = (),
         latest_s: int | None = None,
     ) -> None:
-        """hidden, emptied: directories and files whose contents are omitted. latest_s: replaces later times."""
         self._latest_s = latest_s
         self._fd = fd
         self._hidden = frozenset(hidden)
         self._emptied = frozenset(map(inode_of, emptied))
-        self._waiting = bytearray()
+        self._buffer = bytearray()
         self._links = Table()
         self.content_bytes = 0
         self.is_exact = True
@@ -112,28 +103,28 @@ class TreeWriter:
 
     def tree(self, source: bytes, name: bytes, *, skip_root: bool = False) -> None:
         """Add `source` as `name`, and everything below it, sorted by name. Files that vanish meanwhile are omitted."""
-        found = os.lstat(source)
+        status = os.lstat(source)
         if not skip_root:
-            self.entry(source, name, found)
-        if not stat.S_ISDIR(found.st_mode) or source in self._hidden:
+            self.entry(source, name, status)
+        if not stat.S_ISDIR(status.st_mode) or source in self._hidden:
             return
         for child in sorted(os.listdir(source)):
             path = source.rstrip(b"/") + b"/" + child
-            below = name.rstrip(b"/") + b"/" + child if name.strip(b"/") or name == b"/" else child
-            with left_out():
-                self.tree(path, below)
+            child_name = name.rstrip(b"/") + b"/" + child if name.strip(b"/") or name == b"/" else child
+            with skip_if_vanished():
+                self.tree(path, child_name)
 
-    def entry(self, source: bytes, name: bytes, found: os.stat_result) -> None:
+    def entry(self, source: bytes, name: bytes, status: os.stat_result) -> None:
         """Add one entry without its contents below."""
-        kind = _KINDS.get(stat.S_IFMT(found.st_mode))
+        kind = _KINDS.get(stat.S_IFMT(status.st_mode))
         if kind is None:
             self.is_exact = False
             return  # tar has no format for sockets
         if kind == b"5":
             name = name.rstrip(b"/") + b"/"
-        first = self._links.get(inode_of(found)) if found.st_nlink > 1 and kind != b"5" else None
-        size = found.st_size if kind == b"0" and first is None else 0
-        if self._emptied and inode_of(found) in self._emptied:
+        first = self._links.get(inode_of(status)) if status.st_nlink > 1 and kind != b"5" else None
+        size = status.st_size if kind == b"0" and first is None else 0
+        if self._emptied and inode_of(status) in self._emptied:
             size = 0
         fd = os.open(source, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC) if size else -1
         try:
@@ -141,18 +132,18 @@ class TreeWriter:
                 header(
                     name,
                     kind=b"1" if first is not None else kind,
-                    mode=stat.S_IMODE(found.st_mode),
-                    uid=found.st_uid,
-                    gid=found.st_gid,
+                    mode=stat.S_IMODE(status.st_mode),
+                    uid=status.st_uid,
+                    gid=status.st_gid,
                     size=size,
-                    mtime_s=self.time_of(found),
+                    mtime_s=self.time_of(status),
                     link=first if first is not None else os.readlink(source) if kind == b"2" else b"",
-                    device=(os.major(found.st_rdev), os.minor(found.st_rdev)) if kind in b"34" else (0, 0),
+                    device=(os.major(status.st_rdev), os.minor(status.st_rdev)) if kind in b"34" else (0, 0),
                     xattrs=self.xattrs_of(fd if size else source) if first is None else None,
                 )
             )
-            if first is None and found.st_nlink > 1 and kind != b"5":
-                self._links[inode_of(found)] = name
+            if first is None and status.st_nlink > 1 and kind != b"5":
+                self._links[inode_of(status)] = name
             if size:
                 self._content(fd, size)
         finally:
@@ -160,24 +151,24 @@ class TreeWriter:
                 os.close(fd)
 
     def xattrs_of(self, source: bytes | int) -> dict[bytes, bytes]:
-        """Return those that archives keep."""
+        """Return the xattrs of a file that archives keep."""
         try:
             names = os.listxattr(source, follow_symlinks=isinstance(source, int))
         except OSError:
             return {}  # a file system without xattrs
-        kept = {}
+        xattrs = {}
         for name in map(os.fsencode, names):
             if is_private(name):
                 continue
             if name == b"security.capability" or name.startswith(b"user."):
-                kept[name] = os.getxattr(source, name, follow_symlinks=isinstance(source, int))
+                xattrs[name] = os.getxattr(source, name, follow_symlinks=isinstance(source, int))
             else:
                 self.is_exact = False
-        return kept
+        return xattrs
 
-    def time_of(self, found: os.stat_result) -> int:
+    def time_of(self, status: os.stat_result) -> int:
         """Return the time of a file's entry, in seconds."""
-        mtime_s = found.st_mtime_ns // 1_000_000_000
+        mtime_s = status.st_mtime_ns // 1_000_000_000
         return mtime_s if self._latest_s is None else min(mtime_s, self._latest_s)
 
     def raw(self, block: bytes) -> None:
@@ -189,34 +180,34 @@ class TreeWriter:
         self.flush()
 
     def flush(self) -> None:
-        data, self._waiting = memoryview(self._waiting), bytearray()
+        data, self._buffer = memoryview(self._buffer), bytearray()
         while data:
             data = data[os.write(self._fd, data) :]
 
     def _put(self, data: bytes) -> None:
-        self._waiting += data
-        if len(self._waiting) >= _FLUSH_BYTES:
+        self._buffer += data
+        if len(self._buffer) >= _FLUSH_BYTES:
             self.flush()
 
     def _content(self, fd: int, size: int) -> None:
         """Write exactly `size` bytes: a file that has become shorter is filled with zeros, a longer one is cut."""
-        left = size
+        remaining = size
         self.content_bytes += size
         if size <= _SMALL_FILE_BYTES:
             data = os.read(fd, size)
-            self._waiting += data
-            left -= len(data)
+            self._buffer += data
+            remaining -= len(data)
         else:
             self.flush()
-            while left:
-                sent = os.sendfile(self._fd, fd, None, min(left, 1 << 24))  # copied inside the kernel
+            while remaining:
+                sent = os.sendfile(self._fd, fd, None, min(remaining, 1 << 24))  # copied inside the kernel
                 if not sent:
                     break
-                left -= sent
-        while left:
-            part = os.read(fd, min(left, 1 << 20)) or bytes(min(left, 1 << 20))
+                remaining -= sent
+        while remaining:
+            part = os.read(fd, min(remaining, 1 << 20)) or bytes(min(remaining, 1 << 20))
             self._put(part)
-            left -= len(part)
+            remaining -= len(part)
         self._put(padding(size))
 
 
@@ -242,9 +233,9 @@ def _block(
 def _pax(name: bytes, records: Mapping[bytes, bytes]) -> bytes:
     data = b"".join(_record(key, value) for key, value in sorted(records.items()))
     directory, _, base = name.rstrip(b"/").rpartition(b"/")
-    place = (directory + b"/" if directory else b"") + b"PaxHeaders.0/" + base
-    ascii_place = bytes(byte for byte in place if byte < 128)[:100]
-    return _block(ascii_place, b"x", 0, 0, 0, len(data), 0, b"", (0, 0)) + data + padding(len(data))
+    header_name = (directory + b"/" if directory else b"") + b"PaxHeaders.0/" + base
+    ascii_name = bytes(byte for byte in header_name if byte < 128)[:100]
+    return _block(ascii_name, b"x", 0, 0, 0, len(data), 0, b"", (0, 0)) + data + padding(len(data))
 
 
 def _record(key: bytes, value: bytes) -> bytes:

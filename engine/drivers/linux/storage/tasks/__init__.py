@@ -1,1 +1,1 @@
-"""The tasks of worker processes, one module per subject. Each public function is one task of worker.py."""
+"""The tasks of worker processes, one module per subject. workers.py lists them, and fields.py has their types."""

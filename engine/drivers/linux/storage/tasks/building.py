@@ -10,41 +10,46 @@ import io
 import os
 import stat
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.tar.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
 from engine.drivers.linux.storage.tar.reader import TarError, TarReader
-from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError, remove_tree
-from engine.drivers.linux.storage.tar.writer import TreeWriter, left_out
-from engine.drivers.linux.storage.tree.build_copy import AS_IT_IS, Attributes, Copier
+from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
+from engine.drivers.linux.storage.tar.writer import TreeWriter
+from engine.drivers.linux.storage.tasks.fields import (
+    Action,
+    DigestFields,
+    EditFields,
+    NamedOwner,
+    ReadFields,
+    ReceiveTreeFields,
+    TreeFields,
+)
+from engine.drivers.linux.storage.tree.build_copy import UNCHANGED, Attributes, Copier
 from engine.drivers.linux.storage.tree.digest import TreeDigest
 from engine.drivers.linux.storage.tree.file_contents import read_file, read_small_files
+from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.rooted import NotRegularError, Root, split, walk
 from engine.drivers.linux.storage.tree.selecting import matches, new_mode, selection
-
-if TYPE_CHECKING:
-    from engine.drivers.linux.storage.tasks.fields import Action, EditFields, NamedOwner
+from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
 
 _USER_FILE_BYTES_MAX = 10 << 20
 
 
 def edit_tree(fields: EditFields) -> None:
-    """Apply file operations to one tree, in order. Each action has its `kind`, `source` (an index into sources, -1 for
-    none) and the fields of engine/llb/operations.py."""
+    """Apply file actions to one tree, in order."""
     target = Root(fields["target"])
     if fields["upper"] is not None:
         target.upper = Root(fields["upper"])
     sources = [Root(source) for source in fields["sources"]]
     for action in fields["actions"]:
-        _PERFORMERS[action["kind"]](action, target, sources)
+        _ACTIONS[action["kind"]](action, target, sources)
 
 
-def digest_tree(fields: dict[str, Any]) -> list[str]:
-    """Return a digest for each selection; "" if nothing exists there. fields: tree; noted: see TreeDigest; selections:
-    {path, follow_symlink, wildcard, include, exclude}."""
+def digest_tree(fields: DigestFields) -> list[str]:
+    """Return a digest for each selection, or "" if it selects nothing."""
     root = Root(fields["tree"])
-    tree_digest = TreeDigest(root, noted=fields["noted"])
+    tree_digest = TreeDigest(root, use_cached_digests=fields["use_cached_digests"])
     digests = []
     for request in fields["selections"]:
         path, follow = os.fsencode(request["path"]), request["follow_symlink"]
@@ -54,25 +59,19 @@ def digest_tree(fields: dict[str, Any]) -> list[str]:
     return digests
 
 
-def read_tree(fields: dict[str, Any]) -> list[str | None]:
-    """Return the result of `read_file` for each path. fields: tree, paths, offset, length."""
+def read_tree(fields: ReadFields) -> list[str | None]:
+    """Return the result of `read_file` for each path."""
     root = Root(fields["tree"])
     return [read_file(root, path, fields["offset"], fields["length"]) for path in fields["paths"]]
 
 
-def receive_tree(fields: dict[str, Any]) -> dict[str, str | None]:
-    """Unpack the archive on stdin, compressed or not. All files belong to root.
-
-    Args:
-        fields: directory (exists, empty); preload, the paths of files to return.
-    Returns:
-        The result of `read_small_files`.
-    """
+def receive_tree(fields: ReceiveTreeFields) -> dict[str, str | None]:
+    """Unpack the archive on stdin, compressed or not, as root's files. Return the result of `read_small_files`."""
     raw = io.FileIO(0, closefd=False)
     root = Root(fields["directory"])
     unpacker = Unpacker(root.fd, Rules(layer=False, owner=(0, 0)))
     try:
-        reader = TarReader(plain_source(raw))
+        reader = TarReader(decompressed(raw))
         unpacker.apply(reader)
         reader.drain()
     except (TarError, UnpackError, CompressionError) as error:
@@ -83,13 +82,14 @@ def receive_tree(fields: dict[str, Any]) -> dict[str, str | None]:
     return read_small_files(root, fields["preload"])
 
 
-def archive_tree(fields: dict[str, Any]) -> None:
-    """Write a tar of the whole tree to stdout. fields: tree."""
-    writer, fd = TreeWriter(1), Root(fields["tree"]).directory(b"")
+def archive_tree(fields: TreeFields) -> None:
+    """Write a tar of the whole tree to stdout."""
+    writer = TreeWriter(1)
+    fd = Root(fields["tree"]).directory(b"")
     os.fchdir(fd)
-    for path, found in walk(fd, b""):
-        with left_out():
-            writer.entry(path, path, found)
+    for path, status in walk(fd, b""):
+        with skip_if_vanished():
+            writer.entry(path, path, status)
     writer.finish()
 
 
@@ -99,7 +99,9 @@ def archive_tree(fields: dict[str, Any]) -> None:
 def _copy(action: Action, target: Root, sources: list[Root]) -> None:
     source = sources[action["source"]]
     selected, deep = selection(action["include"], action["exclude"])
-    attributes = Attributes(_owner(action, target, sources), new_mode(action), action["timestamp"])
+    attributes = Attributes(
+        _owner(action, target, sources), new_mode(action["mode_text"], action["mode"]), action["timestamp"]
+    )
     copier = Copier(target, attributes, selected=selected, deep=deep, replace=action["always_replace"])
     destination = os.fsencode(action["dest"])
     if not action["create_dest"] and target.stat(split(target.resolve(destination))[0]) is None:
@@ -126,53 +128,54 @@ def _unpacked(
     source: Root, path: bytes, copier: Copier, target: Root, destination: bytes, attributes: Attributes
 ) -> bool:
     """ADD: unpack an archive into the destination. Returns whether the source was an archive."""
-    place = source.resolve(path)
-    found = source.stat(place)
-    if found is None or not stat.S_ISREG(found.st_mode) or not _is_archive(source, place):
+    resolved = source.resolve(path)
+    status = source.stat(resolved)
+    if status is None or not stat.S_ISREG(status.st_mode) or not _is_archive(source, resolved):
         return False
-    into = target.resolve(destination)
-    copier.make_directories(into)
-    with open(source.open(place, os.O_RDONLY), "rb", buffering=0) as file:
-        reader = TarReader(plain_source(file))
+    directory = target.resolve(destination)
+    copier.make_directories(directory)
+    with open(source.open(resolved, os.O_RDONLY), "rb", buffering=0) as file:
+        reader = TarReader(decompressed(file))
         try:
-            Unpacker(target.fd, Rules(layer=False, owner=attributes.owner), into).apply(reader)
+            Unpacker(target.fd, Rules(layer=False, owner=attributes.owner), directory).apply(reader)
             reader.drain()
         except (TarError, UnpackError, CompressionError) as error:
             raise TaskError("invalid", f"failed to unpack {os.fsdecode(path)}: {error}") from error
     return True
 
 
-def _is_archive(source: Root, place: bytes) -> bool:
-    with open(source.open(place, os.O_RDONLY), "rb", buffering=0) as file:
+def _is_archive(source: Root, resolved: bytes) -> bool:
+    with open(source.open(resolved, os.O_RDONLY), "rb", buffering=0) as file:
         try:
-            return next(iter(TarReader(plain_source(file))), None) is not None
+            return next(iter(TarReader(decompressed(file))), None) is not None
         except (TarError, CompressionError):
             return False
 
 
 def _make_directory(action: Action, target: Root, sources: list[Root]) -> None:
-    place, mode = target.resolve(os.fsencode(action["path"])), action["mode"] & 0o777
-    there = target.stat(place)
-    if there is not None and (stat.S_ISDIR(there.st_mode) or not action["parents"]):
+    resolved = target.resolve(os.fsencode(action["path"]))
+    mode = action["mode"] & 0o777
+    existing = target.stat(resolved)
+    if existing is not None and (stat.S_ISDIR(existing.st_mode) or not action["parents"]):
         return
-    if not action["parents"] and target.stat(split(place)[0]) is None:
+    if not action["parents"] and target.stat(split(resolved)[0]) is None:
         raise TaskError("system", f"mkdir {action['path']}: no such file or directory")
     attributes = Attributes(_owner(action, target, sources), None, action["timestamp"])
-    Copier(target, attributes).make_directories(place, mode)
+    Copier(target, attributes).make_directories(resolved, mode)
 
 
 def _make_file(action: Action, target: Root, sources: list[Root]) -> None:
-    place = target.resolve(os.fsencode(action["path"]))
-    parent, base = split(place)
-    there = target.stat(place)
-    if there is not None and not stat.S_ISREG(there.st_mode):  # the data would go to a device of the host
+    resolved = target.resolve(os.fsencode(action["path"]))
+    parent, base = split(resolved)
+    existing = target.stat(resolved)
+    if existing is not None and not stat.S_ISREG(existing.st_mode):  # the data would go to a device of the host
         raise TaskError("invalid", f"open {action['path']}: not a regular file")
     fd = target.directory(parent)
     try:
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         with open(os.open(base, flags, action["mode"] & 0o777, dir_fd=fd), "wb") as file:
             file.write(base64.b64decode(action["data"]))
-        _dress(action, f"/proc/self/fd/{fd}/{os.fsdecode(base)}", target, sources)
+        _set_owner_and_time(action, f"/proc/self/fd/{fd}/{os.fsdecode(base)}", target, sources)
     finally:
         os.close(fd)
 
@@ -182,33 +185,35 @@ def _make_symlink(action: Action, target: Root, sources: list[Root]) -> None:
     fd = target.directory(parent)
     try:
         os.symlink(action["old_path"], base, dir_fd=fd)
-        _dress(action, f"/proc/self/fd/{fd}/{os.fsdecode(base)}", target, sources)
+        _set_owner_and_time(action, f"/proc/self/fd/{fd}/{os.fsdecode(base)}", target, sources)
     finally:
         os.close(fd)
 
 
-def _dress(action: Action, path: str, target: Root, sources: list[Root]) -> None:
-    owner, time = _owner(action, target, sources), action["timestamp"]
+def _set_owner_and_time(action: Action, path: str, target: Root, sources: list[Root]) -> None:
+    owner = _owner(action, target, sources)
+    time = action["timestamp"]
     if owner is not None:
         os.chown(path, *owner, follow_symlinks=False)
-    if time != AS_IT_IS:
+    if time != UNCHANGED:
         os.utime(path, ns=(time, time), follow_symlinks=False)
 
 
 def _remove(action: Action, target: Root, sources: list[Root]) -> None:
     path = os.fsencode(action["path"])
-    for one in matches(target, path, follow=False) if action["wildcard"] else [path]:
-        place = target.resolve(one, last=False)
-        found, (parent, base) = target.stat(place), split(place)
-        if not place:
+    for match in matches(target, path, follow=False) if action["wildcard"] else [path]:
+        resolved = target.resolve(match, last=False)
+        status = target.stat(resolved)
+        parent, base = split(resolved)
+        if not resolved:
             raise TaskError("invalid", "rmPath: invalid empty path")
-        if found is None:
+        if status is None:
             if action["allow_missing"]:
                 continue
-            raise TaskError("not found", f"stat {os.fsdecode(one)}: no such file or directory")
+            raise TaskError("not found", f"stat {os.fsdecode(match)}: no such file or directory")
         fd = target.directory(parent)
         try:
-            if stat.S_ISDIR(found.st_mode):
+            if stat.S_ISDIR(status.st_mode):
                 remove_tree(fd, base)
             else:
                 os.unlink(base, dir_fd=fd)
@@ -216,7 +221,7 @@ def _remove(action: Action, target: Root, sources: list[Root]) -> None:
             os.close(fd)
 
 
-_PERFORMERS = {
+_ACTIONS = {
     "copy": _copy, "mkdir": _make_directory, "mkfile": _make_file, "symlink": _make_symlink, "rm": _remove,
 }  # fmt: skip
 
@@ -225,27 +230,30 @@ _PERFORMERS = {
 
 
 def _owner(action: Action, target: Root, sources: list[Root]) -> tuple[int, int] | None:
-    """Return (uid, gid). A user without a group gets its own group, or the group with the same number. Unknown names
-    mean root, as in BuildKit. The names are looked up in a tree: an index into sources, or -1 for the target."""
+    """Return the uid and gid that an action requests, if any.
+
+    A user without a group gets its own group, or the group with the same number. Unknown names mean root, as in
+    BuildKit.
+    """
     owner = action["owner"]
     if owner is None:
         return None
     uid, gid = 0, 0
     user, group = owner["user"], owner["group"]
     if user is not None and user["by_name"] is not None:
-        row = _row(user["by_name"], "etc/passwd", target, sources)
+        row = _find_record(user["by_name"], "etc/passwd", target, sources)
         uid, gid = (int(row[2]), int(row[3])) if len(row) > 3 else (0, 0)
     elif user is not None and user["by_id"] is not None:
         uid = gid = user["by_id"]
     if group is not None and group["by_name"] is not None:
-        row = _row(group["by_name"], "etc/group", target, sources)
+        row = _find_record(group["by_name"], "etc/group", target, sources)
         gid = int(row[2]) if len(row) > 2 else gid
     elif group is not None and group["by_id"] is not None:
         gid = group["by_id"]
     return uid, gid
 
 
-def _row(named: NamedOwner, path: str, target: Root, sources: list[Root]) -> list[str]:
+def _find_record(named: NamedOwner, path: str, target: Root, sources: list[Root]) -> list[str]:
     """Return the fields of a name's line; an empty list if the name does not exist."""
     root = target if named["input"] < 0 else sources[named["input"]]
     try:

@@ -14,18 +14,15 @@ import posixpath
 import stat as stat_bits
 import time
 from functools import partial
-from typing import TYPE_CHECKING
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
-from engine.drivers.linux.storage.tar.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
 from engine.drivers.linux.storage.tar.reader import TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
 from engine.drivers.linux.storage.tar.writer import TreeWriter
+from engine.drivers.linux.storage.tasks.fields import ExtractFields, FilesFields, FileStat
 from engine.drivers.linux.storage.tasks.users import read_file, resolve_user
 from engine.drivers.linux.storage.tree.rooted import Root
-
-if TYPE_CHECKING:
-    from engine.drivers.linux.storage.tasks.fields import ExtractFields, FilesFields
 
 _GO_MODES = {
     stat_bits.S_IFDIR: 1 << 31,
@@ -38,27 +35,29 @@ _GO_MODES = {
 _GO_SETUID, _GO_SETGID, _GO_STICKY = 1 << 23, 1 << 22, 1 << 20
 
 
-def stat(fields: FilesFields) -> dict[str, object]:
-    """Return the fields of PathStat. fields: the tree and path."""
+def stat(fields: FilesFields) -> FileStat:
+    """Return the attributes of a path."""
     path = _absolute(fields["path"])
-    found = _lstat(path, fields)
-    link = os.path.realpath(path) if stat_bits.S_ISLNK(found.st_mode) else ""
+    status = _lstat(path, fields)
+    link = os.path.realpath(path) if stat_bits.S_ISLNK(status.st_mode) else ""
     return {
         "name": _base(path),
-        "size": found.st_size,
-        "mode": go_file_mode(found.st_mode),
-        "mtime": rfc3339(found.st_mtime_ns),
+        "size": status.st_size,
+        "mode": go_file_mode(status.st_mode),
+        "mtime": rfc3339(status.st_mtime_ns),
         "link_target": link,
     }
 
 
 def archive(fields: FilesFields) -> None:
-    """Report ready, then write a tar to stdout, in which names start with the path's last part. fields: the tree and
-    path. The root of a running container is archived without the contents of /dev, which the runtime has made."""
+    """Report ready, then write a tar to stdout, in which names start with the path's last component.
+
+    The root of a running container is archived without the contents of /dev, which the runtime has created.
+    """
     path = _absolute(fields["path"])
     _lstat(path, fields)
     report(ready=True)
-    withheld = [os.stat(each) for each in fields["withheld"] if os.path.exists(each)]
+    withheld = [os.stat(secret) for secret in fields["withheld"] if os.path.exists(secret)]
     hides_devices = fields["process"] is not None and os.path.realpath(path) == "/"
     writer = TreeWriter(1, hidden=[os.fsencode(f"{path.rstrip('/')}/dev")] if hides_devices else (), emptied=withheld)
     name = _base(path)
@@ -68,7 +67,7 @@ def archive(fields: FilesFields) -> None:
 
 
 def export(fields: FilesFields) -> None:
-    """Report ready, then write a tar of the whole root to stdout. fields: the tree."""
+    """Report ready, then write a tar of the whole root to stdout."""
     report(ready=True)
     writer = TreeWriter(1)
     writer.tree(b"/", b"", skip_root=True)
@@ -76,7 +75,7 @@ def export(fields: FilesFields) -> None:
 
 
 def extract(fields: ExtractFields) -> None:
-    """Report ready, then read a tar from stdin. fields: the tree, path, keep_directories, copy_uid_gid, user."""
+    """Report ready, then unpack the tar on stdin into the path."""
     path = _absolute(fields["path"])
     target = _resolved(path, fields)
     if not stat_bits.S_ISDIR(os.lstat(target).st_mode):
@@ -87,7 +86,7 @@ def extract(fields: ExtractFields) -> None:
     rules = Rules(layer=False, keep_directories=fields["keep_directories"], owner=owner)
     root_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        reader = TarReader(plain_source(io.FileIO(0, closefd=False)))
+        reader = TarReader(decompressed(io.FileIO(0, closefd=False)))
         Unpacker(root_fd, rules, os.fsencode(target)).apply(reader)
         reader.drain()
     except (TarError, UnpackError, CompressionError) as error:
@@ -100,8 +99,10 @@ def extract(fields: ExtractFields) -> None:
 
 
 def _absolute(path: str) -> str:
-    """Return an absolute path, cleaned as by Go's filepath. A trailing `/` or `/.` is kept, because it means that links
-    are followed and the path must be a directory."""
+    """Return an absolute path, cleaned as by Go's filepath.
+
+    A trailing `/` or `/.` is kept, because it means that symlinks are followed and the path must be a directory.
+    """
     if "\0" in path:
         raise TaskError("invalid", "invalid argument: a path holds no NUL")
     cleaned = posixpath.normpath("/" + path.lstrip("/"))
@@ -135,8 +136,10 @@ def _missing(fields: FilesFields) -> TaskError:
 
 
 def _refuse_readonly(target: str, fields: FilesFields) -> None:
-    """Refuse in Docker's words to write to a read-only volume, or to a read-only root outside of volumes. What this
-    does not find, because a link leads there, the kernel refuses."""
+    """Raise Docker's error for a target in a read-only volume or root.
+
+    If only a symlink leads there, this does not notice, and the kernel refuses the write.
+    """
     inside = [
         (destination, rw)
         for _, destination, rw in fields["mounts"]

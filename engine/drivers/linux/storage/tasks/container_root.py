@@ -11,15 +11,12 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from engine.drivers.linux.libc import openat2
 from engine.drivers.linux.sandbox.protocol import Mount, TaskError
 from engine.drivers.linux.sandbox.root import NO_DEVICES, NO_PROGRAMS, cover, enter_empty_root, unshare_mounts
+from engine.drivers.linux.storage.tasks.fields import RootFields
 from engine.drivers.linux.supervisor import kernel
-
-if TYPE_CHECKING:
-    from engine.drivers.linux.storage.tasks.fields import RootFields
 
 _KERNEL_FILE_SYSTEMS = frozenset(
     b"binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts efivarfs mqueue proc securityfs sysfs tracefs".split()
@@ -67,9 +64,13 @@ def _enter_running(process: int, own_process: int, attributes: int) -> None:
 
 
 def _enter_bare_root(process: int, own_process: int, attributes: int) -> bool:
-    """Enter the root of a running container without the mounts below it, because the kernel warns if its layers are
-    mounted a second time. Returns False if the container has just ended, or if its user namespace prevents access to
-    the mounts."""
+    """Enter the root of a running container without the mounts below it.
+
+    The kernel would warn if its layers were mounted a second time.
+
+    Returns:
+        False if the container has just ended, or if its user namespace prevents access to the mounts.
+    """
     own_namespace = os.open("ns/mnt", os.O_RDONLY, dir_fd=own_process)
     try:
         kernel.setns(os.open("ns/mnt", os.O_RDONLY, dir_fd=process), kernel.CLONE_NEWNS)

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
-from typing import Any
 
 from engine.drivers.linux import libc
+from engine.drivers.linux.storage.tasks.fields import CopyRootFields, ImportTreeFields
 from engine.drivers.linux.storage.tree.copying import Copy, copy_over, copy_tree
 
 
-def copy_root(fields: dict[str, Any]) -> None:
-    """fields: lowers (complete trees; the first one takes precedence), target (exists, empty). The copy is synced,
-    because it also has the image's files, unlike an overlay's upper layer, and a power failure must not damage them."""
+def copy_root(fields: CopyRootFields) -> None:
+    """Copy an image's trees into a container's root, and sync it.
+
+    Unlike an overlay's upper layer, the copy has the image's files too, which a power failure must not damage.
+    """
     first, *others = fields["lowers"]
     copy_tree(first, fields["target"])
     for other in others:
@@ -19,8 +21,8 @@ def copy_root(fields: dict[str, Any]) -> None:
     libc.syncfs(fields["target"])
 
 
-def import_tree(fields: dict[str, Any]) -> None:
-    """Copy a volume or a read-write layer with its whiteouts, and sync it. fields: source, target (exists)."""
+def import_tree(fields: ImportTreeFields) -> None:
+    """Copy a volume, or a read-write layer with its whiteouts, and sync it."""
     source, target = (os.open(fields[name], os.O_RDONLY | os.O_DIRECTORY) for name in ("source", "target"))
     copy_over(source, target, Copy(is_layer=True))
     libc.syncfs(fields["target"])

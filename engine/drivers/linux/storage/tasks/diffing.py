@@ -11,12 +11,12 @@ import hashlib
 import os
 import stat
 import threading
-from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tar.unpack import OPAQUE_MARKER, WHITEOUT_PREFIX
-from engine.drivers.linux.storage.tar.writer import TreeWriter, header, left_out
-from engine.drivers.linux.storage.tree.comparison import ADDED, DELETED, MODIFIED, archive_compared, compared
+from engine.drivers.linux.storage.tar.writer import TreeWriter, header
+from engine.drivers.linux.storage.tasks.fields import DiffArchive, DiffArchiveFields, DiffArchivesFields, DiffFields
+from engine.drivers.linux.storage.tree.comparison import ADDED, DELETED, MODIFIED, compared
 from engine.drivers.linux.storage.tree.overlay_view import (
     is_opaque,
     is_redirected,
@@ -25,42 +25,37 @@ from engine.drivers.linux.storage.tree.overlay_view import (
     names_below,
 )
 from engine.drivers.linux.storage.tree.spilling import sorted_names
-
-if TYPE_CHECKING:
-    from engine.drivers.linux.storage.tasks.fields import DiffFields
+from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
 
 
 def changes(fields: DiffFields) -> list[str]:
-    """Return the changes sorted by path, each as the digit of its kind followed by the path. fields: upper, lowers
-    (topmost first), whole: whether upper is a complete tree instead of an overlay's layer."""
-    found: list[tuple[bytes, int]] = []
+    """Return the changes sorted by path, each as the digit of its kind followed by the path."""
+    entries: list[tuple[bytes, int]] = []
     os.chdir(fields["upper"])  # Paths in the tree may already have the maximum length.
-    if fields.get("whole"):
-        found += compared({**fields, "upper": "."})
+    if fields.get("is_full_tree"):
+        entries += compared(".", fields["lowers"])
     else:
-        _walk(b".", [os.fsencode(lower) for lower in fields["lowers"]], b"", found)
-    return [f"{kind}{os.fsdecode(path)}" for path, kind in sorted(found)]
+        _walk(b".", [os.fsencode(lower) for lower in fields["lowers"]], b"", entries)
+    return [f"{kind}{os.fsdecode(path)}" for path, kind in sorted(entries)]
 
 
-def diff_archive(fields: DiffFields) -> dict[str, Any]:
-    """Write the changes as a layer and return {digest, size, content: the bytes of its files, exact: whether unpacking
-    gives the same tree}. fields: as in `changes`, and destination, an empty file.
-    The file is synced, because it becomes a blob by a rename."""
+def diff_archive(fields: DiffArchiveFields) -> DiffArchive:
+    """Write the changes as a layer. The file is synced, because it becomes a blob by a rename."""
     os.chdir(fields["upper"])
     with open(fields["destination"], "rb+") as file:
-        follower = _Follower(file.fileno())
+        hasher = _BackgroundHasher(file.fileno())
         writer = TreeWriter(file.fileno(), latest_s=fields.get("latest_s"))
-        if fields.get("whole"):
-            archive_compared(writer, {**fields, "upper": "."})
+        if fields.get("is_full_tree"):
+            archive_compared(writer, ".", fields["lowers"])
         else:
             _archive(writer, b".", b"")
             if writer.xattrs_of(b"."):  # the root has no entry
                 writer.is_exact = False
         writer.finish()
-        follower.is_written.set()
+        hasher.is_written.set()
         os.fchmod(file.fileno(), 0o644)
         os.fsync(file.fileno())
-        digest = follower.digest()
+        digest = hasher.digest()
         return {
             "digest": f"sha256:{digest}",
             "size": os.fstat(file.fileno()).st_size,
@@ -69,16 +64,31 @@ def diff_archive(fields: DiffFields) -> dict[str, Any]:
         }
 
 
-def diff_archives(fields: dict[str, list[DiffFields]]) -> list[dict[str, Any]]:
+def diff_archives(fields: DiffArchivesFields) -> list[DiffArchive]:
     """Run `diff_archive` for each of the field `layers`."""
     return [diff_archive(layer) for layer in fields["layers"]]
 
 
-class _Follower:
-    """Hashes a file in a thread while it is written, and starts its way to the disk."""
+def archive_compared(writer: TreeWriter, upper: str, lowers: list[str]) -> None:
+    """Write the differences of a complete tree from its layers as a layer. Files that vanish meanwhile are omitted."""
+    root = os.fsencode(upper)
+    for path, kind in compared(upper, lowers):
+        if kind == DELETED:
+            directory, _, name = path[1:].rpartition(b"/")
+            whiteout = directory + b"/" + WHITEOUT_PREFIX + name if directory else WHITEOUT_PREFIX + name
+            writer.raw(header(whiteout, mode=0o600))
+            continue
+        with skip_if_vanished():
+            writer.entry(root + path, path[1:], os.lstat(root + path))
+
+
+class _BackgroundHasher:
+    """Hashes a file in a thread while it is written, and starts its writeback."""
 
     def __init__(self, fd: int) -> None:
-        self._fd, self._hash, self._size = fd, hashlib.sha256(), 0
+        self._fd = fd
+        self._hash = hashlib.sha256()
+        self._size = 0
         self.is_written = threading.Event()
         self._thread = threading.Thread(target=self._follow, daemon=True)
         self._thread.start()
@@ -100,34 +110,34 @@ class _Follower:
             self._size += len(data)
 
 
-def _walk(upper: bytes, lowers: list[bytes], path: bytes, found: list[tuple[bytes, int]]) -> None:
+def _walk(upper: bytes, lowers: list[bytes], path: bytes, entries: list[tuple[bytes, int]]) -> None:
     """Append the changes below one directory of the upper layer."""
     for name in sorted(os.listdir(upper)):
-        with left_out():
-            _compare(upper + b"/" + name, lowers, path + b"/" + name, found)
+        with skip_if_vanished():
+            _compare(upper + b"/" + name, lowers, path + b"/" + name, entries)
 
 
-def _compare(here: bytes, lowers: list[bytes], place: bytes, found: list[tuple[bytes, int]]) -> None:
+def _compare(upper_path: bytes, lowers: list[bytes], path: bytes, entries: list[tuple[bytes, int]]) -> None:
     """Append the change of one entry, and those below it."""
-    attributes = os.lstat(here)
-    below, merged = lower_entry(lowers, place.rpartition(b"/")[2])
-    if is_whiteout(attributes):
-        if below is not None:
-            found.append((place, DELETED))
+    status = os.lstat(upper_path)
+    lower, merged = lower_entry(lowers, path.rpartition(b"/")[2])
+    if is_whiteout(status):
+        if lower is not None:
+            entries.append((path, DELETED))
         return
-    before = len(found)
-    if stat.S_ISDIR(attributes.st_mode):
-        _refuse_redirect(here)
-        opaque = is_opaque(here)
+    before = len(entries)
+    if stat.S_ISDIR(status.st_mode):
+        _refuse_redirect(upper_path)
+        opaque = is_opaque(upper_path)
         if opaque and merged:
-            kept = set(os.listdir(here))
-            found += [(place + b"/" + hidden, DELETED) for hidden in names_below(merged) if hidden not in kept]
-        with left_out():
-            _walk(here, [] if opaque else merged, place, found)
-    if below is None:
-        found.append((place, ADDED))
-    elif len(found) > before or not merged or not _same_directory(attributes, below):
-        found.append((place, MODIFIED))
+            upper_names = set(os.listdir(upper_path))
+            entries += [(path + b"/" + hidden, DELETED) for hidden in names_below(merged) if hidden not in upper_names]
+        with skip_if_vanished():
+            _walk(upper_path, [] if opaque else merged, path, entries)
+    if lower is None:
+        entries.append((path, ADDED))
+    elif len(entries) > before or not merged or not _same_directory(status, lower):
+        entries.append((path, MODIFIED))
 
 
 def _same_directory(upper: os.stat_result, lower: os.stat_result) -> bool:
@@ -139,30 +149,32 @@ def _same_directory(upper: os.stat_result, lower: os.stat_result) -> bool:
 
 
 def _archive(writer: TreeWriter, directory: bytes, name: bytes) -> None:
-    """Archive everything below a directory, sorted. Whiteouts are written as .wh. files, as in layers. Files that
-    vanish meanwhile are omitted, because the container may be running."""
+    """Archive everything below a directory, sorted, with whiteouts as `.wh.` files.
+
+    Files that vanish meanwhile are omitted, because the container may be running.
+    """
     for child in sorted_names(directory):
-        with left_out():
+        with skip_if_vanished():
             _archive_child(writer, directory + b"/" + child, name, child)
             if not child.startswith(WHITEOUT_PREFIX):
                 continue
         writer.is_exact = False  # it was left out, or its name will be read as a whiteout
 
 
-def _archive_child(writer: TreeWriter, here: bytes, name: bytes, child: bytes) -> None:
-    found = os.lstat(here)
-    if is_whiteout(found):
-        mtime_s = writer.time_of(found)
+def _archive_child(writer: TreeWriter, path: bytes, name: bytes, child: bytes) -> None:
+    status = os.lstat(path)
+    if is_whiteout(status):
+        mtime_s = writer.time_of(status)
         writer.raw(header(name + WHITEOUT_PREFIX + child, mode=0o600, mtime_s=mtime_s))
         return
-    place = name + child
-    writer.entry(here, place, found)
-    if stat.S_ISDIR(found.st_mode):
-        _refuse_redirect(here)
-        if is_opaque(here):
-            mode, mtime_s = stat.S_IMODE(found.st_mode) & 0o777, writer.time_of(found)
-            writer.raw(header(place + b"/" + OPAQUE_MARKER, mode=mode, mtime_s=mtime_s))
-        _archive(writer, here, place + b"/")
+    archive_name = name + child
+    writer.entry(path, archive_name, status)
+    if stat.S_ISDIR(status.st_mode):
+        _refuse_redirect(path)
+        if is_opaque(path):
+            mode, mtime_s = stat.S_IMODE(status.st_mode) & 0o777, writer.time_of(status)
+            writer.raw(header(archive_name + b"/" + OPAQUE_MARKER, mode=mode, mtime_s=mtime_s))
+        _archive(writer, path, archive_name + b"/")
 
 
 def _refuse_redirect(directory: bytes) -> None:

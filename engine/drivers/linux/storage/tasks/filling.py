@@ -11,23 +11,18 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import Any
 
 from engine.drivers.linux import libc
-from engine.drivers.linux.storage.tar.unpack import remove_tree
+from engine.drivers.linux.storage.tasks.fields import DiscardFillFields, FillFields
 from engine.drivers.linux.storage.tree.copying import Copy, copy_directory_attributes, copy_entries
+from engine.drivers.linux.storage.tree.removal import remove_tree
 
 STAGING = b".ishmael-fill"
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
-def fill(fields: dict[str, Any]) -> None:
-    """Fill volumes. A path that the image does not have is left out.
-
-    Args:
-        fields: image; fills, a list of [directory of a volume, path in the image]; id_map, of the containers that use
-            the volumes, or None. A volume's files have owners of the host, an image's do not.
-    """
+def fill(fields: FillFields) -> None:
+    """Fill volumes. A path that the image does not have is skipped."""
     image = os.open(fields["image"], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     for volume, path in fields["fills"]:
         try:
@@ -40,8 +35,8 @@ def fill(fields: dict[str, Any]) -> None:
         os.close(target)
 
 
-def discard_fill(fields: dict[str, Any]) -> None:
-    """Delete what an unfinished fill left. fields: volume (the directory that was filled; it may be missing)."""
+def discard_fill(fields: DiscardFillFields) -> None:
+    """Delete what an unfinished fill has left."""
     with contextlib.suppress(FileNotFoundError):
         _remove_staging(os.open(fields["volume"], _DIRECTORY))
 

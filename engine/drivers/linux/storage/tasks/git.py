@@ -13,26 +13,21 @@ import shutil
 import string
 import subprocess
 from contextlib import suppress
-from typing import Any
 from urllib.parse import urlsplit
 
 from engine.drivers.linux.sandbox.protocol import TaskError
+from engine.drivers.linux.storage.tasks.fields import CheckoutFields, CommitInfo
 
 SILENCE_S = 60
 """A transfer fails if the server sends less than a kilobyte per second for this long."""
-_WHOLE_ONLY = ("shallow", "--depth", "not our ref", "unadvertised object")
+_NO_SHALLOW_MESSAGES = ("shallow", "--depth", "not our ref", "unadvertised object")
 """Git's error messages for servers that cannot send single commits."""
 _OUTPUT_BYTES_MAX = 1 << 20
 _TIME_DIGITS_MAX = 10
 
 
-def check_out(fields: dict[str, Any]) -> dict[str, Any]:
-    """Check out into an empty directory, and return the fields of a `Commit` (drivers/interfaces/repositories.py).
-
-    Args:
-        fields: directory; url, without credentials; authorization, a header's value or ""; agent, the descriptor of an
-            ssh agent's socket or None; environment, for git; and the fields of `Checkout`.
-    """
+def check_out(fields: CheckoutFields) -> CommitInfo:
+    """Check out into an empty directory, and return the commit."""
     directory, checksum = fields["directory"], fields["checksum"]
     if checksum and not _is_hexadecimal(checksum):
         raise TaskError("invalid", f"invalid checksum {checksum} for Git URL, expected hex commit hash")
@@ -47,20 +42,28 @@ def check_out(fields: dict[str, Any]) -> dict[str, Any]:
     git.run("remote", "add", "--", "origin", git.url)
     fetched = git.fetch(reference)
     commit = git.run("rev-parse", "--verify", f"{fetched}^{{commit}}")
-    named = git.run("rev-parse", fetched)
+    fetched_id = git.run("rev-parse", fetched)
     # An annotated tag may be given by its own hash.
-    if not commit.startswith(checksum) and not named.startswith(checksum):
+    if not commit.startswith(checksum) and not fetched_id.startswith(checksum):
         raise TaskError("invalid", f"expected checksum to match {checksum}, got {commit}")
     git.run("-c", "advice.detachedHead=false", "checkout", "--quiet", commit)
     if fields["submodules"]:
         git.update_submodules()
     text = git.run("cat-file", "commit", commit)
-    tag = {"tag_id": named, "tag_text": git.run("cat-file", "tag", named) + "\n"} if named != commit else {}
+    tag_id = fetched_id if fetched_id != commit else ""
+    tag_text = git.run("cat-file", "tag", tag_id) + "\n" if tag_id else ""
     time_s = _commit_time(text)
     if fields["commit_times"]:
         _set_times(directory, time_s * 1_000_000_000)
     _remove_git(directory, fields["keep_git"])
-    return {"id": commit, "time_s": time_s, "text": f"{text}\n", "reference": reference, **tag}
+    return {
+        "id": commit,
+        "time_s": time_s,
+        "text": f"{text}\n",
+        "reference": reference,
+        "tag_id": tag_id,
+        "tag_text": tag_text,
+    }
 
 
 class _Git:
@@ -71,8 +74,10 @@ class _Git:
         self._environment = environment
 
     def find(self, reference: str) -> tuple[str, str]:
-        """Return the full name of a reference, and the id of its object. A commit is its own name. A branch is
-        preferred to a tag, as in `git checkout`."""
+        """Return the full name of a reference, and the id of its object.
+
+        A commit is its own name. A branch is preferred to a tag, as in `git checkout`.
+        """
         if len(reference) in (40, 64) and _is_hexadecimal(reference) and reference == reference.lower():
             return reference, reference
         if not reference:
@@ -91,8 +96,7 @@ class _Git:
         raise TaskError("not found", f"repository does not contain ref {reference}, output: {output!r}")
 
     def fetch(self, reference: str) -> str:
-        """Fetch a reference and return a name for it that git understands. Only one commit is fetched, or more if the
-        server cannot send single commits."""
+        """Fetch a reference, shallowly if the server can do that, and return a name for it that git understands."""
         for depth in (("--depth=1",), ()):
             if self._try_partial("fetch", "--quiet", *depth, "--no-tags", "--", "origin", reference):
                 return "FETCH_HEAD"
@@ -110,21 +114,21 @@ class _Git:
         try:
             self.run(*arguments)
         except TaskError as error:
-            if not any(message in error.message for message in _WHOLE_ONLY):
+            if not any(message in error.message for message in _NO_SHALLOW_MESSAGES):
                 raise
             return False
         return True
 
     def run(self, *arguments: str) -> str:
         """Run git and return its output. Raises TaskError with git's error message."""
-        done = subprocess.run(("git", *arguments), env=self._environment, capture_output=True, check=False)
-        if done.returncode:
-            reason = f"git stderr:\n{_text(done.stderr)}: exit status {done.returncode}"
+        result = subprocess.run(("git", *arguments), env=self._environment, capture_output=True, check=False)
+        if result.returncode:
+            reason = f"git stderr:\n{_text(result.stderr)}: exit status {result.returncode}"
             raise TaskError("system", f"failed to fetch remote {self.url}: {reason}")
-        return _text(done.stdout)
+        return _text(result.stdout)
 
 
-def _environment(fields: dict[str, Any]) -> dict[str, str]:
+def _environment(fields: CheckoutFields) -> dict[str, str]:
     unchecked = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
     settings = {"http.lowSpeedLimit": "1000", "http.lowSpeedTime": str(SILENCE_S), "safe.directory": "*"}
     if fields["authorization"]:

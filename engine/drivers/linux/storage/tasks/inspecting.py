@@ -12,33 +12,38 @@ import stat
 import tempfile
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any
 
 from engine.drivers.linux.sandbox.protocol import SCRATCH, TaskError
-from engine.drivers.linux.storage.tar.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
 from engine.drivers.linux.storage.tar.reader import REGULAR, TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker
 from engine.drivers.linux.storage.tar.writer import TreeWriter
+from engine.drivers.linux.storage.tasks.diffing import archive_compared
+from engine.drivers.linux.storage.tasks.fields import (
+    AttestFields,
+    CommonFileFields,
+    DirectoryFields,
+    FindOpaqueFields,
+    ListEntriesFields,
+    SubtractFields,
+)
 from engine.drivers.linux.storage.tasks.synchronizing import described
 from engine.drivers.linux.storage.tree import packets
-from engine.drivers.linux.storage.tree.comparison import archive_compared
 from engine.drivers.linux.storage.tree.overlay_view import is_opaque
 from engine.drivers.linux.storage.tree.rooted import Root, split, walk
 from engine.drivers.linux.storage.tree.spilling import Table, sorted_names
 
 ENTRIES_MAX = 100_000
-Fields = dict[str, Any]
 
 
-def list_entries(fields: Fields) -> list[str]:
-    """Return BuildKit's `Stat` messages in base64, sorted. fields: tree, path, inside (list the directory's entries
-    instead of itself), pattern (for their names, or "")."""
+def list_entries(fields: ListEntriesFields) -> list[str]:
+    """Return BuildKit's `Stat` messages in base64, sorted."""
     root = Root(fields["tree"])
-    place = root.resolve(os.fsencode(fields["path"]))
-    if root.stat(place) is None:
+    resolved = root.resolve(os.fsencode(fields["path"]))
+    if root.stat(resolved) is None:
         raise TaskError("not found", f"lstat {fields['path']}: no such file or directory")
-    fd = root.directory(place if fields["inside"] else split(place)[0])
-    names = [split(place)[1] or b"."]
+    fd = root.directory(resolved if fields["inside"] else split(resolved)[0])
+    names = [split(resolved)[1] or b"."]
     if fields["inside"]:
         pattern = fields["pattern"] or "*"
         matching = (name for name in sorted_names(fd) if fnmatch.fnmatch(os.fsdecode(name), pattern))
@@ -52,11 +57,11 @@ def list_entries(fields: Fields) -> list[str]:
     return [base64.b64encode(packets.encoded(entry)).decode() for entry in entries]
 
 
-def attest_tree(fields: Fields) -> None:
-    """Write statements about the regular files of a tree. fields: tree, directory (exists, empty), statements (for
-    each, the text before and after its subjects, in base64)."""
+def attest_tree(fields: AttestFields) -> None:
+    """Write each statement to a file, with the regular files of a tree as its subjects."""
     with tempfile.TemporaryFile(dir=fields["directory"]) as subjects:
-        root, separator = Root(fields["tree"]), b""
+        root = Root(fields["tree"])
+        separator = b""
         for path in _regular_files(root):
             with open(root.open(path, os.O_RDONLY), "rb", buffering=0) as file:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()
@@ -71,8 +76,8 @@ def attest_tree(fields: Fields) -> None:
                 statement.write(base64.b64decode(after))
 
 
-def common_file(fields: Fields) -> str:
-    """Return the first path that is a regular file in two trees, or "". fields: trees (two)."""
+def common_file(fields: CommonFileFields) -> str:
+    """Return the first path that is a regular file in both trees, or ""."""
     first, second = map(Root, fields["trees"])
     seen = Table()
     for path in _regular_files(first):
@@ -83,12 +88,12 @@ def common_file(fields: Fields) -> str:
 
 def _regular_files(root: Root) -> Iterator[bytes]:
     fd = root.directory(b"")
-    yield from (path for path, found in walk(fd, b"") if stat.S_ISREG(found.st_mode))
+    yield from (path for path, status in walk(fd, b"") if stat.S_ISREG(status.st_mode))
     os.close(fd)
 
 
-def find_opaque(fields: Fields) -> list[bool]:
-    """Return for each layer whether it has a directory that hides those below it. fields: layers."""
+def find_opaque(fields: FindOpaqueFields) -> list[bool]:
+    """Return for each layer whether it has a directory that hides those below it."""
     return [_has_opaque_directory(Root(layer)) for layer in fields["layers"]]
 
 
@@ -101,25 +106,23 @@ def _has_opaque_directory(root: Root) -> bool:
         os.close(fd)
 
 
-def newest_in_archive(fields: Fields) -> int:
-    """Return the time of the newest regular file in an archive, ns; 0 if it is no archive. fields: directory, whose
-    only file it is."""
+def newest_in_archive(fields: DirectoryFields) -> int:
+    """Return the newest mtime (ns) of a regular file in the directory's only file, or 0 if that is no archive."""
     directory = fields["directory"]
     with open(f"{directory}/{os.listdir(directory)[0]}", "rb", buffering=0) as file:
         try:
-            return max((entry.mtime_ns for entry in TarReader(plain_source(file)) if entry.kind == REGULAR), default=0)
+            return max((entry.mtime_ns for entry in TarReader(decompressed(file)) if entry.kind == REGULAR), default=0)
         except (TarError, CompressionError):
             return 0
 
 
-def subtract_tree(fields: Fields) -> None:
-    """Write the layer that makes one tree of another. fields: lower (a list of layers), upper (a tree), directory
-    (exists, empty)."""
+def subtract_tree(fields: SubtractFields) -> None:
+    """Write the layer that turns one tree into another."""
     with tempfile.TemporaryFile(buffering=0, dir=SCRATCH) as tar:
         writer = TreeWriter(tar.fileno())
-        archive_compared(writer, {"upper": fields["upper"], "lowers": fields["lower"]})
+        archive_compared(writer, fields["upper"], fields["lower"])
         writer.finish()
         tar.seek(0)
         target = Root(fields["directory"])
-        Unpacker(target.fd, Rules(layer=True)).apply(TarReader(plain_source(tar)))
+        Unpacker(target.fd, Rules(layer=True)).apply(TarReader(decompressed(tar)))
         target.close()

@@ -1,5 +1,4 @@
-"""Worker task: measures directory trees. In a separate process, because walking tens of thousands of files would block
-the engine's interpreter."""
+"""Worker task: measures directory trees. Walking tens of thousands of files would block the engine's interpreter."""
 
 from __future__ import annotations
 
@@ -7,33 +6,28 @@ import contextlib
 import os
 import stat
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
 
 from engine.drivers.linux.libc import NO_DIRECTORY
+from engine.drivers.linux.storage.tasks.fields import DiffFields, MeasureFields
 from engine.drivers.linux.storage.tree.comparison import changed_size
 from engine.drivers.linux.storage.tree.rooted import Root, joined
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 
-if TYPE_CHECKING:
-    from engine.drivers.linux.storage.tasks.fields import DiffFields
 
-
-def measure(fields: dict[str, Any]) -> list[int]:
-    """Return the size of each tree; -1 if it cannot be read. fields: trees, each a path, or the fields of
-    comparison.py to count only changed files."""
+def measure(fields: MeasureFields) -> list[int]:
+    """Return the size of each tree in bytes, or -1 if it cannot be read."""
     return [_measured(tree) for tree in fields["trees"]]
 
 
 def _measured(tree: str | DiffFields) -> int:
     try:
-        return tree_size(tree) if isinstance(tree, str) else changed_size(tree)
+        return tree_size(tree) if isinstance(tree, str) else changed_size(tree["upper"], tree["lowers"])
     except OSError:
         return -1
 
 
 def tree_size(path: str) -> int:
-    """Return the bytes of files in a tree; hard links count once. Files that vanish meanwhile do not count, and a
-    missing tree has size 0."""
+    """Return the total size of a tree's files in bytes, counting hard links once; 0 if the tree is missing."""
     try:
         root = Root(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -43,19 +37,23 @@ def tree_size(path: str) -> int:
 
 
 def _size_of(root: Root) -> int:
-    total, seen, level = 0, Table(), Table()
+    total = 0
+    seen = Table()
+    level = Table()
     level[b"."] = b""
     is_deeper = True
     while is_deeper:
-        directories, level, is_deeper = level, Table(), False
+        directories, level = level, Table()
+        is_deeper = False
         for directory, _ in directories.items():
-            for child, found in _children(root, directory):
-                if stat.S_ISDIR(found.st_mode):
-                    level[joined(directory, os.fsencode(child))], is_deeper = b"", True
-                elif found.st_nlink == 1 or seen.get(inode_of(found)) is None:
-                    if found.st_nlink > 1:
-                        seen[inode_of(found)] = b""
-                    total += found.st_size
+            for child, status in _children(root, directory):
+                if stat.S_ISDIR(status.st_mode):
+                    level[joined(directory, os.fsencode(child))] = b""
+                    is_deeper = True
+                elif status.st_nlink == 1 or seen.get(inode_of(status)) is None:
+                    if status.st_nlink > 1:
+                        seen[inode_of(status)] = b""
+                    total += status.st_size
     return total
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-from typing import Any
 
+from engine.drivers.linux.storage.tasks.fields import ProbeFields
 from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR
 
 
-def probe_overlay(fields: dict[str, Any]) -> None:
-    """Write as containers do. fields: merged (an overlay with the lower file `hidden`), upper."""
+def probe_overlay(fields: ProbeFields) -> None:
+    """Delete a lower file and mark a directory opaque, as containers do."""
     os.unlink(f"{fields['merged']}/hidden")
     os.setxattr(fields["upper"], OPAQUE_XATTR, b"y")

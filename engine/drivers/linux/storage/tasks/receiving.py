@@ -11,15 +11,22 @@ import io
 import os
 import queue
 import threading
+import zlib
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
-from engine.drivers.linux.storage.tar.decompress import GZIP, MAGIC_BYTES, ZSTD, CompressionError, plain_source
+from engine.drivers.linux.storage.tar.decompress import GZIP, MAGIC_BYTES, ZSTD, CompressionError, decompressed
 from engine.drivers.linux.storage.tar.reader import LINK, REGULAR, SYMLINK, TarError, TarReader
-
-if TYPE_CHECKING:
-    from engine.drivers.linux.storage.tasks.fields import ArchiveLink, ArchiveMember, WrittenFile
+from engine.drivers.linux.storage.tasks.fields import (
+    ArchiveLink,
+    ArchiveMember,
+    CompressFields,
+    DirectoryFields,
+    OutputFields,
+    ReceivedArchive,
+    WrittenFile,
+)
 
 _TAR_MAGIC, _TAR_MAGIC_AT = b"ustar", 257
 _HEAD_BYTES = _TAR_MAGIC_AT + len(_TAR_MAGIC)
@@ -31,14 +38,15 @@ _GZIP_WINDOW_BITS = 31
 _BLOB_PREFIX = "blobs/sha256/"
 
 
-def receive_archive(fields: dict[str, Any]) -> dict[str, Any]:
-    """Write each regular member of the archive on stdin to a file that is named by its number. fields: directory
-    (exists, empty). Returns members, a list of {name, number, digest, size, magic, tar} and, for links, {name, link}. A
-    possible layer is reported as soon as it is complete: found {number, digest, plain}."""
+def receive_archive(fields: DirectoryFields) -> ReceivedArchive:
+    """Write each regular member of the archive on stdin to a file that is named by its number.
+
+    A likely layer is reported as soon as it is complete, with its number, its digest and whether it is uncompressed.
+    """
     members: list[ArchiveMember | ArchiveLink] = []
     raw = io.FileIO(0, closefd=False)
-    reader = TarReader(plain_source(raw))
-    syncing = _Syncing()
+    reader = TarReader(decompressed(raw))
+    syncing = _BackgroundSync()
     try:
         for entry in reader:
             name = os.fsdecode(entry.name)
@@ -49,7 +57,7 @@ def receive_archive(fields: dict[str, Any]) -> dict[str, Any]:
                 member: ArchiveMember = {"name": name, "number": len(members), **written}
                 members.append(member)
                 _verify_name(member)
-                _tell_layer(member)
+                _report_if_layer(member)
                 report(progress=member["size"])
             elif entry.kind in (LINK, SYMLINK):
                 members.append({"name": name, "link": os.fsdecode(entry.link), "hard": entry.kind == LINK})
@@ -63,9 +71,9 @@ def receive_archive(fields: dict[str, Any]) -> dict[str, Any]:
     return {"members": members}
 
 
-def receive_layer(fields: dict[str, Any]) -> WrittenFile:
-    """Write stdin decompressed and return {digest, size, magic, tar}. fields: file (empty)."""
-    source = plain_source(io.FileIO(0, closefd=False))
+def receive_layer(fields: OutputFields) -> WrittenFile:
+    """Decompress stdin into the file."""
+    source = decompressed(io.FileIO(0, closefd=False))
 
     def chunks() -> Iterator[memoryview]:
         while chunk := source():
@@ -78,15 +86,14 @@ def receive_layer(fields: dict[str, Any]) -> WrittenFile:
         raise TaskError("invalid", str(error)) from error
 
 
-def compress_layer(fields: dict[str, Any]) -> WrittenFile:
-    """Write the layer on stdin with another codec, and return {digest, size, magic, tar}. fields: file (empty),
-    codec, level. Progress counts uncompressed bytes."""
+def compress_layer(fields: CompressFields) -> WrittenFile:
+    """Write the layer on stdin with another codec. Progress counts uncompressed bytes."""
     compressor = _compressor(fields["codec"], fields["level"])
 
     def chunks() -> Iterator[memoryview]:
-        for plain in iter(plain_source(io.FileIO(0, closefd=False)), b""):
-            yield memoryview(compressor.compress(plain) if compressor else plain)
-            report(progress=len(plain))
+        for data in iter(decompressed(io.FileIO(0, closefd=False)), b""):
+            yield memoryview(compressor.compress(data) if compressor else data)
+            report(progress=len(data))
         yield memoryview(compressor.flush() if compressor else b"")
 
     return _write(chunks(), fields["file"])
@@ -97,24 +104,24 @@ def _compressor(codec: str, level: int | None) -> Any:
     if codec == "uncompressed":
         return None
     if codec == "zstd":
-        import zstandard
+        import zstandard  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
         return zstandard.ZstdCompressor(level=level or 3).compressobj()
     if level is not None:
-        import zlib  # isal has only the lowest levels
+        # isal has only the lowest levels.
 
         return zlib.compressobj(level, wbits=_GZIP_WINDOW_BITS)
-    from isal import isal_zlib
+    from isal import isal_zlib  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
     return isal_zlib.compressobj(_GZIP_LEVEL, wbits=_GZIP_WINDOW_BITS)
 
 
-class _Syncing:
+class _BackgroundSync:
     """Syncs files in a thread while the next ones are received."""
 
     def __init__(self) -> None:
         self._files: queue.SimpleQueue[int] = queue.SimpleQueue()
-        self._trouble: OSError | None = None
+        self._error: OSError | None = None
         self._thread = threading.Thread(target=self._run, name="sync", daemon=True)
         self._thread.start()
 
@@ -125,22 +132,24 @@ class _Syncing:
         """Wait for the last one. Raises the first error."""
         self._files.put(-1)
         self._thread.join()
-        if self._trouble is not None:
-            raise self._trouble
+        if self._error is not None:
+            raise self._error
 
     def _run(self) -> None:
         while (fd := self._files.get()) >= 0:
             try:
                 os.fsync(fd)
             except OSError as error:
-                self._trouble = self._trouble or error
+                self._error = self._error or error
             finally:
                 os.close(fd)
 
 
 def _write(chunks: Iterable[memoryview], path: str, sync: Callable[[int], None] = os.fsync) -> WrittenFile:
     """Write and hash in one pass. The file is synced, because it becomes a blob by a rename."""
-    content_hash, size, head = hashlib.sha256(), 0, b""
+    content_hash = hashlib.sha256()
+    size = 0
+    head = b""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         for chunk in chunks:
@@ -161,13 +170,13 @@ def _write(chunks: Iterable[memoryview], path: str, sync: Callable[[int], None] 
     }
 
 
-def _tell_layer(member: ArchiveMember) -> None:
+def _report_if_layer(member: ArchiveMember) -> None:
     if member["tar"] or bytes.fromhex(member["magic"]).startswith((GZIP, ZSTD)):
-        report(found={"number": member["number"], "digest": member["digest"], "plain": member["tar"]})
+        report(found={"number": member["number"], "digest": member["digest"], "is_uncompressed": member["tar"]})
 
 
 def _verify_name(member: ArchiveMember) -> None:
     """Check the digest of a member that is named by a digest."""
-    _, found, hexadecimal = member["name"].rpartition(_BLOB_PREFIX)
-    if found and member["digest"] != f"sha256:{hexadecimal}":
+    _, prefix, hexadecimal = member["name"].rpartition(_BLOB_PREFIX)
+    if prefix and member["digest"] != f"sha256:{hexadecimal}":
         raise TaskError("invalid", f"{member['name']} has the digest {member['digest']}")

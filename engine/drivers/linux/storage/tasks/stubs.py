@@ -7,19 +7,16 @@ from __future__ import annotations
 
 import os
 import stat
-from typing import Any
 
+from engine.drivers.linux.storage.tasks.fields import StubFields
 from engine.drivers.linux.storage.tree.overlay_view import is_opaque
 from engine.drivers.linux.storage.tree.rooted import Root, split
 
 
-def remove_stubs(fields: dict[str, Any]) -> None:
+def remove_stubs(fields: StubFields) -> None:
     """Remove those of the paths that are empty and did not exist before the step.
 
     A directory that existed stays even if it is empty in the upper layer: the step may have changed its attributes.
-
-    Args:
-        fields: upper; below, the tree before the step; paths, in the container; with_parents.
     """
     root, below = Root(fields["upper"]), Root(fields["below"])
     for stub in fields["paths"]:
@@ -30,14 +27,14 @@ def remove_stubs(fields: dict[str, Any]) -> None:
 
 def _remove(root: Root, path: bytes) -> bool:
     """Remove an empty directory or file and return whether that was possible. The parent directory keeps its time."""
-    found = root.stat(path)
-    if found is None or not (stat.S_ISDIR(found.st_mode) or (stat.S_ISREG(found.st_mode) and not found.st_size)):
+    status = root.stat(path)
+    if status is None or not (stat.S_ISDIR(status.st_mode) or (stat.S_ISREG(status.st_mode) and not status.st_size)):
         return False
     parent, name = split(path)
     fd = root.directory(parent)
     try:
         before = os.fstat(fd)
-        if stat.S_ISDIR(found.st_mode):
+        if stat.S_ISDIR(status.st_mode):
             if is_opaque(b"/proc/self/fd/%d/%s" % (fd, name)):
                 return False  # it hides the directory below, so it is a change
             os.rmdir(name, dir_fd=fd)

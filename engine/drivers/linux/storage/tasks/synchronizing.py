@@ -16,9 +16,10 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
-from engine.drivers.linux.storage.builder.listings import skip_if_same
+from engine.drivers.linux.storage.tasks.fields import ReceiveFilesFields, Transfer, TreeFields
 from engine.drivers.linux.storage.tree import packets
 from engine.drivers.linux.storage.tree.file_contents import read_small_files
+from engine.drivers.linux.storage.tree.listings import skip_if_same
 from engine.drivers.linux.storage.tree.packets import Entry, Packet, PacketError
 from engine.drivers.linux.storage.tree.rooted import ParentDirectory, Root, count_entries, walk
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
@@ -38,21 +39,12 @@ _NO_NAMES = frozenset((b"", b".", b".."))
 _KEPT_XATTRS = (b"user.", b"security.capability")
 
 
-def receive_files(fields: dict[str, Any]) -> dict[str, Any]:
-    """Receive a build context.
-
-    Args:
-        fields: directory (exists, empty); listing, an empty file for the client's list of files; previous and
-            previous_listing, those of the last transfer, or ""; preload, the paths of files to return.
-    Returns:
-        size; unchanged: whether everything is as in the previous transfer, and then nothing was made; changed and
-        names: how many files differ, and the first of them; contents: the result of `read_small_files`, unless
-        nothing was made.
-    """
+def receive_files(fields: ReceiveFilesFields) -> Transfer:
+    """Receive a build context."""
     is_same, chunks = skip_if_same(fields["previous_listing"], _chunks()) if fields["previous"] else (False, _chunks())
     try:
         if is_same:
-            _say(packets.framed(packets.END))
+            _write(packets.framed(packets.END))
             if any(packet.kind == packets.END for packet in packets.packets(chunks)):
                 return {"size": 0, "unchanged": True, "changed": 0, "names": []}
         else:
@@ -82,10 +74,13 @@ class _File:
 
 
 class _Receiver:
-    """One transfer. The client lists its entries, which are numbered in that order. Directories and symbolic links are
-    created at once; regular files are requested, and their data arrives while the list goes on. When the list has ended
-    and no request is open, `_finish` adds hard links and the times of directories. Entries that wait for one of these
-    phases are in tables, by their numbers."""
+    """One transfer.
+
+    The client lists its entries, which are numbered in that order. Directories and symlinks are created at once.
+    Regular files are requested, and their data arrives while the list goes on. When the list has ended and no request
+    is open, `_finish` adds hard links and the times of directories. Entries that wait for one of these phases are in
+    tables, by their numbers.
+    """
 
     def __init__(self, directory: str, previous: str, listing: BinaryIO) -> None:
         self._listing = listing
@@ -93,14 +88,14 @@ class _Receiver:
         self._links = Table()
         """Further names of files, whose contents may not have arrived yet."""
         self._tree = Root(directory)
-        self._before = Root(previous) if previous else None
+        self._previous = Root(previous) if previous else None
         self._entries = 0
-        self._same = Table()
+        self._unchanged = Table()
         """Entries that are unchanged and not created yet, because all of them may be unchanged."""
-        self._differs = self._before is None
+        self._differs = self._previous is None
         self._new = self._missing = self._changed = 0
         self._names: list[str] = []
-        self._wanted = Table()
+        self._pending = Table()
         """Regular files whose data has not begun."""
         self._next = 0
         """The first entry for which no request was considered."""
@@ -110,29 +105,29 @@ class _Receiver:
         self._is_listed = self._is_complete = False
         self._size = self._unreported = 0
         self._parent = ParentDirectory(self._tree)
-        self._parent_before = ParentDirectory(self._before) if self._before else None
+        self._previous_parent = ParentDirectory(self._previous) if self._previous else None
 
-    def run(self, chunks: Iterator[bytes]) -> dict[str, Any]:
+    def run(self, chunks: Iterator[bytes]) -> Transfer:
         """Receive everything. After an error the worker ends, which closes the files."""
-        if not any(map(self._take, packets.packets(self._answering(chunks)))):
+        if not any(map(self._handle, packets.packets(self._with_replies(chunks)))):
             raise TaskError("unavailable", "the client has gone")
         if not self._is_complete:
             raise PacketError("the transfer ended early")
-        for directory in (self._parent, self._parent_before, self._tree, self._before):
+        for directory in (self._parent, self._previous_parent, self._tree, self._previous):
             if directory is not None:
                 directory.close()
         return {"size": self._size, "unchanged": not self._differs, "changed": self._changed, "names": self._names}
 
-    def _answering(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    def _with_replies(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         """Send replies before waiting for a chunk. They are gathered while the client has enough to do."""
         for chunk in chunks:
             yield chunk
             if len(self._requested) - len(self._replies) < REQUESTS_MAX // 2:
-                _say(b"".join(self._replies))
+                _write(b"".join(self._replies))
                 self._replies.clear()
 
-    def _take(self, packet: Packet) -> bool:
-        """Take a packet. Returns whether it was the last one."""
+    def _handle(self, packet: Packet) -> bool:
+        """Handle a packet, and return whether it was the last one."""
         if packet.kind == packets.STAT:
             if self._is_listed:
                 raise PacketError("an entry follows the end of the list")
@@ -159,7 +154,7 @@ class _Receiver:
 
     def _request_more(self) -> None:
         while self._next < self._entries and len(self._requested) < REQUESTS_MAX:
-            if self._wanted.get(_key(self._next)) is not None:
+            if self._pending.get(_key(self._next)) is not None:
                 self._requested.add(self._next)
                 self._replies.append(packets.framed(packets.REQUEST, self._next))
             self._next += 1
@@ -167,54 +162,55 @@ class _Receiver:
     # -- attributes ----------------------------------------------------------------------------------------------------
 
     def _entry(self, entry: Entry) -> None:
-        number, self._entries = self._entries, self._entries + 1
+        number = self._entries
+        self._entries += 1
         if self._entries > ENTRIES_MAX:
             raise TaskError("invalid", "too many files in the build context")
         entry.path = _checked(entry.path)
         if entry.xattrs:
             entry.xattrs = {name: value for name, value in entry.xattrs.items() if _is_kept(name)}
-        if self._is_as_before(entry):
+        if self._is_unchanged(entry):
             if self._differs:
                 self._link(entry, number)
             else:
-                self._same[_key(number)] = _saved(entry)
+                self._unchanged[_key(number)] = _saved(entry)
             return
         if not self._differs:
-            self._make_same()
-        if self._before is not None and not stat.S_ISDIR(entry.mode):
+            self._create_unchanged()
+        if self._previous is not None and not stat.S_ISDIR(entry.mode):
             self._note_change(entry.path)
         self._make(entry, number)
 
     def _note_change(self, path: bytes) -> None:
-        """A file that is not as it was."""
+        """Count a changed file, and keep its name if it is among the first."""
         self._changed += 1
         if len(self._names) < _NAMES_MAX:
             self._names.append(path.decode(errors="replace"))
 
-    def _make_same(self) -> None:
+    def _create_unchanged(self) -> None:
         """At the first difference, create all entries that were unchanged so far."""
         self._differs = True
-        same, self._same = self._same, Table()
+        same, self._unchanged = self._unchanged, Table()
         for key, saved in same.items():
             self._link(Entry.restored(saved), int.from_bytes(key))
 
     def _compare_count(self) -> None:
-        """Whether more was there before."""
-        if self._before is None:
+        """Count the entries of the previous transfer that are missing now."""
+        if self._previous is None:
             return
-        fd = self._before.directory(b"")
+        fd = self._previous.directory(b"")
         try:
             self._missing = count_entries(fd) - (self._entries - self._new)
         finally:
             os.close(fd)
         if self._missing and not self._differs:
-            self._make_same()
+            self._create_unchanged()
 
-    def _is_as_before(self, entry: Entry) -> bool:
-        if self._parent_before is None:
+    def _is_unchanged(self, entry: Entry) -> bool:
+        if self._previous_parent is None:
             return False
         try:
-            parent, name = self._parent_before.of(entry.path)
+            parent, name = self._previous_parent.of(entry.path)
             status = os.stat(name, dir_fd=parent, follow_symlinks=False)
         except OSError:
             self._new += 1
@@ -232,15 +228,15 @@ class _Receiver:
         if not stat.S_ISREG(entry.mode):
             self._make(entry, number)
             return
-        assert self._parent_before is not None, "it was compared with it"
-        source, name = self._parent_before.of(entry.path)
+        assert self._previous_parent is not None, "it was compared with it"
+        source, name = self._previous_parent.of(entry.path)
         target, _ = self._parent.of(entry.path)
         os.link(name, name, src_dir_fd=source, dst_dir_fd=target, follow_symlinks=False)
 
     def _make(self, entry: Entry, number: int) -> None:
         kind = stat.S_IFMT(entry.mode)
         if kind == stat.S_IFREG:
-            (self._links if entry.link else self._wanted)[_key(number)] = _saved(entry)
+            (self._links if entry.link else self._pending)[_key(number)] = _saved(entry)
             return
         parent, name = self._parent.of(entry.path)
         path = f"/proc/self/fd/{parent}/{os.fsdecode(name)}"
@@ -275,7 +271,7 @@ class _Receiver:
         os.close(file.fd)
 
     def _create(self, number: int) -> _File:
-        saved = self._wanted.pop(_key(number))
+        saved = self._pending.pop(_key(number))
         if saved is None or number not in self._requested:
             raise PacketError(f"invalid file request {number}")
         if len(self._open) >= OPEN_FILES_MAX:
@@ -300,19 +296,19 @@ class _Receiver:
         for entry in _entries_of(self._links):
             self._tree.link(_checked(entry.link), *self._parent.of(entry.path))
         if self._missing:
-            self._name_missing()
+            self._note_deleted()
         for entry in _entries_of(self._directories):
             fd = self._tree.directory(entry.path)
             os.utime(fd, ns=(entry.mtime_ns, entry.mtime_ns))
             os.close(fd)
 
-    def _name_missing(self) -> None:
-        """Files that were there before and are no more."""
-        assert self._before is not None, "it was compared with it"
-        fd = self._before.directory(b"")
+    def _note_deleted(self) -> None:
+        """Note the files of the previous transfer that no longer exist."""
+        assert self._previous is not None, "it was compared with it"
+        fd = self._previous.directory(b"")
         try:
-            for path, found in walk(fd, b""):
-                if not stat.S_ISDIR(found.st_mode) and not self._tree.has(path):
+            for path, status in walk(fd, b""):
+                if not stat.S_ISDIR(status.st_mode) and not self._tree.has(path):
                     self._note_change(path)
         finally:
             os.close(fd)
@@ -346,8 +342,10 @@ def _checked(path: bytes) -> bytes:
 
 
 def _set_attributes(path: str | int, entry: Entry) -> None:
-    """Set an entry's owner, permissions, attributes and times. path: a path, or the descriptor of a regular file that
-    belongs to root and has the entry's permissions."""
+    """Set an entry's owner, permissions, xattrs and times.
+
+    A descriptor must be that of a regular file that belongs to root and already has the entry's permissions.
+    """
     options: dict[str, Any] = {} if isinstance(path, int) else {"follow_symlinks": False}
     if options or entry.uid or entry.gid:
         os.chown(path, entry.uid, entry.gid, **options)
@@ -362,43 +360,45 @@ def _set_attributes(path: str | int, entry: Entry) -> None:
 # -- sending -----------------------------------------------------------------------------------------------------------
 
 
-def send_files(fields: dict[str, Any]) -> None:
-    """Send the list of all files to a client, then the files that it requests. fields: tree."""
+def send_files(fields: TreeFields) -> None:
+    """Send the list of all files to a client, then the files that it requests."""
     root = Root(fields["tree"])
     fd = root.directory(b"")
     paths, names = Table(), Table()
-    for number, (path, found) in enumerate(walk(fd, b"")):
+    for number, (path, status) in enumerate(walk(fd, b"")):
         paths[_key(number)] = path
-        _say(packets.framed(packets.STAT, entry=packets.encoded(described(fd, path, found, names))))
-    _say(packets.framed(packets.STAT))
+        _write(packets.framed(packets.STAT, entry=packets.encoded(described(fd, path, status, names))))
+    _write(packets.framed(packets.STAT))
     os.close(fd)
     for packet in packets.packets(_chunks()):
         if packet.kind == packets.REQUEST:
-            if (wanted := paths.get(_key(packet.number))) is None:
+            if (requested := paths.get(_key(packet.number))) is None:
                 raise TaskError("invalid", f"invalid file id {packet.number}")
-            _send(root, wanted, packet.number)
+            _send(root, requested, packet.number)
         elif packet.kind == packets.END:
-            _say(packets.framed(packets.END))
+            _write(packets.framed(packets.END))
             return
         elif packet.kind == packets.ERROR:
             raise TaskError("system", f"error from receiver: {packet.data.decode(errors='replace')}")
     raise TaskError("unavailable", "the client has gone")
 
 
-def described(root: int, path: bytes, found: os.stat_result, names: Table) -> Entry:
-    """names: the first name of each file that has several, by inode."""
+def described(root: int, path: bytes, status: os.stat_result, names: Table) -> Entry:
+    """Return a file's entry. `names` remembers by inode the first name of each file that has several."""
     entry = Entry()
-    entry.path, entry.mode, entry.uid, entry.gid = path, found.st_mode, found.st_uid, found.st_gid
-    entry.mtime_ns = found.st_mtime_ns
-    if stat.S_ISREG(found.st_mode):
-        entry.size = found.st_size
-        if found.st_nlink > 1:
-            entry.link = names.get(inode_of(found)) or b""
-            names[inode_of(found)] = entry.link or path
-    elif stat.S_ISLNK(found.st_mode):
+    entry.path = path
+    entry.mode = status.st_mode
+    entry.uid, entry.gid = status.st_uid, status.st_gid
+    entry.mtime_ns = status.st_mtime_ns
+    if stat.S_ISREG(status.st_mode):
+        entry.size = status.st_size
+        if status.st_nlink > 1:
+            entry.link = names.get(inode_of(status)) or b""
+            names[inode_of(status)] = entry.link or path
+    elif stat.S_ISLNK(status.st_mode):
         entry.link = os.readlink(path, dir_fd=root)
-    elif stat.S_ISCHR(found.st_mode) or stat.S_ISBLK(found.st_mode):
-        entry.device = os.major(found.st_rdev), os.minor(found.st_rdev)
+    elif stat.S_ISCHR(status.st_mode) or stat.S_ISBLK(status.st_mode):
+        entry.device = os.major(status.st_rdev), os.minor(status.st_rdev)
     return entry
 
 
@@ -406,13 +406,13 @@ def _send(root: Root, path: bytes, number: int) -> None:
     fd = root.open(path, os.O_RDONLY | os.O_NOFOLLOW)
     try:
         while data := os.read(fd, _DATA_BYTES):
-            _say(packets.framed(packets.DATA, number, data))
+            _write(packets.framed(packets.DATA, number, data))
     finally:
         os.close(fd)
-    _say(packets.framed(packets.DATA, number))
+    _write(packets.framed(packets.DATA, number))
 
 
-def _say(message: bytes) -> None:
+def _write(message: bytes) -> None:
     view = memoryview(message)
     while view:
         view = view[os.write(0, view) :]

@@ -11,28 +11,25 @@ import os
 import queue
 import threading
 from collections.abc import Callable
-from typing import Any
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
-from engine.drivers.linux.storage.tar.decompress import CompressionError, plain_source
+from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
 from engine.drivers.linux.storage.tar.inheritance import inherit
 from engine.drivers.linux.storage.tar.reader import TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
+from engine.drivers.linux.storage.tasks.fields import InheritFields, UnpackedLayer, UnpackFields
 from engine.drivers.linux.storage.tree.copying import copy_tree
 
 _CHUNKS_AHEAD = 4
 
 
-def unpack_layer(fields: dict[str, Any]) -> dict[str, Any]:
-    """fields: directory (exists, empty), hashed: whether to compute the DiffID, expects: the required DiffID ("" for
-    any), below: None, or a directory ("" for an empty one) to whose copy the layer is applied, implied (optional): an
-    empty file for the directories without an entry; each line is a path in hex. Returns size,
-    entries, diff_id ("" unless hashed)."""
+def unpack_layer(fields: UnpackFields) -> UnpackedLayer:
+    """Unpack the blob on stdin."""
     directory, hashed, below = fields["directory"], fields["hashed"], fields["below"]
     if below:
         copy_tree(below, directory)
-    plain = plain_source(io.FileIO(0, closefd=False))
-    source = _Ahead(plain, hashed=hashed)
+    read_chunk = decompressed(io.FileIO(0, closefd=False))
+    source = _ReadAhead(read_chunk, hashed=hashed)
     root_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     unpacker = Unpacker(root_fd, Rules(layer=True, merged=below is not None))
     reader = TarReader(source.read)
@@ -43,25 +40,24 @@ def unpack_layer(fields: dict[str, Any]) -> dict[str, Any]:
         raise TaskError("invalid", f"failed to register layer: {error}") from error
     finally:
         os.close(root_fd)
-    found, expected = source.digest(), fields["expects"]
-    if hashed and expected and found != expected:
-        raise TaskError("invalid", f"layers from manifest don't match image configuration: {found} is not {expected}")
+    diff_id, expected = source.digest(), fields["expects"]
+    if hashed and expected and diff_id != expected:
+        raise TaskError("invalid", f"layers from manifest don't match image configuration: {diff_id} is not {expected}")
     if "implied" in fields:
         with open(fields["implied"], "w") as file:
             file.writelines(f"{path.hex()}\n" for path, _ in unpacker.implied.items())
-    return {"size": unpacker.size, "entries": unpacker.entries, "diff_id": found if hashed else ""}
+    return {"size": unpacker.size, "entries": unpacker.entries, "diff_id": diff_id if hashed else ""}
 
 
-def inherit_directories(fields: dict[str, Any]) -> None:
-    """fields: directory and implied, as `unpack_layer` has left them; lowers, topmost first."""
+def inherit_directories(fields: InheritFields) -> None:
+    """Give the implied directories of a layer the attributes that they have in the layers below."""
     with open(fields["implied"]) as lines:
         for line in lines:
             inherit(fields["directory"], bytes.fromhex(line), fields["lowers"])
 
 
-class _Ahead:
-    """Reads ahead in a thread that decompresses and hashes while the main thread creates files. Both work outside the
-    GIL."""
+class _ReadAhead:
+    """Decompresses and hashes in a thread while the main thread creates files. Both release the GIL."""
 
     def __init__(self, source: Callable[[], bytes], *, hashed: bool) -> None:
         self._source = source

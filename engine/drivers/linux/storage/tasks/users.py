@@ -11,9 +11,10 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from engine.drivers.linux.sandbox.protocol import TaskError
+from engine.drivers.linux.storage.tasks.fields import UserFields
 from engine.drivers.linux.storage.tree.rooted import NotRegularError, Root
 
 ID_MAX = 2**31 - 1
@@ -27,6 +28,8 @@ ReadFile = Callable[[str], bytes]
 
 
 class User(NamedTuple):
+    """The identity of a process."""
+
     uid: int
     gid: int
     additional_gids: tuple[int, ...]
@@ -34,6 +37,8 @@ class User(NamedTuple):
 
 
 class PasswdEntry(NamedTuple):
+    """A line of /etc/passwd."""
+
     name: str
     uid: int
     gid: int
@@ -41,14 +46,16 @@ class PasswdEntry(NamedTuple):
 
 
 class GroupEntry(NamedTuple):
+    """A line of /etc/group."""
+
     name: str
     gid: int
     members: str
     """Separated by commas."""
 
 
-def look_up_user(fields: dict[str, Any]) -> User:
-    """fields: root (the container's tree), user, groups."""
+def look_up_user(fields: UserFields) -> User:
+    """Resolve a user with the files in a container's tree."""
     return resolve_user(fields["user"], fields["groups"], partial(read_file, Root(fields["root"])))
 
 
@@ -66,12 +73,14 @@ def read_file(root: Root, path: str) -> bytes:
 
 
 def resolve_user(user: str, groups: Sequence[str], read: ReadFile) -> User:
-    """read: returns a file's content, b"" if it is missing. Raises TaskError."""
+    """Resolve `user[:group]` and additional groups. `read` returns a file's content, or b"" if it is missing.
+
+    Raises:
+        TaskError: A name is unknown, or an id is out of range.
+    """
     group_file = read("/etc/group")
     user_part, _, group_part = user.partition(":")
-    uid, gid, home, name = _find_user(
-        user_part or "0", parse_passwd(read("/etc/passwd")), known_by_name=bool(user_part)
-    )
+    uid, gid, home, name = _find_user(user_part or "0", parse_passwd(read("/etc/passwd")), match_names=bool(user_part))
     if len(home) > HOME_LENGTH_MAX:
         raise _invalid(f"the home directory of user {user_part or uid} is longer than {HOME_LENGTH_MAX} characters")
     supplementary: list[int] = []
@@ -94,22 +103,22 @@ def _groups_of(name: str, entries: Iterable[GroupEntry]) -> list[int]:
     return list(gids)
 
 
-def _find_user(wanted: str, entries: Iterable[PasswdEntry], *, known_by_name: bool) -> tuple[int, int, str, str]:
+def _find_user(user: str, entries: Iterable[PasswdEntry], *, match_names: bool) -> tuple[int, int, str, str]:
     for entry in entries:
-        if (known_by_name and entry.name == wanted) or str(entry.uid) == wanted:
+        if (match_names and entry.name == user) or str(entry.uid) == user:
             return _in_range(entry.uid), _in_range(entry.gid), entry.home, entry.name
-    if not _is_number(wanted):
-        raise _invalid(f"unable to find user {wanted}: no matching entries in passwd file")
-    return _in_range(int(wanted)), 0, "/", ""
+    if not _is_number(user):
+        raise _invalid(f"unable to find user {user}: no matching entries in passwd file")
+    return _in_range(int(user)), 0, "/", ""
 
 
-def _find_group(wanted: str, entries: Iterable[GroupEntry], word: str) -> int:
+def _find_group(group: str, entries: Iterable[GroupEntry], word: str) -> int:
     for entry in entries:
-        if entry.name == wanted or str(entry.gid) == wanted:
+        if entry.name == group or str(entry.gid) == group:
             return _in_range(entry.gid)
-    if not _is_number(wanted):
-        raise _invalid(f"{word} to find group {wanted}: no matching entries in group file")
-    return _in_range(int(wanted))
+    if not _is_number(group):
+        raise _invalid(f"{word} to find group {group}: no matching entries in group file")
+    return _in_range(int(group))
 
 
 def _in_range(number: int) -> int:

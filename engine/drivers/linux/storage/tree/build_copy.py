@@ -15,15 +15,15 @@ from collections.abc import Callable
 from functools import partial
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.tar.unpack import remove_tree
 from engine.drivers.linux.storage.tree.copying import copy_content, copy_xattrs
 from engine.drivers.linux.storage.tree.forking import Job, run_all
+from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.rooted import Root, joined, split
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of, sorted_names
 
 DIRECTORY_MODE = 0o755
-AS_IT_IS = -1
-_WAITING_FILES_MAX, _WAITING_DIRECTORIES_MAX = 4096, 200
+UNCHANGED = -1
+_PENDING_FILES_MAX, _PENDING_DIRECTORIES_MAX = 4096, 200
 _FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 Selection = Callable[[str], bool]
@@ -37,41 +37,48 @@ class Attributes:
 
     __slots__ = ("mode", "owner", "time")
 
-    def __init__(self, owner: tuple[int, int] | None = None, mode: NewMode | None = None, time: int = AS_IT_IS) -> None:
+    def __init__(
+        self, owner: tuple[int, int] | None = None, mode: NewMode | None = None, time: int = UNCHANGED
+    ) -> None:
         self.owner = owner
         self.mode = mode
         self.time = time
 
-    def apply(self, source: str | int, target: str | int, found: os.stat_result) -> None:
+    def apply(self, source: str | int, target: str | int, status: os.stat_result) -> None:
         """Set the attributes of a copy. Both are fds, or paths whose last part is not followed."""
         is_open = isinstance(target, int)
-        owner, mode = self.owner or (found.st_uid, found.st_gid), stat.S_IMODE(found.st_mode)
-        mode = self.mode(mode, stat.S_ISDIR(found.st_mode)) if self.mode else mode
-        now = os.stat(target, follow_symlinks=is_open)  # takes a fraction of the time of a change
-        if (now.st_uid, now.st_gid, stat.S_IMODE(now.st_mode)) != (*owner, mode):
+        owner = self.owner or (status.st_uid, status.st_gid)
+        mode = stat.S_IMODE(status.st_mode)
+        mode = self.mode(mode, stat.S_ISDIR(status.st_mode)) if self.mode else mode
+        current = os.stat(target, follow_symlinks=is_open)  # takes a fraction of the time of a change
+        if (current.st_uid, current.st_gid, stat.S_IMODE(current.st_mode)) != (*owner, mode):
             os.chown(target, *owner, follow_symlinks=is_open)
-            if not stat.S_ISLNK(found.st_mode):
+            if not stat.S_ISLNK(status.st_mode):
                 os.chmod(target, mode)
         copy_xattrs(source, target, follow=is_open)
-        self.stamp(target, found)
+        self.set_times(target, status)
 
-    def stamp(self, target: str | int, found: os.stat_result) -> None:
-        times = (found.st_atime_ns, found.st_mtime_ns) if self.time == AS_IT_IS else (self.time, self.time)
+    def set_times(self, target: str | int, status: os.stat_result) -> None:
+        times = (status.st_atime_ns, status.st_mtime_ns) if self.time == UNCHANGED else (self.time, self.time)
         os.utime(target, ns=times, follow_symlinks=isinstance(target, int))
 
-    def begin(self, target: str, mode: int) -> None:
+    def apply_to_new(self, target: str, mode: int) -> None:
         """Set the attributes of a directory that has no source."""
         os.chown(target, *(self.owner or (0, 0)))
         os.chmod(target, self.mode(mode, True) if self.mode else mode)
-        if self.time != AS_IT_IS:
+        if self.time != UNCHANGED:
             os.utime(target, ns=(self.time, self.time))
 
 
 class Copier:
-    """Copies into one target.
+    """Copies into one target tree.
 
-    selected: chooses paths below the source. deep: whether selected paths can be below a directory that is not
-    selected. replace: remove what is in the way.
+    Args:
+        target: The tree to write.
+        attributes: What the copies get instead of their sources' attributes.
+        selected: Chooses among the paths below the source.
+        deep: Whether selected paths can be below a directory that is not selected.
+        replace: Remove whatever is in the way.
     """
 
     def __init__(
@@ -90,46 +97,56 @@ class Copier:
         self._replace = replace
         self._copied = Table()
         """The copies of files with several names, by inode."""
-        self._waiting: list[Job] = []
-        """Copies of regular files, which `_catch_up` makes side by side."""
+        self._pending_files: list[Job] = []
+        """Copies of regular files, which `_flush` makes side by side."""
         self._walked: list[_Directory] = []
         """They stay open, and get their attributes after their files. After an error the worker ends."""
 
     def copy(self, source: Root, path: bytes, destination: bytes, *, follow: bool, contents: bool) -> None:
-        """path: in the source, without wildcards. destination: a directory if it ends with a slash. contents: copy the
-        contents of a directory instead of the directory itself."""
-        found_at = source.resolve(path, last=follow)
-        found = source.stat(found_at)
-        if found is None:
+        """Copy one file or directory.
+
+        Args:
+            source: The tree to read.
+            path: The path in it, without wildcards.
+            destination: The path in the target. It is a directory if it ends with a slash.
+            follow: Follow a symlink at the end of `path`.
+            contents: Copy the contents of a directory instead of the directory itself.
+        """
+        source_path = source.resolve(path, last=follow)
+        status = source.stat(source_path)
+        if status is None:
             raise TaskError("not found", f"lstat /{os.fsdecode(path).strip('/')}: no such file or directory")
         if destination.endswith((b"/", b"/.")):
             self.make_directories(self._target.resolve(destination))
-        place = self._target.resolve(destination)
-        there, whole = self._target.stat(place), stat.S_ISDIR(found.st_mode)
-        into = there is not None and stat.S_ISDIR(there.st_mode)
-        if (whole and not contents and there is not None) or (not whole and into):
-            place = self._target.resolve(joined(place, _name_of_copy(path, found_at, whole=whole)), last=False)
-        parent, base = split(place)
+        target_path = self._target.resolve(destination)
+        existing = self._target.stat(target_path)
+        is_directory = stat.S_ISDIR(status.st_mode)
+        is_into_directory = existing is not None and stat.S_ISDIR(existing.st_mode)
+        if (is_directory and not contents and existing is not None) or (not is_directory and is_into_directory):
+            target_path = self._target.resolve(
+                joined(target_path, _name_of_copy(path, source_path, is_directory=is_directory)), last=False
+            )
+        parent, base = split(target_path)
         # What the contents of a directory are copied into has no source: it is made as root's, or for --chown.
-        self.make_directories(place if whole and contents and there is None else parent)
-        if whole:
-            self._whole(source, found_at, place, found)
+        self.make_directories(target_path if is_directory and contents and existing is None else parent)
+        if is_directory:
+            self._copy_directory(source, source_path, target_path, status)
             return
-        above, name = split(found_at)
-        fd, into_fd = source.directory(above), self._target.directory(parent)
+        source_parent, name = split(source_path)
+        source_fd, target_fd = source.directory(source_parent), self._target.directory(parent)
         try:
-            self._make_room(into_fd, base, place)
-            self._file(fd, name, into_fd, base, place, found)
-            self._catch_up()
+            self._make_room(target_fd, base, target_path)
+            self._file(source_fd, name, target_fd, base, target_path, status)
+            self._flush()
         finally:
-            os.close(fd)
-            os.close(into_fd)
+            os.close(source_fd)
+            os.close(target_fd)
 
     def make_directories(self, resolved: bytes, mode: int = DIRECTORY_MODE) -> None:
         """Create a directory with its parents. Existing ones are unchanged."""
-        there = self._target.stat(resolved)
-        if there is not None:
-            if stat.S_ISDIR(there.st_mode):
+        existing = self._target.stat(resolved)
+        if existing is not None:
+            if stat.S_ISDIR(existing.st_mode):
                 return
             raise TaskError("system", f"mkdir /{os.fsdecode(resolved)}: not a directory")
         parent, base = split(resolved)
@@ -137,108 +154,116 @@ class Copier:
         fd = self._target.directory(parent)
         try:
             os.mkdir(base, 0o700, dir_fd=fd)
-            self._attributes.begin(_at(fd, base), mode)
+            self._attributes.apply_to_new(_at(fd, base), mode)
         finally:
             os.close(fd)
 
-    def _whole(self, source: Root, found_at: bytes, place: bytes, found: os.stat_result) -> None:
-        self._directory(_Directory(None, place, source.directory(found_at), found), b"", selected=True)
-        self._catch_up()
+    def _copy_directory(self, source: Root, source_path: bytes, target_path: bytes, status: os.stat_result) -> None:
+        self._directory(_Directory(None, target_path, source.directory(source_path), status), b"", selected=True)
+        self._flush()
 
-    def _directory(self, directory: _Directory, below: bytes, *, selected: bool) -> None:
+    def _directory(self, directory: _Directory, relative_path: bytes, *, selected: bool) -> None:
         if selected:
             self._make(directory)
         for name in sorted_names(directory.source):
-            self._child(directory, name, joined(below, name))
-            if len(self._waiting) >= _WAITING_FILES_MAX or len(self._walked) >= _WAITING_DIRECTORIES_MAX:
-                self._catch_up()
+            self._child(directory, name, joined(relative_path, name))
+            if len(self._pending_files) >= _PENDING_FILES_MAX or len(self._walked) >= _PENDING_DIRECTORIES_MAX:
+                self._flush()
         self._walked.append(directory)
 
-    def _catch_up(self) -> None:
-        run_all(self._waiting)
+    def _flush(self) -> None:
+        run_all(self._pending_files)
         for directory in self._walked:
-            if directory.target >= 0 and (directory.is_new or directory.above is not None):
-                self._attributes.apply(directory.source, directory.target, directory.found)
+            if directory.target >= 0 and (directory.is_new or directory.parent is not None):
+                self._attributes.apply(directory.source, directory.target, directory.status)
             elif directory.target >= 0:
-                self._attributes.stamp(directory.target, directory.found)
+                self._attributes.set_times(directory.target, directory.status)
             directory.close()
-        self._waiting, self._walked = [], []
+        self._pending_files, self._walked = [], []
 
-    def _child(self, directory: _Directory, name: bytes, below: bytes) -> None:
-        selected = self._selected is None or self._selected(os.fsdecode(below))
+    def _child(self, directory: _Directory, name: bytes, relative_path: bytes) -> None:
+        selected = self._selected is None or self._selected(os.fsdecode(relative_path))
         if not selected and not self._deep:
             return
-        found = os.stat(name, dir_fd=directory.source, follow_symlinks=False)
-        place = joined(directory.place, name)
-        if stat.S_ISDIR(found.st_mode):
-            child = _Directory(directory, place, os.open(name, _FLAGS, dir_fd=directory.source), found)
-            self._directory(child, below, selected=selected)
+        status = os.stat(name, dir_fd=directory.source, follow_symlinks=False)
+        target_path = joined(directory.target_path, name)
+        if stat.S_ISDIR(status.st_mode):
+            child = _Directory(directory, target_path, os.open(name, _FLAGS, dir_fd=directory.source), status)
+            self._directory(child, relative_path, selected=selected)
         elif selected:
             target = self._make(directory)
             if not directory.is_new:
-                self._make_room(target, name, place)
-            elif stat.S_ISREG(found.st_mode) and not self._first_copy(found):  # A link cannot cross mounts.
+                self._make_room(target, name, target_path)
+            elif stat.S_ISREG(status.st_mode) and not self._first_copy(status):  # A link cannot cross mounts.
                 target = self._in_upper(directory)
-            self._file(directory.source, name, target, name, place, found)
+            self._file(directory.source, name, target, name, target_path, status)
 
     def _in_upper(self, directory: _Directory) -> int:
-        """Return a new directory without the overlay, which doubles the cost of making a file. The overlay has neither
-        lower files there nor a cache of it, so it finds these files like its own."""
+        """Return a descriptor of a new directory that bypasses the overlay, which doubles the cost of creating a file.
+
+        The overlay has neither lower files there nor a cache of it, so it finds these files like its own.
+        """
         if self._target.upper is None:
             return directory.target
         if directory.upper < 0:
-            directory.upper = self._target.upper.directory(directory.place)
+            directory.upper = self._target.upper.directory(directory.target_path)
         return directory.upper
 
     def _make(self, directory: _Directory) -> int:
-        """Create a directory after its parents. A directory that is not selected itself is created only when something
-        in it is copied."""
+        """Create a directory after its parents. One that is not selected is created only when something in it is."""
         if directory.target >= 0:
             return directory.target
-        if directory.above is not None:
-            parent, base = self._make(directory.above), os.path.basename(directory.place)
+        if directory.parent is not None:
+            parent, base = self._make(directory.parent), os.path.basename(directory.target_path)
         else:
-            parent, base = self._target.directory(split(directory.place)[0]), split(directory.place)[1] or b"."
+            parent, base = (
+                self._target.directory(split(directory.target_path)[0]),
+                split(directory.target_path)[1] or b".",
+            )
         try:
-            directory.is_new = self._make_one(parent, base, directory.place)
+            directory.is_new = self._make_one(parent, base, directory.target_path)
             directory.target = os.open(base, _FLAGS, dir_fd=parent)
         finally:
-            if directory.above is None:
+            if directory.parent is None:
                 os.close(parent)
         return directory.target
 
-    def _make_one(self, parent: int, base: bytes, place: bytes) -> bool:
+    def _make_one(self, parent: int, base: bytes, target_path: bytes) -> bool:
         """Create a directory. Returns whether it is new."""
         try:
-            there = os.stat(base, dir_fd=parent, follow_symlinks=False)
+            existing = os.stat(base, dir_fd=parent, follow_symlinks=False)
         except FileNotFoundError:
             os.mkdir(base, 0o700, dir_fd=parent)
             return True
-        if stat.S_ISDIR(there.st_mode):
+        if stat.S_ISDIR(existing.st_mode):
             return False
         if not self._replace:
-            raise TaskError("system", f"cannot copy to non-directory: /{os.fsdecode(place)}")
+            raise TaskError("system", f"cannot copy to non-directory: /{os.fsdecode(target_path)}")
         os.unlink(base, dir_fd=parent)
         os.mkdir(base, 0o700, dir_fd=parent)
         return True
 
-    def _file(self, source: int, name: bytes, target: int, base: bytes, place: bytes, found: os.stat_result) -> None:
-        """Copy anything except a directory. place: the path in the target."""
-        if first := self._first_copy(found):
-            self._catch_up()
+    def _file(
+        self, source: int, name: bytes, target: int, base: bytes, target_path: bytes, status: os.stat_result
+    ) -> None:
+        """Copy anything except a directory."""
+        if first := self._first_copy(status):
+            self._flush()
             self._target.link(first, target, base)
             return
-        if found.st_nlink > 1:
-            self._copied[inode_of(found)] = place
-        if stat.S_ISREG(found.st_mode):
-            finish = partial(self._attributes.apply, found=found)
-            self._waiting.append(partial(copy_content, source, target, name, base, finish, found.st_mode & 0o777))
+        if status.st_nlink > 1:
+            self._copied[inode_of(status)] = target_path
+        if stat.S_ISREG(status.st_mode):
+            finish = partial(self._attributes.apply, status=status)
+            self._pending_files.append(
+                partial(copy_content, source, target, name, base, finish, status.st_mode & 0o777)
+            )
             return
-        if stat.S_ISLNK(found.st_mode):
+        if stat.S_ISLNK(status.st_mode):
             os.symlink(os.readlink(name, dir_fd=source), base, dir_fd=target)
         else:
-            os.mknod(base, found.st_mode, found.st_rdev, dir_fd=target)
-        self._attributes.apply(_at(source, name), _at(target, base), found)
+            os.mknod(base, status.st_mode, status.st_rdev, dir_fd=target)
+        self._attributes.apply(_at(source, name), _at(target, base), status)
 
     def _first_copy(self, status: os.stat_result) -> bytes | None:
         """Return where a file was already copied to under another of its names.
@@ -247,31 +272,30 @@ class Copier:
         """
         return self._copied.get(inode_of(status)) if status.st_nlink > 1 else None
 
-    def _make_room(self, target: int, base: bytes, place: bytes) -> None:
+    def _make_room(self, target: int, base: bytes, target_path: bytes) -> None:
         """Make room for anything except a directory."""
         try:
-            there = os.stat(base, dir_fd=target, follow_symlinks=False)
+            existing = os.stat(base, dir_fd=target, follow_symlinks=False)
         except FileNotFoundError:
             return
-        if not stat.S_ISDIR(there.st_mode):
+        if not stat.S_ISDIR(existing.st_mode):
             os.unlink(base, dir_fd=target)
         elif self._replace:
             remove_tree(target, base)
         else:
-            raise TaskError("system", f"cannot replace to directory /{os.fsdecode(place)} with file")
+            raise TaskError("system", f"cannot replace to directory /{os.fsdecode(target_path)} with file")
 
 
 class _Directory:
-    """A directory that is being copied. source, target, upper: fds, or -1 until they are needed. above: None for the
-    first one."""
+    """A directory that is being copied. `source`, `target` and `upper` are descriptors, or -1 until they are needed."""
 
-    __slots__ = ("above", "found", "is_new", "place", "source", "target", "upper")
+    __slots__ = ("is_new", "parent", "source", "status", "target", "target_path", "upper")
 
-    def __init__(self, above: _Directory | None, place: bytes, source: int, found: os.stat_result) -> None:
-        self.above = above
-        self.place = place
+    def __init__(self, parent: _Directory | None, target_path: bytes, source: int, status: os.stat_result) -> None:
+        self.parent = parent
+        self.target_path = target_path
         self.source = source
-        self.found = found
+        self.status = status
         self.target = self.upper = -1
         self.is_new = False
 
@@ -281,10 +305,10 @@ class _Directory:
                 os.close(fd)
 
 
-def _name_of_copy(path: bytes, resolved: bytes, *, whole: bool) -> bytes:
+def _name_of_copy(path: bytes, resolved: bytes, *, is_directory: bool) -> bytes:
     """Return the name of a source in the directory that it is copied into. The root and `directory/.` have none."""
     name = os.path.basename(path.rstrip(b"/"))
-    if whole and name == b".":
+    if is_directory and name == b".":
         return b""
     return split(resolved)[1] if name in (b"", b".", b"..") else name
 

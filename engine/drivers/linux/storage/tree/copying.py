@@ -1,7 +1,7 @@
-"""Copies trees: content, owner, modes, times, xattrs, hard links. Standard library only, because workers import it.
+"""Copies trees: content, owners, modes, times, xattrs and hard links. Standard library only, for workers.
 
-A target that containers can change must be on a mount that follows no links.
- Shares blocks if the file system supports it.
+Blocks are shared if the file system supports it. A target that containers can change must be on a mount that follows no
+symlinks.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import stat
 from collections.abc import Callable, Iterator
 
 from engine.drivers.linux.sandbox.protocol import IdMaps, IdRanges, TaskError
-from engine.drivers.linux.storage.tar.unpack import remove_tree
+from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.xattrs import OVERLAY_PREFIX, is_private
 
 _COPY_BYTES = 1 << 26
@@ -35,10 +35,10 @@ class Copy:
         """Where files with several names were copied to, by inode."""
         self._id_map = id_map
 
-    def owner(self, found: os.stat_result) -> tuple[int, int]:
+    def owner(self, status: os.stat_result) -> tuple[int, int]:
         if self._id_map is None:
-            return found.st_uid, found.st_gid
-        return _host_id(self._id_map["uids"], found.st_uid), _host_id(self._id_map["gids"], found.st_gid)
+            return status.st_uid, status.st_gid
+        return _host_id(self._id_map["uids"], status.st_uid), _host_id(self._id_map["gids"], status.st_gid)
 
 
 def _host_id(ranges: IdRanges, inside: int) -> int:
@@ -49,8 +49,7 @@ def _host_id(ranges: IdRanges, inside: int) -> int:
 
 
 def copy_tree(source: str, target: str, *, missing: bool = False) -> None:
-    """Copy the contents of a directory to another, with the directory's attributes. missing: copy only what the target
-    does not have."""
+    """Copy a directory's contents and attributes to another. With `missing`, copy only what the target lacks."""
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
     source_fd, target_fd = os.open(source, flags), os.open(target, flags)
     try:
@@ -85,7 +84,7 @@ def copy_over(source: int, target: int, copy: Copy) -> None:
             if not stat.S_ISDIR(os.lstat(name, dir_fd=target).st_mode):
                 os.unlink(name, dir_fd=target)
             elif stat.S_ISDIR(status.st_mode):
-                with _both(source, target, name) as (source_child, target_child):
+                with _open_children(source, target, name) as (source_child, target_child):
                     copy_over(source_child, target_child, copy)
                 continue
             else:
@@ -95,60 +94,59 @@ def copy_over(source: int, target: int, copy: Copy) -> None:
 
 
 def _copy_missing(source: int, target: int, copy: Copy) -> None:
-    """Copy what the target does not have, also into directories that both have. Existing files and the times of
-    existing directories are unchanged."""
+    """Copy what the target lacks, recursively. Existing files and the times of existing directories stay."""
     before = os.fstat(target)
     for name in sorted(os.listdir(source)):
-        found = os.stat(name, dir_fd=source, follow_symlinks=False)
+        status = os.stat(name, dir_fd=source, follow_symlinks=False)
         try:
-            there = os.stat(name, dir_fd=target, follow_symlinks=False)
+            existing = os.stat(name, dir_fd=target, follow_symlinks=False)
         except FileNotFoundError:
-            _copy_tree(source, target, name, found, copy)
+            _copy_tree(source, target, name, status, copy)
             continue
-        if stat.S_ISDIR(found.st_mode) and stat.S_ISDIR(there.st_mode):
-            with _both(source, target, name) as (below, beside):
-                _copy_missing(below, beside, copy)
+        if stat.S_ISDIR(status.st_mode) and stat.S_ISDIR(existing.st_mode):
+            with _open_children(source, target, name) as (source_child, target_child):
+                _copy_missing(source_child, target_child, copy)
     os.utime(target, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
-def _copy_tree(source: int, target: int, name: str, found: os.stat_result, copy: Copy) -> None:
-    if stat.S_ISDIR(found.st_mode):
+def _copy_tree(source: int, target: int, name: str, status: os.stat_result, copy: Copy) -> None:
+    if stat.S_ISDIR(status.st_mode):
         os.mkdir(name, 0o700, dir_fd=target)
-        with _both(source, target, name) as (below, there):
-            copy_directory(below, there, copy)
+        with _open_children(source, target, name) as (source_child, target_child):
+            copy_directory(source_child, target_child, copy)
     else:
-        _copy_one(source, target, name, found, copy)
+        _copy_file(source, target, name, status, copy)
 
 
 @contextlib.contextmanager
-def _both(source: int, target: int, name: str) -> Iterator[tuple[int, int]]:
+def _open_children(source: int, target: int, name: str) -> Iterator[tuple[int, int]]:
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-    below, there = os.open(name, flags, dir_fd=source), os.open(name, flags, dir_fd=target)
+    source_child, target_child = os.open(name, flags, dir_fd=source), os.open(name, flags, dir_fd=target)
     try:
-        yield below, there
+        yield source_child, target_child
     finally:
-        os.close(below)
-        os.close(there)
+        os.close(source_child)
+        os.close(target_child)
 
 
-def _copy_one(source: int, target: int, name: str, found: os.stat_result, copy: Copy) -> None:
-    here, there = f"/proc/self/fd/{source}/{name}", f"/proc/self/fd/{target}/{name}"
-    first = copy.links.get((found.st_dev, found.st_ino)) if found.st_nlink > 1 else None
+def _copy_file(source: int, target: int, name: str, status: os.stat_result, copy: Copy) -> None:
+    source_path, target_path = f"/proc/self/fd/{source}/{name}", f"/proc/self/fd/{target}/{name}"
+    first = copy.links.get((status.st_dev, status.st_ino)) if status.st_nlink > 1 else None
     if first is not None:
-        os.link(first, there, follow_symlinks=False)
+        os.link(first, target_path, follow_symlinks=False)
         return
-    if stat.S_ISREG(found.st_mode):
+    if stat.S_ISREG(status.st_mode):
         copy_content(source, target, name)
-    elif stat.S_ISLNK(found.st_mode):
+    elif stat.S_ISLNK(status.st_mode):
         os.symlink(os.readlink(name, dir_fd=source), name, dir_fd=target)
-    elif stat.S_ISSOCK(found.st_mode):
+    elif stat.S_ISSOCK(status.st_mode):
         return
     else:
-        os.mknod(name, found.st_mode, found.st_rdev, dir_fd=target)
-    _copy_attributes(here, there, found, copy, follow=False)
-    if found.st_nlink > 1:
+        os.mknod(name, status.st_mode, status.st_rdev, dir_fd=target)
+    _copy_attributes(source_path, target_path, status, copy, follow=False)
+    if status.st_nlink > 1:
         # Store the path, because a closed fd's number can be reused for another directory.
-        copy.links[found.st_dev, found.st_ino] = os.readlink(f"/proc/self/fd/{target}") + "/" + name
+        copy.links[status.st_dev, status.st_ino] = os.readlink(f"/proc/self/fd/{target}") + "/" + name
 
 
 def copy_content(
@@ -159,7 +157,7 @@ def copy_content(
     finish: Callable[[int, int], None] | None = None,
     mode: int = 0o600,
 ) -> None:
-    """Copy the content of a regular file to a new file in another directory. finish: gets the fds of both."""
+    """Copy a regular file's content to a new file in another directory, then call `finish` with both descriptors."""
     # Non-blocking, because a container may have replaced the file by a FIFO.
     reader = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=source)
     try:
@@ -205,12 +203,12 @@ def _copy_range(reader: int, writer: int, offset: int, size: int) -> int:
         return os.sendfile(writer, reader, offset, size)
 
 
-def _copy_attributes(source: str, target: str, found: os.stat_result, copy: Copy, *, follow: bool) -> None:
-    os.chown(target, *copy.owner(found), follow_symlinks=follow)
-    if not stat.S_ISLNK(found.st_mode):
-        os.chmod(target, stat.S_IMODE(found.st_mode))
+def _copy_attributes(source: str, target: str, status: os.stat_result, copy: Copy, *, follow: bool) -> None:
+    os.chown(target, *copy.owner(status), follow_symlinks=follow)
+    if not stat.S_ISLNK(status.st_mode):
+        os.chmod(target, stat.S_IMODE(status.st_mode))
     copy_xattrs(source, target, follow=follow, with_overlay=copy.is_layer)
-    os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns), follow_symlinks=follow)
+    os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=follow)
 
 
 def copy_xattrs(source: str | int, target: str | int, *, follow: bool, with_overlay: bool = False) -> None:

@@ -22,56 +22,62 @@ _ONLY_DIGEST = [os.fsdecode(DIGEST_XATTR)]
 
 
 class TreeDigest:
-    """noted: whether to use the digests in DIGEST_XATTR."""
+    """Hashes files of one tree. With `use_cached_digests`, it trusts the digests in DIGEST_XATTR."""
 
-    def __init__(self, root: Root, *, noted: bool) -> None:
+    def __init__(self, root: Root, *, use_cached_digests: bool) -> None:
         self._root = root
-        self._noted = noted
+        self._use_cached_digests = use_cached_digests
 
     def of(self, paths: Iterable[bytes], selected: Selection | None, *, follow: bool, named: bool) -> str:
-        """Return the digest of all that a copy of these paths reads; "" if there is none, or one does not exist.
-        follow: also follow the last part. named: include the names."""
-        total, found = hashlib.sha256(), None
+        """Return the digest of all that a copy of these paths reads; "" if there are none, or one does not exist.
+
+        `follow` follows a symlink at the end of a path, and `named` includes the paths' base names.
+        """
+        total = hashlib.sha256()
+        status = None
         for path in paths:
-            place = self._root.resolve(path, last=follow)
-            found = self._root.stat(place)
-            if found is None:
+            resolved = self._root.resolve(path, last=follow)
+            status = self._root.stat(resolved)
+            if status is None:
                 return ""
             total.update(os.path.basename(path) + b"\0" if named else b"\0")
-            if stat.S_ISDIR(found.st_mode):
-                fd = self._root.directory(place)
+            if stat.S_ISDIR(status.st_mode):
+                fd = self._root.directory(resolved)
                 try:
-                    total.update(_head(f"/proc/self/fd/{fd}/.", found))
+                    total.update(_metadata(f"/proc/self/fd/{fd}/.", status))
                     self._directory(fd, b"", total, selected, [])
                     total.update(b"/")  # Otherwise its last entry would look like the next path.
                 finally:
                     os.close(fd)
             else:
-                parent, name = split(place)
+                parent, name = split(resolved)
                 fd = self._root.directory(parent)
                 try:
-                    self._file(fd, name, found, total)
+                    self._file(fd, name, status, total)
                 finally:
                     os.close(fd)
-        return f"sha256:{total.hexdigest()}" if found else ""
+        return f"sha256:{total.hexdigest()}" if status else ""
 
     def _directory(
-        self, fd: int, below: bytes, total: hashlib._Hash, selected: Selection | None, parents: list[bytes]
+        self, fd: int, prefix: bytes, total: hashlib._Hash, selected: Selection | None, parents: list[bytes]
     ) -> None:
-        """parents: the entries of the directories above that are not in the digest yet. A copy creates them with their
-        attributes as soon as something below is selected."""
+        """Hash the entries below a directory.
+
+        `parents` holds the entries of the directories above that are not hashed yet. A copy creates them, with their
+        attributes, as soon as something below is selected.
+        """
         for name in sorted_names(fd):
-            path = joined(below, name)
-            found = os.stat(name, dir_fd=fd, follow_symlinks=False)
-            wanted = selected is None or selected(os.fsdecode(path))
-            if wanted and parents:
+            path = joined(prefix, name)
+            status = os.stat(name, dir_fd=fd, follow_symlinks=False)
+            is_selected = selected is None or selected(os.fsdecode(path))
+            if is_selected and parents:
                 total.update(b"".join(parents))
                 parents.clear()
-            if stat.S_ISDIR(found.st_mode):
+            if stat.S_ISDIR(status.st_mode):
                 child = os.open(name, _FLAGS, dir_fd=fd)
                 try:
-                    entry = path + b"\0" + _head(f"/proc/self/fd/{child}/.", found)
-                    if wanted:
+                    entry = path + b"\0" + _metadata(f"/proc/self/fd/{child}/.", status)
+                    if is_selected:
                         total.update(entry)
                     else:
                         parents.append(entry)
@@ -79,27 +85,27 @@ class TreeDigest:
                     del parents[-1:]
                 finally:
                     os.close(child)
-            elif wanted:
+            elif is_selected:
                 total.update(path + b"\0")
-                self._file(fd, name, found, total)
+                self._file(fd, name, status, total)
 
-    def _file(self, fd: int, name: bytes, found: os.stat_result, total: hashlib._Hash) -> None:
+    def _file(self, fd: int, name: bytes, status: os.stat_result, total: hashlib._Hash) -> None:
         os.fchdir(fd)  # There is no *at call for xattrs, and a path through /proc takes twice as long.
-        total.update(_head(name, found))
-        if stat.S_ISLNK(found.st_mode):
+        total.update(_metadata(name, status))
+        if stat.S_ISLNK(status.st_mode):
             total.update(os.readlink(name, dir_fd=fd))
-        elif stat.S_ISREG(found.st_mode):
+        elif stat.S_ISREG(status.st_mode):
             with contextlib.suppress(OSError):
-                if self._noted:
+                if self._use_cached_digests:
                     total.update(os.getxattr(name, DIGEST_XATTR))
                     return
             with open(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=fd), "rb", buffering=0) as file:
                 total.update(hashlib.file_digest(file, "sha256").digest())
 
 
-def _head(path: str | bytes, found: os.stat_result) -> bytes:
-    size = 0 if stat.S_ISDIR(found.st_mode) else found.st_size
-    head = f"{found.st_mode} {found.st_uid} {found.st_gid} {size} {found.st_rdev}\0".encode()
+def _metadata(path: str | bytes, status: os.stat_result) -> bytes:
+    size = 0 if stat.S_ISDIR(status.st_mode) else status.st_size
+    head = f"{status.st_mode} {status.st_uid} {status.st_gid} {size} {status.st_rdev}\0".encode()
     listed = os.listxattr(path, follow_symlinks=False)
     if not listed or listed == _ONLY_DIGEST:
         return head

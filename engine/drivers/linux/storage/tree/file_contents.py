@@ -14,11 +14,7 @@ PRELOAD_BYTES_MAX = 64 << 10
 
 
 def read_file(root: Root, path: str, offset: int = 0, length: int = 0) -> str | None:
-    """Return a file's content in base64, or None if it cannot be opened as a regular file.
-
-    Args:
-        length: 0 for the whole file.
-    """
+    """Return a file's content in base64, or None if it is no readable regular file. A `length` of 0 reads all."""
     try:
         fd = root.open(root.resolve(os.fsencode(path)), os.O_RDONLY)
     except OSError:

@@ -18,14 +18,16 @@ PROCESSES_MAX = 4
 def run_all(jobs: Sequence[Job]) -> None:
     """Run jobs that only change files, in any order. Raises the OSError of one that failed."""
     count = max(1, min(len(jobs) // JOBS_PER_PROCESS_MIN, len(os.sched_getaffinity(0)), PROCESSES_MAX))
-    own, *others = (jobs[len(jobs) * number // count : len(jobs) * (number + 1) // count] for number in range(count))
+    own_share, *others = (
+        jobs[len(jobs) * number // count : len(jobs) * (number + 1) // count] for number in range(count)
+    )
     children = []
     try:
         for share in others:
             if not (child := os.fork()):
                 _run_as_child(share)
             children.append(child)
-        for job in own:
+        for job in own_share:
             job()
     finally:
         codes = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]

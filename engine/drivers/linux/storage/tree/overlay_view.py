@@ -14,8 +14,8 @@ from engine.drivers.linux.storage.tree.spilling import Table, sorted_names
 from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR, REDIRECT_XATTR
 
 
-def is_whiteout(found: os.stat_result) -> bool:
-    return stat.S_ISCHR(found.st_mode) and found.st_rdev == 0
+def is_whiteout(status: os.stat_result) -> bool:
+    return stat.S_ISCHR(status.st_mode) and status.st_rdev == 0
 
 
 def is_opaque(directory: bytes) -> bool:
@@ -34,20 +34,23 @@ def is_redirected(directory: bytes) -> bool:
 
 
 def lower_entry(directories: list[bytes], name: bytes) -> tuple[os.stat_result | None, list[bytes]]:
-    """Find `name` in merged directories (topmost first). Returns its stat or None, and for a directory the directories
-    that are merged in it."""
+    """Find `name` in merged directories, which are topmost first.
+
+    Returns:
+        Its status or None, and for a directory the directories that are merged in it.
+    """
     top: os.stat_result | None = None
     merged: list[bytes] = []
     for directory in directories:
         path = directory + b"/" + name
         try:
-            found = os.lstat(path)
+            status = os.lstat(path)
         except (FileNotFoundError, NotADirectoryError):
             continue
-        if is_whiteout(found) or (top is not None and not stat.S_ISDIR(found.st_mode)):
+        if is_whiteout(status) or (top is not None and not stat.S_ISDIR(status.st_mode)):
             break
-        top = top or found
-        if not stat.S_ISDIR(found.st_mode):
+        top = top or status
+        if not stat.S_ISDIR(status.st_mode):
             break
         merged.append(path)
         if is_opaque(path):

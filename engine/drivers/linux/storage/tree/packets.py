@@ -1,8 +1,7 @@
-"""The packets with which BuildKit's sessions transfer files (`fsutil`): a type, a file's attributes or number, and
-data.
+"""The packets with which BuildKit's sessions transfer files (`fsutil`).
 
-Encoded and decoded by hand for speed, because a build context has tens of thousands of them. Source: tonistiigi/fsutil
-types/wire.proto, stat.proto. Standard library only, because workers import it.
+They are encoded and decoded by hand, because workers import only the standard library, and a build context has tens of
+thousands of them. Source: tonistiigi/fsutil types/wire.proto, stat.proto.
 """
 
 from __future__ import annotations
@@ -34,13 +33,14 @@ _USUAL_DATA = re.compile(rb"\x08\x02\x18([\x80-\xff]{0,2}[\0-\x7f])(?:\x22([\x80
 
 
 class Entry:
-    """The attributes of a file. mode: as in stat(2)."""
+    """The attributes of a file. `mode` is as in stat(2)."""
 
     __slots__ = ("device", "gid", "link", "mode", "mtime_ns", "path", "size", "uid", "xattrs")
 
     def __init__(self) -> None:
         self.path, self.link = b"", b""
-        self.mode, self.uid, self.gid, self.size, self.mtime_ns = stat.S_IFREG, 0, 0, 0, 0
+        self.mode = stat.S_IFREG
+        self.uid = self.gid = self.size = self.mtime_ns = 0
         self.device = (0, 0)
         self.xattrs: dict[bytes, bytes] = {}
 
@@ -51,17 +51,20 @@ class Entry:
     @classmethod
     def restored(cls, saved: bytes) -> Entry:
         """Return the entry without its size and device."""
-        one = cls()
+        entry = cls()
         fields = marshal.loads(saved)  # noqa: S302 - this process has written them
-        one.path, one.link, one.mode, one.uid, one.gid, one.mtime_ns, one.xattrs = fields
-        return one
+        entry.path, entry.link, entry.mode, entry.uid, entry.gid, entry.mtime_ns, entry.xattrs = fields
+        return entry
 
 
 class Packet:
+    """One message: its kind, and a file's attributes, or its number and data."""
+
     __slots__ = ("data", "entry", "kind", "message", "number")
 
     def __init__(self) -> None:
-        self.kind, self.number, self.data = 0, 0, b""
+        self.kind = self.number = 0
+        self.data = b""
         self.entry: Entry | None = None
         self.message = b""
         """As it was received, with its head."""
@@ -90,7 +93,7 @@ def packets(chunks: Iterable[bytes]) -> Iterator[Packet]:
 
 
 def framed(kind: int, number: int = 0, data: bytes = b"", entry: bytes = b"") -> bytes:
-    """Return a packet as a gRPC message. entry: encoded."""
+    """Return a packet as a gRPC message. `entry` is a result of `encoded`."""
     body = b""
     if kind:
         body += b"\x08" + bytes((kind,))
@@ -117,8 +120,8 @@ def encoded(entry: Entry) -> bytes:
 
 def go_mode(mode: int) -> int:
     kind = stat.S_IFMT(mode)
-    found = next((go for go, unix in _KINDS if unix == kind), 0)
-    return found | mode & 0o777 | sum(go for go, unix in _SPECIAL if mode & unix)
+    go_kind = next((go for go, unix in _KINDS if unix == kind), 0)
+    return go_kind | mode & 0o777 | sum(go for go, unix in _SPECIAL if mode & unix)
 
 
 @functools.lru_cache(256)

@@ -26,8 +26,7 @@ class NotRegularError(OSError):
 
 
 class Root:
-    """path: a directory. Methods take and return paths as bytes. Resolved paths have no leading slash; b"" is the
-    root."""
+    """The directory `path` as a root. Paths are bytes; resolved ones have no leading slash, and b"" is the root."""
 
     def __init__(self, path: str) -> None:
         self.fd = os.open(path, _PATH_DIR | os.O_CLOEXEC)
@@ -38,7 +37,7 @@ class Root:
         os.close(self.fd)
 
     def resolve(self, path: bytes, *, last: bool = True) -> bytes:
-        """Return the path without links. last: also follow its last part. Raises OSError(ELOOP)."""
+        """Return the path without symlinks; with `last` false, its last component stays. Raises OSError(ELOOP)."""
         todo = _parts(path)[::-1]
         done: list[bytes] = []
         links = 0
@@ -71,13 +70,17 @@ class Root:
             os.close(fd)
 
     def is_directory(self, resolved: bytes) -> bool:
-        found = self.stat(resolved)
-        return found is not None and stat.S_ISDIR(found.st_mode)
+        status = self.stat(resolved)
+        return status is not None and stat.S_ISDIR(status.st_mode)
 
     def open(self, resolved: bytes, flags: int) -> int:
-        """Open a resolved path. The caller closes the fd. Raises OSError, and NotRegularError unless the flags have
-        O_PATH or O_DIRECTORY."""
-        if not flags & _PATH_DIR and (found := self.stat(resolved)) and not stat.S_ISREG(found.st_mode):
+        """Open a resolved path, and return a descriptor that the caller closes.
+
+        Raises:
+            NotRegularError: It is no regular file, and the flags have neither O_PATH nor O_DIRECTORY.
+            OSError: It cannot be opened.
+        """
+        if not flags & _PATH_DIR and (status := self.stat(resolved)) and not stat.S_ISREG(status.st_mode):
             raise NotRegularError(errno.EINVAL, "not a regular file", b"/" + resolved)
         return openat2(self.fd, resolved or b".", flags, resolve=_NO_LINKS)
 
@@ -154,13 +157,13 @@ def count_entries(directory: int) -> int:
     return count
 
 
-def walk(directory: int, below: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+def walk(directory: int, prefix: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
     """Yield a directory before its contents, sorted by name."""
     for name in sorted_names(directory):
-        found = os.stat(name, dir_fd=directory, follow_symlinks=False)
-        path = joined(below, name)
-        yield path, found
-        if stat.S_ISDIR(found.st_mode):
+        status = os.stat(name, dir_fd=directory, follow_symlinks=False)
+        path = joined(prefix, name)
+        yield path, status
+        if stat.S_ISDIR(status.st_mode):
             fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
             try:
                 yield from walk(fd, path)
@@ -169,8 +172,10 @@ def walk(directory: int, below: bytes) -> Iterator[tuple[bytes, os.stat_result]]
 
 
 def split(path: bytes) -> tuple[bytes, bytes]:
-    """Return (directory, last part) of a resolved path. The last part is safe to use with the directory's fd: `..`,
-    which would leave the tree at its root, raises OSError."""
+    """Return the directory and the last component of a resolved path.
+
+    The latter is safe to use with the directory's descriptor: `..`, which could leave the tree, raises OSError.
+    """
     parent, _, base = path.rpartition(b"/")
     if base == b"..":
         raise OSError(errno.EINVAL, "invalid path", path)

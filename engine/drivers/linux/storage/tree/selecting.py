@@ -9,16 +9,12 @@ import os
 import re  # noqa: TID251 - a worker has only the standard library; no expression here has two ways to match
 import stat
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.tree.build_copy import AS_IT_IS, NewMode, Selection
+from engine.drivers.linux.storage.tree.build_copy import UNCHANGED, NewMode, Selection
 from engine.drivers.linux.storage.tree.rooted import Root, joined
 from engine.drivers.linux.storage.tree.spilling import sorted_names
 from engine.gocompat.path_match import PatternError, name_matches
-
-if TYPE_CHECKING:
-    from engine.drivers.linux.storage.tasks.fields import Action
 
 _WILD = re.compile(rb"[*?\[\\]")
 _CLAUSE = re.compile(r"([ugoa]*)((?:[-+=][rwxXst]*)+)")
@@ -28,27 +24,25 @@ _SPECIAL = {"u": stat.S_ISUID, "g": stat.S_ISGID, "o": 0}
 
 
 def selection(include: list[str], exclude: list[str]) -> tuple[Selection | None, bool]:
-    """Return (the function that selects files, whether selected files can be below a directory that is not
-    selected)."""
+    """Return the predicate for the files to copy, and whether any can be below a directory that is not selected."""
     if not include and not exclude:
         return None, False
-    from engine.errors import Rejected
-    from engine.llb.ignore import Matcher
+    from engine.errors import Rejected  # noqa: PLC0415 - loaded with the pattern library
+    from engine.llb.ignore import Matcher  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
     try:
-        wanted, unwanted = Matcher(include) if include else None, Matcher(exclude)
+        included, excluded = Matcher(include) if include else None, Matcher(exclude)
     except Rejected as error:
         raise TaskError("invalid", error.message) from error
 
     def selected(path: str) -> bool:
-        return (wanted is None or wanted.covers(path)) and not unwanted.covers(path)
+        return (included is None or included.covers(path)) and not excluded.covers(path)
 
-    return selected, wanted is not None or unwanted.has_exceptions
+    return selected, included is not None or excluded.has_exceptions
 
 
 def matches(root: Root, path: bytes, *, follow: bool) -> Iterator[bytes]:
-    """Return the paths that match a pattern, sorted. A path without wildcards is returned as it is, whether it exists
-    or not."""
+    """Return the paths that match a pattern, sorted. A path without wildcards is returned even if it is missing."""
     parts = [part for part in path.split(b"/") if part not in (b"", b".")]
     first = next((number for number, part in enumerate(parts) if _WILD.search(part)), None)
     if first is None:
@@ -56,12 +50,12 @@ def matches(root: Root, path: bytes, *, follow: bool) -> Iterator[bytes]:
     return _below(root, root.resolve(b"/".join(parts[:first]), last=follow), parts[first:])
 
 
-def _below(root: Root, place: bytes, patterns: list[bytes]) -> Iterator[bytes]:
+def _below(root: Root, directory: bytes, patterns: list[bytes]) -> Iterator[bytes]:
     """Yield the paths with one more name for each pattern. A link to a directory is not followed, as in Go's walk."""
     if not patterns:
-        yield place
-    elif root.is_directory(place):
-        fd = root.directory(place)
+        yield directory
+    elif root.is_directory(directory):
+        fd = root.directory(directory)
         try:
             names = sorted_names(fd)
         finally:
@@ -69,14 +63,13 @@ def _below(root: Root, place: bytes, patterns: list[bytes]) -> Iterator[bytes]:
         try:
             for name in names:
                 if name_matches(os.fsdecode(patterns[0]), os.fsdecode(name)):
-                    yield from _below(root, joined(place, name), patterns[1:])
+                    yield from _below(root, joined(directory, name), patterns[1:])
         except PatternError as error:
             raise TaskError("invalid", str(error)) from error
 
 
-def new_mode(action: Action) -> NewMode | None:
+def new_mode(text: str, mode: int) -> NewMode | None:
     """Return the function that `--chmod` applies to a file's permissions: a number, or chmod's symbolic form."""
-    text, mode = action["mode_text"], action["mode"]
     if text and not re.fullmatch(r"[0-7]+", text):
         clauses = text.split(",")
         if not all(_CLAUSE.fullmatch(clause) for clause in clauses):
@@ -84,7 +77,7 @@ def new_mode(action: Action) -> NewMode | None:
         return lambda old, directory: _symbolic(clauses, old, directory=directory)
     if text:
         mode = int(text, 8)
-    return None if mode == AS_IT_IS else lambda _old, _directory: mode & 0o7777
+    return None if mode == UNCHANGED else lambda _old, _directory: mode & 0o7777
 
 
 def _symbolic(clauses: list[str], old: int, *, directory: bool) -> int:
@@ -95,16 +88,16 @@ def _symbolic(clauses: list[str], old: int, *, directory: bool) -> int:
         for sign, letters in _CHANGE.findall(matched[2]):
             bits = _bits(who, letters, old, directory=directory)
             if sign == "=":
-                old &= ~sum(0o7 << _SHIFTS[one] for one in set(who))
+                old &= ~sum(0o7 << _SHIFTS[category] for category in set(who))
             old = old & ~bits if sign == "-" else old | bits
     return old
 
 
 def _bits(who: str, letters: str, old: int, *, directory: bool) -> int:
     values = {"r": 4, "w": 2, "x": 1, "X": 1 if directory or old & 0o111 else 0}
-    plain = sum({values[letter] for letter in letters if letter in values})
+    permissions = sum({values[letter] for letter in letters if letter in values})
     bits = 0
-    for one in set(who):
-        bits |= plain << _SHIFTS[one]
-        bits |= _SPECIAL[one] if "s" in letters else 0
+    for category in set(who):
+        bits |= permissions << _SHIFTS[category]
+        bits |= _SPECIAL[category] if "s" in letters else 0
     return bits | (stat.S_ISVTX if "t" in letters else 0)

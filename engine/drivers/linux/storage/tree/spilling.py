@@ -42,9 +42,10 @@ class Table:
         self._items[key] = value
         self._size += _ITEM_BYTES + len(key) + len(value)
         if self._size > MEMORY_BYTES_MAX and os.environ.get("SQLITE_TMPDIR") != "":
-            items, self._items, self._database = self._items, {}, _Database()
-            for each in items:
-                self[each] = items[each]
+            self._database = _Database()
+            items, self._items = self._items, {}
+            for spilled_key, spilled_value in items.items():
+                self[spilled_key] = spilled_value
 
     def pop(self, key: bytes) -> bytes | None:
         """Remove a key. Returns its value; None if it was missing."""
@@ -82,16 +83,16 @@ def sorted_names(directory: int | bytes) -> Iterator[bytes]:
     return (name for name, _ in table.items())
 
 
-def inode_of(found: os.stat_result) -> bytes:
+def inode_of(status: os.stat_result) -> bytes:
     """Return a key that is the same for all names of a file."""
-    return (found.st_dev << 64 | found.st_ino).to_bytes(16)
+    return (status.st_dev << 64 | status.st_ino).to_bytes(16)
 
 
 class _Database:
     """One transaction that is never committed. The file goes with the connection."""
 
     def __init__(self) -> None:
-        import sqlite3
+        import sqlite3  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
         self._connection = sqlite3.connect("", isolation_level=None)
         self.run("PRAGMA journal_mode = OFF")

@@ -13,7 +13,7 @@ OVERLAY_PREFIX = _SPACE + b"overlay."
 OPAQUE_XATTR = OVERLAY_PREFIX + b"opaque"
 REDIRECT_XATTR = OVERLAY_PREFIX + b"redirect"
 DIGEST_XATTR = _SPACE + b"ishmael.sha256"
-"""The SHA-256 of a file that a client sent, stored when it was received. It is used only for a part that was received
+"""The SHA-256 of a file that a client sent, stored when it was received. It is used only for a snapshot received
 as a whole, because a copy elsewhere may have changed."""
 _PRIVATE = (OVERLAY_PREFIX, _SPACE + b"ishmael.", b"security.selinux")
 
