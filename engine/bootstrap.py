@@ -1,7 +1,8 @@
 """The composition root: the only module that names concrete drivers.
 
-Owns the choice of drivers, and the order in which roots, sockets and the engine are opened. daemon/engine.py builds an
-engine from the drivers, daemon/process.py handles signals, and daemon/host_facts.py reads the host.
+It chooses the drivers, and the order in which roots, sockets and the engine are opened. Large parts that many engines
+never use are imported here, inside functions, and handed on as factories. daemon/engine.py builds an engine from the
+drivers, daemon/process.py handles signals, and daemon/host_facts.py reads the host.
 """
 
 from __future__ import annotations
@@ -92,18 +93,28 @@ if TYPE_CHECKING:
 logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
 """The time for requests in progress when the engine stops; streams that follow would not end by themselves."""
-ANSWER_S = 15.0
+RESPONSE_GRACE_S = 15.0
 """The further time for responses that have not begun, if systemd keeps the socket: then a restart loses no request."""
 _serve_readers = partial(serve_api, grace_s=0, limits=READER_LIMITS)
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 
 
 async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
-    """Run an engine until SIGTERM or SIGINT. SIGHUP applies the configuration from `reread`, SIGUSR1 writes the stacks
-    of all tasks. Raises ConfigError if the engine cannot start."""
-    proxies.take_over(config, os.environ)
-    first, tls = config, _tls(config)
-    config, id_map = _prepared(config)
+    """Run an engine until SIGTERM or SIGINT.
+
+    SIGHUP reloads the configuration, and SIGUSR1 writes the stacks of all tasks to a file.
+
+    Args:
+        config: The configuration at the start.
+        reread: Reads the configuration again, for a reload.
+
+    Raises:
+        ConfigError: The engine cannot start.
+    """
+    proxies.export(config, os.environ)
+    initial_config = config
+    tls = _load_tls(config)
+    config, id_map = _prepare(config)
     if not config.rootless:
         for line in requirements.advice():
             logger.warning(line)
@@ -111,24 +122,24 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     # Roots and sockets come first: if another engine has them, nothing may have been changed before.
     with (
         trio.open_signal_receiver(*SIGNALS) as signals,
-        _roots_held(config, id_map),
+        _lock_roots(config, id_map),
         metrics_listeners(config) as metrics,
     ):
         sockets = open_listeners(config.hosts, group=config.group)
         try:
             check_exposure(sockets, config)
             config = replace(config, storage_driver=await storage_driver(config.data_root, config.storage_driver))
-            async with _engine(config, id_map) as engine:
+            async with _running_engine(config, id_map) as engine:
                 memory.settle()
                 await engine.until_booted()
                 try:
-                    reload = partial(process.reload, engine, first, reread, tls)
+                    reload = partial(process.reload, engine, initial_config, reread, tls)
                     await _serve(engine, sockets, metrics, tls, signals, reload)
                 finally:
                     close_listeners(sockets)
                 if not engine.config.live_restore and not engine.damage:
                     async with trio.open_nursery() as nursery:
-                        nursery.start_soon(process.quit_when_pressed, signals)
+                        nursery.start_soon(process.exit_on_third_signal, signals)
                         await engine.stop_containers()
                         nursery.cancel_scope.cancel()
         finally:
@@ -146,7 +157,7 @@ async def _serve(
     """Serve the API until a signal says to stop."""
     config = engine.config
     async with trio.open_nursery() as nursery:
-        answer_s = ANSWER_S if any(host.startswith("fd://") for host in config.hosts) else 0.0
+        answer_s = RESPONSE_GRACE_S if any(host.startswith("fd://") for host in config.hosts) else 0.0
         await nursery.start(partial(serve_api, grace_s=GRACE_S, answer_s=answer_s, tls=tls), engine.app, sockets)
         if metrics:
             await nursery.start(_serve_readers, engine.metrics_app(_load_metrics()), metrics)
@@ -159,7 +170,7 @@ async def _serve(
         run_forever(nursery, "disk watch", engine.watch_disk)
         run_forever(nursery, "memory", memory.tidy)
         run_forever(nursery, "watchdog", systemd.feed_watchdog)
-        await Bulkhead("signals").keep_up(partial(process.until_told_to_stop, signals, reload, config.exec_root))
+        await Bulkhead("signals").keep_up(partial(process.handle_signals, signals, reload, config.exec_root))
         systemd.notify(systemd.STOPPING)
         engine.leave_clients_attached()
         nursery.cancel_scope.cancel()
@@ -173,7 +184,8 @@ async def _serve_collectors(engine: Engine) -> None:
 async def _serve_diagnostics(engine: Engine) -> None:
     """Follow `network-diagnostic-port` through reloads. As in moby, a port that is taken is only logged."""
     while True:
-        port, sockets = engine.config.network_diagnostic_port, tuple[socket.socket, ...]()
+        port = engine.config.network_diagnostic_port
+        sockets: tuple[socket.socket, ...] = ()
         try:
             sockets = open_listeners([f"tcp://127.0.0.1:{port}"] if port else [], group="")
         except ConfigError as error:
@@ -190,15 +202,14 @@ async def _serve_diagnostics(engine: Engine) -> None:
                 nursery.cancel_scope.cancel()
 
 
-def _prepared(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
+def _prepare(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
     """Prepare the process, check the host, and adapt the configuration to it. Raises ConfigError."""
     process.prepare_process()
     _check_requirements(config)
     return remapped(with_cgroup_driver(config, LinuxHost().facts()))
 
 
-def _tls(config: DaemonConfig) -> TlsTerminator | None:
-    """Raises ConfigError."""
+def _load_tls(config: DaemonConfig) -> TlsTerminator | None:
     if not config.tls:
         return None
     tls = TlsTerminator(config)
@@ -207,39 +218,46 @@ def _tls(config: DaemonConfig) -> TlsTerminator | None:
 
 
 async def examine(config: DaemonConfig, repair: bool) -> tuple[Outcome, ...]:
-    """Compare the log of a stopped engine with the machine, and optionally repair the differences. Raises
-    ConfigError."""
-    config, id_map = _prepared(config)
-    with explained(), _roots_held(config, id_map):
+    """Compare the log of a stopped engine with the machine, and optionally repair the differences.
+
+    Raises:
+        ConfigError: The data root cannot be opened.
+    """
+    config, id_map = _prepare(config)
+    with explained(), _lock_roots(config, id_map):
         async with _open_engine(config, id_map, read_only=not repair) as engine:
             return await (engine.recover() if repair else engine.examine())
 
 
 async def teardown(config: DaemonConfig) -> None:
-    """See `Engine.teardown`. Raises ConfigError."""
+    """Run `Engine.teardown` on the data root of a stopped engine."""
     async with unserved(config) as engine:
         await engine.teardown()
 
 
 @asynccontextmanager
 async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
-    """Run an engine without sockets, for a command that works on its data. Raises ConfigError."""
-    config, id_map = _prepared(config)
-    with explained(), _roots_held(config, id_map):
+    """Run an engine without sockets, for a command that works on its data.
+
+    Raises:
+        ConfigError: The engine cannot start, or its log is damaged.
+    """
+    config, id_map = _prepare(config)
+    with explained(), _lock_roots(config, id_map):
         driver = await storage_driver(config.data_root, config.storage_driver)
         config = replace(config, storage_driver=driver, authorization_plugins=(), authorization_rules=None)
-        async with _engine(config, id_map) as engine:
+        async with _running_engine(config, id_map) as engine:
             if engine.damage:
                 raise ConfigError(engine.damage)
             yield engine
 
 
 @asynccontextmanager
-async def _engine(config: DaemonConfig, id_map: IdMap | None) -> AsyncIterator[Engine]:
+async def _running_engine(config: DaemonConfig, id_map: IdMap | None) -> AsyncIterator[Engine]:
     """Run an engine on this machine's kernel. Raises ConfigError if it cannot start."""
     started = False
     with explained(lambda: not started):
-        async with _open_engine(config, id_map) as made, made.running() as engine:
+        async with _open_engine(config, id_map) as unstarted, unstarted.running() as engine:
             started = True
             yield engine
 
@@ -247,8 +265,8 @@ async def _engine(config: DaemonConfig, id_map: IdMap | None) -> AsyncIterator[E
 @asynccontextmanager
 async def _open_engine(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool = False) -> AsyncIterator[Engine]:
     host, clock, entropy = LinuxHost(), SystemClock(), SystemEntropy()
-    async with watches() as watching:
-        logs = FileLogs(watching, clock=clock, limiter=trio.CapacityLimiter(4))
+    async with watches() as file_watches:
+        logs = FileLogs(file_watches, clock=clock, limiter=trio.CapacityLimiter(4))
         drivers = _drivers(config, host, logs, id_map, read_only=read_only)
         yield Engine(
             config,
@@ -269,7 +287,8 @@ def _load_builder() -> type[Builder]:
 
 
 def _check_requirements(config: DaemonConfig) -> None:
-    """A rootless engine may not read the host's firewall. Raises ConfigError."""
+    """Raise ConfigError if the host lacks something that the engine needs."""
+    # A rootless engine may not read the host's firewall.
     requirements.check(firewall=config.iptables and not config.rootless)
     if uplink := _uplink(config):
         uplink.program()
@@ -291,12 +310,19 @@ def _check_cgroups(facts: CgroupFacts) -> None:
 
 
 def with_cgroup_driver(config: DaemonConfig, facts: HostFacts) -> DaemonConfig:
-    """Select systemd on a host with cgroup v2 and systemd, unless configured otherwise (RES-01). Raises ConfigError."""
-    suits = "systemd" if facts.cgroup_version == "2" and facts.systemd else "none" if config.rootless else "cgroupfs"
-    driver = config.cgroup_driver or suits
+    """Choose the cgroup driver: systemd on a host with cgroup v2 and systemd, unless configured otherwise.
+
+    Raises:
+        ConfigError: The configured driver or parent cgroup cannot be used on this host.
+    """
+    if facts.cgroup_version == "2" and facts.systemd:
+        preferred = "systemd"
+    else:
+        preferred = "none" if config.rootless else "cgroupfs"
+    driver = config.cgroup_driver or preferred
     if config.rootless and driver == "cgroupfs":
         raise ConfigError("exec-opt native.cgroupdriver=cgroupfs is not supported by a rootless engine")
-    if driver == "systemd" and suits != driver:
+    if driver == "systemd" and preferred != driver:
         raise ConfigError("exec-opt native.cgroupdriver=systemd requires cgroup v2 and a host that runs systemd")
     try:
         check_cgroup_parent(config.cgroup_parent, driver)
@@ -317,7 +343,8 @@ def _drivers(
     registry = RegistryClient(_registry_policy(config))
     storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver, confirm_pid=runtime.confirm)
     networking = _networking(config, id_map, runtime, read_only=read_only)
-    plugins, engine_id = HostPlugins(config.plugin_dirs), roots.engine_id(config.data_root, SystemEntropy())
+    plugins = HostPlugins(config.plugin_dirs)
+    engine_id = roots.engine_id(config.data_root, SystemEntropy())
     volumes = PluggedVolumes(storage.layout, storage.workers, id_map, plugins, engine_id)
 
     async def begin(nursery: trio.Nursery) -> None:
@@ -431,7 +458,8 @@ def _networking(
 
 def _host_profile(config: DaemonConfig, host: LinuxHost, id_map: IdMap | None) -> HostProfile:
     """The facts about the host, with the capabilities of these drivers."""
-    profile, volume_quotas = read_host_profile(config, host.facts(), id_map), quota.supported(config.data_root)
+    profile = read_host_profile(config, host.facts(), id_map)
+    volume_quotas = quota.supported(config.data_root)
     rules = replace(
         profile.rules,
         quotas=config.storage_driver == OVERLAY and volume_quotas,
@@ -455,8 +483,15 @@ def _registry_policy(config: DaemonConfig) -> RegistryPolicy:
 
 
 def remapped(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
-    """Apply `--userns-remap`: the users of containers, and separate roots of the engine, because their files belong to
-    other users (SEC-10). Raises ConfigError."""
+    """Apply `--userns-remap`.
+
+    Returns:
+        The configuration and the containers' id map, which is None without the option. A remapped engine has separate
+            roots, because its files belong to other users.
+
+    Raises:
+        ConfigError: The user has no subordinate ids.
+    """
     if not config.userns_remap:
         return config, None
     id_map = user_namespaces.id_map_of(config.userns_remap)
@@ -466,8 +501,8 @@ def remapped(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
 
 
 @contextmanager
-def _roots_held(config: DaemonConfig, id_map: IdMap | None) -> Iterator[None]:
-    """See roots.locked. Raises ConfigError."""
+def _lock_roots(config: DaemonConfig, id_map: IdMap | None) -> Iterator[None]:
+    """Lock both roots during the block; see `roots.locked`."""
     group = id_map.root[1] if id_map is not None else 0
     others = (config.pidfile, *(split_host(host)[1] for host in config.hosts))
     with roots.locked(

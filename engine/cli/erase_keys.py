@@ -22,13 +22,13 @@ from engine.eventlog.vault import Vault
 from engine.printable import printable
 
 
-def run(given: argparse.Namespace) -> int:
-    """Return the exit status: 0, 1 if a container has no key, 2 on failure."""
-    root = Path(given.data_root)
+def run(arguments: argparse.Namespace) -> int:
+    """Erase the keys, and return the exit status: 0, 1 if a container has no key, 2 on failure."""
+    root = Path(arguments.data_root)
     try:
-        lock = _locked(root)
+        lock = _lock_root(root)
         try:
-            unknown = _erase(root, [f"container:{name.removeprefix('container:')}" for name in given.containers])
+            unknown = _erase(root, [f"container:{name.removeprefix('container:')}" for name in arguments.containers])
         finally:
             os.close(lock)
     except BlockingIOError:
@@ -42,8 +42,8 @@ def run(given: argparse.Namespace) -> int:
     return 1 if unknown else 0
 
 
-def _locked(root: Path) -> int:
-    """Take the engine's own lock (roots.py)."""
+def _lock_root(root: Path) -> int:
+    """Take the engine's own lock (daemon/roots.py), and return its descriptor."""
     lock = os.open(root / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -60,8 +60,8 @@ def _erase(root: Path, owners: Sequence[str]) -> list[str]:
 
     async def erase() -> list[str]:
         async with Vault(root / "keys.db", SystemEntropy()).running() as vault:
-            known = set(vault.owners())
-            await vault.erase(*known.intersection(owners))
-            return [owner for owner in owners if owner not in known]
+            existing = set(vault.owners())
+            await vault.erase(*existing.intersection(owners))
+            return [owner for owner in owners if owner not in existing]
 
     return trio.run(erase)

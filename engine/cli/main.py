@@ -23,59 +23,59 @@ from engine.version import ENGINE_VERSION
 logger = logging.getLogger("ishmael")
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Return the exit status: 0, or 1 with the reason on standard error."""
-    arguments = sys.argv[1:] if arguments is None else arguments
-    if arguments and not arguments[0].startswith("-"):
-        return _run_subcommand(subcommands.parser().parse_args(arguments))
-    return _run_engine(options.parser().parse_args(arguments))
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the engine or a subcommand, and return the exit status. The reason for a failure goes to standard error."""
+    argv = sys.argv[1:] if argv is None else argv
+    if argv and not argv[0].startswith("-"):
+        return _run_subcommand(subcommands.parser().parse_args(argv))
+    return _run_engine(options.parser().parse_args(argv))
 
 
-def _run_engine(given: argparse.Namespace) -> int:
-    if given.version:
+def _run_engine(arguments: argparse.Namespace) -> int:
+    if arguments.version:
         print(f"Ishmael version {ENGINE_VERSION}")
         return 0
     try:
-        config = options.load(given)
-        if given.validate:
+        config = options.load(arguments)
+        if arguments.validate:
             _check_rules(config)
         else:
             reexec_if_rootless(config)
     except ConfigError as error:
         print(printable(str(error)), file=sys.stderr)
         return 1
-    if given.validate:
+    if arguments.validate:
         print("configuration OK")
         return 0
     configure_logging(config)
-    for note in options.notes(given):
+    for note in options.notes(arguments):
         logger.info(note)
     try:
         with pidfile(config.pidfile):
-            return start(config, options.rereader(given))
+            return start(config, options.rereader(arguments))
     except ConfigError as error:
         print(printable(str(error)), file=sys.stderr)
         return 1
 
 
-def _run_subcommand(given: argparse.Namespace) -> int:
+def _run_subcommand(arguments: argparse.Namespace) -> int:
     """Import the module of a subcommand, and run it. The engine's start needs none of these modules."""
-    if given.command == "doctor":
+    if arguments.command == "doctor":
         from engine.cli import doctor
 
-        return doctor.run(given)
-    if given.command == "erase":
+        return doctor.run(arguments)
+    if arguments.command == "erase":
         from engine.cli import erase_keys
 
-        return erase_keys.run(given)
+        return erase_keys.run(arguments)
     try:
-        config = options.load(given)
+        config = options.load(arguments)
         reexec_if_rootless(config)
         from engine.cli import maintenance
 
-        if given.command == "dry-run":
+        if arguments.command == "dry-run":
             _check_rules(config)
-        maintenance.run(given, config)
+        maintenance.run(arguments, config)
     except (ConfigError, OSError) as error:
         print(printable(str(error)), file=sys.stderr)
         return 1
@@ -83,7 +83,7 @@ def _run_subcommand(given: argparse.Namespace) -> int:
 
 
 def _check_rules(config: DaemonConfig) -> None:
-    """A start checks them when it has made its routes. Raises ConfigError."""
+    """Raise ConfigError for invalid authorization rules. An engine's start checks them once it has its routes."""
     if config.authorization_rules:
         from engine.api.authorization.gate import check_rules
 
@@ -101,7 +101,7 @@ def configure_logging(config: DaemonConfig) -> None:
 
 
 def start(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> int:
-    """Run the engine until it is stopped. reread: reads the configuration again with the same flags."""
+    """Run the engine until it is stopped; see `bootstrap.run`."""
     # Imported modules stay in memory, so collecting garbage now would waste time. bootstrap enables it again.
     gc.disable()
     import trio  # imported late: --version and --validate need neither trio nor the engine

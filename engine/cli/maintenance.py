@@ -1,7 +1,7 @@
-"""The commands around a move, an upgrade and a removal: `ishmaeld import-docker`, `dry-run` (WIN-21), `restore`,
-`restore-swarm` and `teardown`.
+"""Subcommands for a migration, an upgrade, a restore and a removal of the engine.
 
-They take the options with which the engine is started.
+These are `import-docker`, `dry-run`, `restore`, `restore-swarm` and `teardown`. They take the options with which the
+engine is started.
 """
 
 from __future__ import annotations
@@ -28,33 +28,39 @@ from engine.projections.views import Views
 from engine.version import ENGINE_VERSION
 
 
-def run(given: argparse.Namespace, config: DaemonConfig) -> None:
-    """Raises ConfigError."""
-    if given.command == "import-docker":
+def run(arguments: argparse.Namespace, config: DaemonConfig) -> None:
+    """Run the subcommand that the arguments name, and print its result.
+
+    Raises:
+        ConfigError: It has failed; the message is for the administrator.
+    """
+    if arguments.command == "import-docker":
         import_docker(
-            Path(given.root), unix_socket(config, given), Path(given.containerd_root) if given.containerd_root else None
+            Path(arguments.root),
+            unix_socket(config, arguments),
+            Path(arguments.containerd_root) if arguments.containerd_root else None,
         )
-    elif given.command == "restore":
+    elif arguments.command == "restore":
         config, id_map = bootstrap.remapped(config)
         with roots.locked(config.data_root, config.exec_root, remapped_group=id_map.root[1] if id_map else 0):
-            print("\n".join(restore(Path(given.backup), Path(config.data_root), force=given.force)))
-    elif given.command == "restore-swarm":
-        print("\n".join(map(printable, trio.run(_restore_swarm, given, config))))
-    elif given.command == "teardown":
+            print("\n".join(restore(Path(arguments.backup), Path(config.data_root), force=arguments.force)))
+    elif arguments.command == "restore-swarm":
+        print("\n".join(map(printable, trio.run(_restore_swarm, arguments, config))))
+    elif arguments.command == "teardown":
         trio.run(bootstrap.teardown, config)
     else:
         print("\n".join(_dry_run(bootstrap.remapped(config)[0])))
 
 
-async def _restore_swarm(options: argparse.Namespace, config: DaemonConfig) -> list[str]:
-    """Raises ConfigError or OSError."""
-    wishes = AddressRequest(
-        listen=options.listen_addr, advertise=options.advertise_addr, data_path=options.data_path_addr
+async def _restore_swarm(arguments: argparse.Namespace, config: DaemonConfig) -> list[str]:
+    """Restore a swarm from a backup, and return the lines to print."""
+    addresses = AddressRequest(
+        listen=arguments.listen_addr, advertise=arguments.advertise_addr, data_path=arguments.data_path_addr
     )
-    unlock_key = _read_unlock_key(Path(options.unlock_key_file)) if options.unlock_key_file else b""
+    unlock_key = _read_unlock_key(Path(arguments.unlock_key_file)) if arguments.unlock_key_file else b""
     async with bootstrap.unserved(config) as engine:
         try:
-            return await engine.restore_swarm(Path(options.backup), wishes, unlock_key)
+            return await engine.restore_swarm(Path(arguments.backup), addresses, unlock_key)
         except (Rejected, DriverError) as error:
             message = error.message
         except OSError as error:
@@ -75,10 +81,10 @@ def _dry_run(config: DaemonConfig) -> Iterator[str]:
         yield f"Version {ENGINE_VERSION} would begin a new log in {root}."
         return
     views = Views.empty(EventsFeed())
-    found = salvage(root, [view for view in views.all() if view is not views.events], "")
-    if found.problem:
-        raise ConfigError(f"Version {ENGINE_VERSION} would start read-only: {found.statement}")
-    yield f"Version {ENGINE_VERSION} reads all {found.position} events in {root}."
+    salvaged = salvage(root, [view for view in views.all() if view is not views.events], "")
+    if salvaged.problem:
+        raise ConfigError(f"Version {ENGINE_VERSION} would start read-only: {salvaged.statement}")
+    yield f"Version {ENGINE_VERSION} reads all {salvaged.position} events in {root}."
     yield ", ".join(f"{kind}: {len(getattr(views, kind))}" for kind in ("containers", "images", "networks", "volumes"))
     if running := sorted(state.name for state in views.containers if state.alive):
         verb = "It would take over" if config.live_restore else "Without live-restore, the restart would stop"

@@ -1,4 +1,4 @@
-"""The step of every command before it loads the engine. Only a rootless one imports the driver."""
+"""Entering the user namespace of a rootless engine, which every command does before it loads the engine."""
 
 from __future__ import annotations
 

@@ -29,16 +29,34 @@ _LOG = ("events.db*", "archive", "views.db*", "views-events.db*")
 
 
 def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
-    """Yield what the administrator has to know. The caller holds the root. Raises ConfigError or OSError."""
+    """Replace the log in a data root, which the caller has locked, by a backup.
+
+    Args:
+        backup: A folder from `replay backup`.
+        root: The data root.
+        force: Restore even if there are containers that the backup does not know.
+
+    Yields:
+        Lines for the administrator.
+
+    Raises:
+        ConfigError: The backup cannot be used.
+        OSError: Copying has failed.
+    """
     if not (backup / "events.db").is_file() or root.resolve().is_relative_to(backup.resolve()):
         raise ConfigError(f"{backup} is not a folder that `replay backup` has made")
     (root / "tmp").mkdir(0o710, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=root / "tmp") as scratch:
-        staged, known, images = Path(shutil.copytree(backup, Path(scratch, "log"))), Containers(), Images()
-        if problem := salvage(staged, [known, images], "").problem:
+        staged = Path(shutil.copytree(backup, Path(scratch, "log")))
+        containers = Containers()
+        images = Images()
+        if problem := salvage(staged, [containers, images], "").problem:
             raise ConfigError(f"the backup cannot be used: {problem}")
         newer = [
-            path for kind in ("containers", "rootfs") for path in root.glob(f"{kind}/*") if not known.get(path.name)
+            path
+            for kind in ("containers", "rootfs")
+            for path in root.glob(f"{kind}/*")
+            if not containers.get(path.name)
         ]
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
         if newer and not force:
@@ -47,35 +65,39 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
                 "newer images. With --force, the containers' files are set aside"
             )
         trio.run(_record_stop, staged)
-        aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
+        set_aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
         keys = list(root.glob("keys.db*"))
         for path in keys:
-            shutil.copy(path, aside)
+            shutil.copy(path, set_aside)
         subprocess.run(["sync", "-f", root], check=False)
-        replaced = [path for pattern in _LOG for path in root.glob(pattern)] + keys * (staged / "keys.db").exists()
+        replaced = [path for pattern in _LOG for path in root.glob(pattern)]
+        if (staged / "keys.db").exists():
+            replaced += keys
         for path in (*newer, *replaced):
-            (aside / path.parent.relative_to(root)).mkdir(exist_ok=True)
-            path.rename(aside / path.relative_to(root))
+            (set_aside / path.parent.relative_to(root)).mkdir(exist_ok=True)
+            path.rename(set_aside / path.relative_to(root))
         for path in (
             *staged.glob("archive"),
             *staged.glob("keys.db"),
             *sorted(staged.glob("events.db*"), reverse=True),
         ):
             path.rename(root / path.name)
-    yield f"Restored. The former log{f' and the files of {ids} are' if newer else ' is'} in {aside}."
+    yield f"Restored. The former log{f' and the files of {ids} are' if newer else ' is'} in {set_aside}."
     if (backup / "cluster").is_dir():
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
-    if gone := sorted(each.name for each in known if each.run and not (root / "rootfs" / each.container_id).exists()):
-        yield f"These containers have lost their files; remove them and create them again: {', '.join(gone)}"
+    if names := sorted(
+        state.name for state in containers if state.run and not (root / "rootfs" / state.container_id).exists()
+    ):
+        yield f"These containers have lost their files; remove them and create them again: {', '.join(names)}"
     blobs = {path.name for path in root.glob("content/sha256/*")}
-    lost = (each for each in images if each.image_id.partition(":")[2] not in blobs)
-    if gone := sorted(name for each in lost for name in each.references or (each.image_id,)):
-        yield f"These images have lost their files; remove them, then pull or build them again: {', '.join(gone)}"
+    lost_images = (state for state in images if state.image_id.partition(":")[2] not in blobs)
+    if names := sorted(name for state in lost_images for name in state.references or (state.image_id,)):
+        yield f"These images have lost their files; remove them, then pull or build them again: {', '.join(names)}"
 
 
 async def _record_stop(folder: Path) -> None:
-    """The copy of a running engine's log would look like that of a crashed one."""
+    """Record a stop in the copy, because that of a running engine's log would look like that of a crashed one."""
     clock = SystemClock()
     async with Application(folder, deciders=ALL_DECIDERS, clock=clock, projections=()).running() as log:
         for engine_id in log.live(DAEMON):

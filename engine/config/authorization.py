@@ -11,8 +11,17 @@ ANYBODY = "*"
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """users, groups: names or numbers, of clients of a unix socket. certificates: common names. `*` is any of its kind.
-    anonymous: tcp clients without a certificate. allow, deny: shell patterns of actions (`container.*`)."""
+    """An entry of `authorization-rules`: the clients that it applies to, and what they may do.
+
+    Attributes:
+        name: Shown in denials; by default the rule's number.
+        users: Names or ids of users on a unix socket. Here and in the next two, `*` matches any.
+        groups: Names or ids of their groups.
+        certificates: Common names of TLS clients.
+        anonymous: Whether it applies to TCP clients without a certificate.
+        allow: Shell patterns of actions, such as `container.*`.
+        deny: Likewise; it takes precedence.
+    """
 
     name: str = ""
     users: tuple[str, ...] = ()
@@ -38,13 +47,16 @@ class Client(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read(source: object) -> tuple[Rule, ...]:
-    """Raises msgspec.ValidationError."""
+    """Convert the value from daemon.json. Raises msgspec.ValidationError."""
     return msgspec.convert(source, tuple[Rule, ...])
 
 
 def denial(rules: Sequence[Rule], client: Client, action: str) -> str:
-    """Return why an action is denied, or "". The first rule that names the client and the action decides, with `deny`
-    before `allow`. Without such a rule, the action is denied."""
+    """Return why an action is denied, or "" if it is allowed.
+
+    The first rule that names the client and the action decides, with `deny` before `allow`. Without such a rule, the
+    action is denied.
+    """
     for number, rule in enumerate(rules, 1):
         if _applies(rule, client):
             if _matches(rule.deny, action):
@@ -69,7 +81,7 @@ def _applies(rule: Rule, client: Client) -> bool:
     if client == Client():
         return rule.anonymous
     pairs = ((rule.users, client.users), (rule.groups, client.groups), (rule.certificates, client.certificates))
-    return any(name in wanted or ANYBODY in wanted for wanted, names in pairs for name in names)
+    return any(name in listed or ANYBODY in listed for listed, names in pairs for name in names)
 
 
 def _matches(patterns: Iterable[str], action: str) -> bool:

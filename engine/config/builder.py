@@ -12,13 +12,20 @@ import msgspec
 
 from engine.gocompat.units import binary_bytes
 
-_KNOWN = frozenset({"gc", "entitlements", "history"})
+_KEYS = frozenset({"gc", "entitlements", "history"})
 _SIZES = {"reserved": ("reservedspace", "keepstorage"), "max_used": ("maxusedspace",), "min_free": ("minfreespace",)}
 
 
 class CacheRule(msgspec.Struct, frozen=True, kw_only=True):
-    """A rule of the cache policy. all: includes results that images share. filters: `key=value`, as in `docker builder
-    prune`. Sizes in bytes, 0 for no limit."""
+    """A rule of the build cache's policy. Sizes are in bytes, 0 for no limit.
+
+    Attributes:
+        all: Whether it includes results that images share.
+        filters: `key=value`, as in `docker builder prune`.
+        reserved: The cache is not reduced below this size.
+        max_used: The cache is reduced to this size.
+        min_free: The cache is reduced until the disk has this much free space.
+    """
 
     all: bool = False
     filters: tuple[str, ...] = ()
@@ -28,9 +35,15 @@ class CacheRule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BuilderConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """network_host, security_insecure: whether clients may give build steps the host's network, or all privileges.
-    cleans_up: whether the engine applies the cache policy. rules: the policy, None for the default. bounds: sizes for
-    the default policy, if configured."""
+    """The builder's settings.
+
+    Attributes:
+        network_host: Whether clients may give build steps the host's network.
+        security_insecure: Whether they may give them all privileges.
+        cleans_up: Whether the engine applies the cache policy.
+        rules: The policy; None for the default.
+        bounds: Sizes for the default policy, if configured.
+    """
 
     network_host: bool = True
     security_insecure: bool = False
@@ -40,33 +53,39 @@ class BuilderConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read(source: object) -> BuilderConfig:
-    """Keys are case-insensitive, as in dockerd. Raises ValueError or TypeError."""
-    given = _object(source)
-    unknown = sorted(given.keys() - _KNOWN)
+    """Convert the value from daemon.json. Keys are case-insensitive, as in dockerd.
+
+    Raises:
+        ValueError: A key or a size is invalid.
+        TypeError: A value has the wrong type.
+    """
+    settings = _object(source)
+    unknown = sorted(settings.keys() - _KEYS)
     if unknown:
         raise ValueError(f"unknown keys: {', '.join(unknown)}")
-    allowed, collection = _object(given.get("entitlements", {})), _object(given.get("gc", {}))
+    entitlements = _object(settings.get("entitlements", {}))
+    collection = _object(settings.get("gc", {}))
     policy = collection.get("policy")
     return BuilderConfig(
-        network_host=_boolean(allowed.get("network-host"), default=True),
-        security_insecure=_boolean(allowed.get("security-insecure"), default=False),
+        network_host=_boolean(entitlements.get("network-host"), default=True),
+        security_insecure=_boolean(entitlements.get("security-insecure"), default=False),
         cleans_up=_boolean(collection.get("enabled"), default=True),
-        rules=None if policy is None else tuple(_rule(_object(one)) for one in policy),
+        rules=None if policy is None else tuple(_rule(_object(rule)) for rule in policy),
         bounds=_rule(
             {name.removeprefix("default"): size for name, size in collection.items() if name.startswith("default")}
         ),
     )
 
 
-def _rule(given: Mapping[str, Any]) -> CacheRule:
-    filters = given.get("filter") or ()
+def _rule(settings: Mapping[str, Any]) -> CacheRule:
+    filters = settings.get("filter") or ()
     if isinstance(filters, Mapping):  # the form of API requests, which older files use
         filters = tuple(f"{name}={value}" for name, values in filters.items() for value in values)
     sizes = {
-        field: binary_bytes(next((str(given[name]) for name in names if given.get(name)), "0"))
+        field: binary_bytes(next((str(settings[name]) for name in names if settings.get(name)), "0"))
         for field, names in _SIZES.items()
     }
-    return CacheRule(all=_boolean(given.get("all"), default=False), filters=tuple(map(str, filters)), **sizes)
+    return CacheRule(all=_boolean(settings.get("all"), default=False), filters=tuple(map(str, filters)), **sizes)
 
 
 def _object(source: object) -> dict[str, Any]:

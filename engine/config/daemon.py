@@ -33,7 +33,7 @@ BUILT_IN_RUNTIMES = ("native", "runc", "io.containerd.runc.v2")
 the configuration adds under the name `runc` takes precedence."""
 SNAPSHOTTER = "containerd-snapshotter"
 STORAGE_DRIVERS = frozenset({"", "overlay2", "vfs"})
-""""" chooses a driver that works on the data root."""
+"""With the empty name, the engine chooses a driver that works on the data root."""
 LOG_LEVELS = frozenset({"panic", "fatal", "error", "warn", "info", "debug", "trace"})
 
 _LINK_LOCAL = ipaddress.IPv6Network("fe80::/64")
@@ -58,8 +58,14 @@ class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Webhook(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """name: its cursor is `webhook.NAME`. filters: as of `docker events`. secret: the key of the signature; "" for
-    none."""
+    """A receiver of the engine's events.
+
+    Attributes:
+        name: Its cursor in the log is `webhook.NAME`.
+        url: An HTTP endpoint or a file.
+        filters: As in `docker events`.
+        secret: The key that signs deliveries; "" for none.
+    """
 
     name: Annotated[str, msgspec.Meta(pattern=r"^[a-zA-Z0-9][a-zA-Z0-9_.-]{0,99}\Z")]
     url: Annotated[str, msgspec.Meta(pattern=r"^(https?://|file:///)[^\s\x00]+\Z")]
@@ -78,7 +84,11 @@ DEFAULT_ADDRESS_POOLS = (
 
 
 class NriConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """`nri-opts`. socket_path: where plugins may connect by themselves; "" for nowhere."""
+    """The option `nri-opts`.
+
+    Attributes:
+        socket_path: Where plugins may connect by themselves; "" for nowhere.
+    """
 
     enable: bool = False
     plugin_path: str = "/usr/libexec/docker/nri-plugins"
@@ -87,22 +97,31 @@ class NriConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forbi
 
 
 class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """All configurable values with their defaults. Sizes in bytes, times in seconds, paths absolute.
+    """All configurable values with their defaults. Paths are absolute.
 
-    hosts: `unix://path`, `tcp://host:port`, `fd://`. group: of unix sockets, a name or a number.
-    The default network: bridge: an existing interface, `none` for no default network, "" for docker0. bip, bip6: the
-    bridge's address with prefix length, "" for the first free pool. fixed_cidr, fixed_cidr_v6: the range of the
-    containers' addresses, and also the subnet if the bridge has no configured address. default_gateway,
-    default_gateway_v6: the containers' gateway, "" for the bridge. ip: the host address for published ports.
-    default_network_opts: options of new networks, by driver.
-    shutdown_timeout_s: -1 for no limit. seccomp_profile: `builtin`, `unconfined` or a path. cgroup_driver: `cgroupfs`,
-    `systemd`, or "" to choose by host.
-    userns_remap: `default`, or the `user[:group]` whose subordinate ids containers use.
-    default_cgroupns_mode: "" is private with cgroup v2, and the host's with v1. host_gateway_ips: () for the default
-    bridge's address. min_api_version: `1.44`.
-    default_shm_size_bytes: of a private /dev/shm. history_events: how many events of the log are not archived.
-    history_low_days: the age at which low-retention events are removed, 0 for never. history_bytes_max: size limit of
-    the archive, 0 for none.
+    docs/reference/config.md describes every option. Only values with a special form are listed here.
+
+    Attributes:
+        hosts: `unix://path`, `tcp://host:port` or `fd://`.
+        group: The group of unix sockets, by name or number.
+        min_api_version: Such as `1.44`.
+        shutdown_timeout_s: -1 for no limit.
+        cgroup_driver: `cgroupfs`, `systemd`, or "" to choose by host.
+        default_shm_size_bytes: The size of a private /dev/shm.
+        default_cgroupns_mode: "" means private with cgroup v2, and the host's with v1.
+        seccomp_profile: `builtin`, `unconfined` or a path.
+        userns_remap: `default`, or the `user[:group]` whose subordinate ids containers use.
+        bridge: An existing interface for the default network, `none` for no such network, or "" for docker0.
+        bip: The default bridge's address with prefix length; "" for the first free pool. `bip6` is the same for IPv6.
+        fixed_cidr: The range of containers' addresses, and also the subnet if the bridge has no configured address.
+            `fixed_cidr_v6` is the same for IPv6.
+        default_gateway: The containers' gateway; "" for the bridge. `default_gateway_v6` is the same for IPv6.
+        ip: The host address for published ports.
+        default_network_opts: Options of new networks, by driver.
+        host_gateway_ips: Empty for the default bridge's address.
+        history_events: How many of the newest events are not archived.
+        history_low_days: The age at which low-retention events are removed; 0 for never.
+        history_bytes_max: The size limit of the archive; 0 for none.
     """
 
     hosts: tuple[str, ...] = (DEFAULT_HOST,)
@@ -206,7 +225,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def classic_store(self) -> bool:
-        """Clients are offered only what dockerd's graph drivers can do: docs/design/images.md, "Kinds of store"."""
+        """Whether clients are offered only what dockerd's graph drivers can do (docs/design/images.md)."""
         return self.features.get(SNAPSHOTTER) is False
 
 
@@ -219,8 +238,8 @@ def validate(config: DaemonConfig) -> DaemonConfig:
     for name in ("max_concurrent_downloads", "max_concurrent_uploads", "max_download_attempts"):
         if getattr(config, name) < 0:
             raise ConfigError(f"invalid {name.replace('_', ' ')}: {getattr(config, name)}")
-    for name, least in (("history_events", 1), ("history_low_days", 0), ("history_bytes_max", 0)):
-        if getattr(config, name) < least:
+    for name, minimum in (("history_events", 1), ("history_low_days", 0), ("history_bytes_max", 0)):
+        if getattr(config, name) < minimum:
             raise ConfigError(f"invalid {name.replace('_', ' ')}: {getattr(config, name)}")
     if not 0 < config.checkpoint_timeout_s <= 86_400:
         raise ConfigError(f"invalid checkpoint timeout: {config.checkpoint_timeout_s}")
@@ -237,7 +256,8 @@ def validate(config: DaemonConfig) -> DaemonConfig:
     offered_resources(config.node_generic_resources)
     for host in config.hosts:
         split_host(host)
-    if not 0 <= (port := config.network_diagnostic_port) <= 65535:
+    port = config.network_diagnostic_port
+    if not 0 <= port <= 65535:
         raise ConfigError(f"invalid network-diagnostic-port ({port}): value must be between 0 and 65535")
     if config.metrics_addr:
         split_host(f"tcp://{config.metrics_addr}")
@@ -283,8 +303,11 @@ def _validate_container_defaults(config: DaemonConfig) -> None:
 
 
 def split_host(host: str) -> tuple[str, str]:
-    """Split `unix:///run/x.sock` into ("unix", "/run/x.sock"). Raises ConfigError for an address that the engine cannot
-    listen on."""
+    """Split `unix:///run/x.sock` into ("unix", "/run/x.sock").
+
+    Raises:
+        ConfigError: The engine cannot listen on such an address.
+    """
     scheme, separator, address = host.partition("://")
     if not separator:
         scheme, address = ("unix", host) if host.startswith("/") else ("tcp", host)
@@ -300,17 +323,17 @@ def split_host(host: str) -> tuple[str, str]:
     raise ConfigError(f"invalid bind address ({without_password(host)}): unsupported proto")
 
 
-def offered_resources(given: tuple[str, ...]) -> dict[str, int]:
+def offered_resources(terms: tuple[str, ...]) -> dict[str, int]:
     """Return `{"SSD": 2}` for `SSD=2`, and `{"GPU=a": 1}` for `GPU=a`. Raises ConfigError."""
-    found = {}
-    for text in given:
+    resources = {}
+    for text in terms:
         kind, _, value = text.partition("=")
         if not kind or not value or value.startswith("-"):
             raise ConfigError(
                 f"could not parse GenericResource: incorrect term {text}, missing '=' or malformed expression"
             )
-        found.update({kind: int(value)} if regexp.fullmatch(r"[0-9]{1,18}", value) else {text: 1})
-    return found
+        resources.update({kind: int(value)} if regexp.fullmatch(r"[0-9]{1,18}", value) else {text: 1})
+    return resources
 
 
 def _validate_labels(labels: tuple[str, ...]) -> None:

@@ -1,7 +1,6 @@
-"""dockerd's options as a table: flag, daemon.json key, kind, and the field of DaemonConfig that the option sets, if
-any.
+"""dockerd's options as a table, and the merging of flags and daemon.json into a DaemonConfig.
 
-`--help`, the check for unknown keys in daemon.json, and docs/reference/config.md are made from this table. Source: moby
+`--help`, the check for unknown keys in daemon.json, and docs/reference/config.md are made from the table. Source: moby
 daemon/command/config.go, config_unix.go, options.go; daemon/config/config.go (findConfigurationConflicts).
 """
 
@@ -77,9 +76,16 @@ class Kind(enum.Enum):
 
 
 class Option(msgspec.Struct, frozen=True, kw_only=True):
-    """flag: without dashes, "" if the option exists only in daemon.json. key: in daemon.json. field: of DaemonConfig,
-    "" if the engine does not implement the option. Then `accepts` tells which values ask for what the engine does
-    anyway, and `why` explains it."""
+    """One of dockerd's options.
+
+    Attributes:
+        flag: Without dashes; "" if the option exists only in daemon.json.
+        key: Its key in daemon.json.
+        field: The field of DaemonConfig; "" if the engine does not implement the option.
+        short: The one-letter flag, if any.
+        accepts: For an option that is not implemented: whether a value asks for what the engine does anyway.
+        why: Why such a value has no effect.
+    """
 
     flag: str
     kind: Kind
@@ -103,7 +109,7 @@ class Option(msgspec.Struct, frozen=True, kw_only=True):
         return self.flag or self.key
 
 
-def _have(
+def _option(
     flag: str, kind: Kind, help_: str, *, key: str = "", field: str = "", short: str = "", in_file_only: bool = False
 ) -> Option:
     key = key or flag
@@ -122,23 +128,22 @@ def _accept(
     accepted: str = "every value",
     otherwise: str = "",
 ) -> Option:
-    """An option without effect: the engine behaves as requested anyway, or the option concerns a component that it does
-    not have."""
-    named = "" if in_file_only else flag
+    """Describe an option without effect: the engine behaves that way anyway, or lacks the component concerned."""
+    flag_name = "" if in_file_only else flag
     return Option(
-        flag=named, kind=kind, help=why, key=key or flag,
+        flag=flag_name, kind=kind, help=why, key=key or flag,
         accepts=only, accepted=accepted, why=why, otherwise=otherwise,
     )  # fmt: skip
 
 
 def _refuse(
-    flag: str, kind: Kind, anyway: object, why: str, *, key: str = "", short: str = "", also: tuple[object, ...] = ()
+    flag: str, kind: Kind, default: object, why: str, *, key: str = "", short: str = "", also: tuple[object, ...] = ()
 ) -> Option:
-    """anyway, also: the values that match the engine's fixed behaviour."""
-    accepted = (anyway, *also)
+    """Describe an option that is refused, unless its value is `default` or in `also`, as the engine behaves anyway."""
+    accepted = (default, *also)
     return Option(
         flag=flag, kind=kind, help=why, key=key or flag, short=short, why=why, otherwise=why,
-        accepts=lambda value: value in accepted, accepted="" if anyway is None else f"`{json.dumps(anyway)}`",
+        accepts=lambda value: value in accepted, accepted="" if default is None else f"`{json.dumps(default)}`",
     )  # fmt: skip
 
 
@@ -147,122 +152,126 @@ ABSENT_FEATURES = ("time-namespaces",)
 LEGACY_KEYS = {"host-gateway-ip": "host-gateway-ips"}
 
 OPTIONS: tuple[Option, ...] = (
-    _have("host", Kind.LIST, "sockets to listen on: unix://, tcp://, fd://", key="hosts", short="H"),
-    _have("data-root", Kind.TEXT, "directory of persistent data", short="g"),
-    _have("exec-root", Kind.TEXT, "directory of sockets and other state until the next boot"),
-    _have("pidfile", Kind.TEXT, "file that holds the engine's process id", short="p"),
-    _have("group", Kind.TEXT, "group of unix sockets", short="G"),
-    _have("tls", Kind.BOOLEAN, "TLS on tcp sockets; false allows them on any address without it"),
-    _have("tlsverify", Kind.BOOLEAN, "TLS, and clients need a certificate; the default with tls"),
-    _have("tlscacert", Kind.TEXT, "authority of the clients' certificates (~/.docker/ca.pem)"),
-    _have("tlscert", Kind.TEXT, "the engine's certificate (~/.docker/cert.pem)"),
-    _have("tlskey", Kind.TEXT, "the engine's key (~/.docker/key.pem)"),
-    _have("authorization-plugin", Kind.LIST, "plugins that must allow each request", key="authorization-plugins"),
-    _have("authorization-rules", Kind.RULES, "who may do what; see docs/design/access.md", in_file_only=True),
-    _have("plugin-dir", Kind.LIST, "folders with sockets and files of plugins, instead of Docker's", key="plugin-dirs"),
-    _have("network-diagnostic-port", Kind.NUMBER, "port on 127.0.0.1 that shows the swarm's networks; 0 for none"),
-    _have("metrics-addr", Kind.TEXT, "host:port for /metrics and /health, without authentication"),
-    _have("webhooks", Kind.WEBHOOKS, "receivers of events; see docs/operating.md", in_file_only=True),
-    _have("debug", Kind.BOOLEAN, "log at level debug", short="D"),
-    _have("log-level", Kind.TEXT, "debug, info, warn, error or fatal", short="l"),
-    _have("live-restore", Kind.BOOLEAN, "containers keep running when the engine stops"),
-    _have("shutdown-timeout", Kind.NUMBER, "seconds to wait for containers to stop", field="shutdown_timeout_s"),
-    _have(
+    _option("host", Kind.LIST, "sockets to listen on: unix://, tcp://, fd://", key="hosts", short="H"),
+    _option("data-root", Kind.TEXT, "directory of persistent data", short="g"),
+    _option("exec-root", Kind.TEXT, "directory of sockets and other state until the next boot"),
+    _option("pidfile", Kind.TEXT, "file that holds the engine's process id", short="p"),
+    _option("group", Kind.TEXT, "group of unix sockets", short="G"),
+    _option("tls", Kind.BOOLEAN, "TLS on tcp sockets; false allows them on any address without it"),
+    _option("tlsverify", Kind.BOOLEAN, "TLS, and clients need a certificate; the default with tls"),
+    _option("tlscacert", Kind.TEXT, "authority of the clients' certificates (~/.docker/ca.pem)"),
+    _option("tlscert", Kind.TEXT, "the engine's certificate (~/.docker/cert.pem)"),
+    _option("tlskey", Kind.TEXT, "the engine's key (~/.docker/key.pem)"),
+    _option("authorization-plugin", Kind.LIST, "plugins that must allow each request", key="authorization-plugins"),
+    _option("authorization-rules", Kind.RULES, "who may do what; see docs/design/access.md", in_file_only=True),
+    _option(
+        "plugin-dir", Kind.LIST, "folders with sockets and files of plugins, instead of Docker's", key="plugin-dirs"
+    ),
+    _option("network-diagnostic-port", Kind.NUMBER, "port on 127.0.0.1 that shows the swarm's networks; 0 for none"),
+    _option("metrics-addr", Kind.TEXT, "host:port for /metrics and /health, without authentication"),
+    _option("webhooks", Kind.WEBHOOKS, "receivers of events; see docs/operating.md", in_file_only=True),
+    _option("debug", Kind.BOOLEAN, "log at level debug", short="D"),
+    _option("log-level", Kind.TEXT, "debug, info, warn, error or fatal", short="l"),
+    _option("live-restore", Kind.BOOLEAN, "containers keep running when the engine stops"),
+    _option("shutdown-timeout", Kind.NUMBER, "seconds to wait for containers to stop", field="shutdown_timeout_s"),
+    _option(
         "node-generic-resource",
         Kind.LIST,
         "a resource that tasks can reserve on this node: KIND=NUMBER or KIND=NAME",
         key="node-generic-resources",
     ),
-    _have("label", Kind.LIST, "key=value labels of the engine", key="labels"),
-    _have("registry-mirror", Kind.LIST, "mirrors of Docker Hub", key="registry-mirrors"),
-    _have("insecure-registry", Kind.LIST, "registries without verified TLS", key="insecure-registries"),
-    _have("http-proxy", Kind.TEXT, "URL of the proxy for registries without TLS"),
-    _have("https-proxy", Kind.TEXT, "URL of the proxy for registries with TLS"),
-    _have("no-proxy", Kind.TEXT, "hosts, domains and networks that are reached without a proxy"),
-    _have("max-concurrent-downloads", Kind.NUMBER, "concurrent downloads of layers per pull"),
-    _have("max-concurrent-uploads", Kind.NUMBER, "concurrent uploads of layers per push"),
-    _have("max-download-attempts", Kind.NUMBER, "attempts to download a layer"),
-    _have("default-runtime", Kind.TEXT, "runtime of containers that do not set one"),
-    _have("add-runtime", Kind.RUNTIMES, "name=path of an OCI runtime", key="runtimes"),
-    _have("exec-opt", Kind.LIST, "native.cgroupdriver=cgroupfs or systemd", key="exec-opts", field="cgroup_driver"),
-    _have("cgroup-parent", Kind.TEXT, "parent cgroup of all containers"),
-    _have("default-ulimit", Kind.ULIMITS, "name=soft[:hard]", key="default-ulimits"),
-    _have("default-shm-size", Kind.SIZE, "size of /dev/shm", field="default_shm_size_bytes"),
-    _have("cdi-spec-dir", Kind.LIST, "folders with specifications of CDI devices", key="cdi-spec-dirs"),
-    _have("init", Kind.BOOLEAN, "run an init in every container"),
-    _have("init-path", Kind.TEXT, "the init's binary"),
-    _have("no-new-privileges", Kind.BOOLEAN, "set no_new_privs by default"),
-    _have("seccomp-profile", Kind.TEXT, "builtin, unconfined or a path"),
-    _have("selinux-enabled", Kind.BOOLEAN, "new containers get SELinux labels, if the host has SELinux"),
-    _have("userns-remap", Kind.TEXT, "default or user[:group]: the containers' root is another user of the host"),
-    _have("rootless", Kind.BOOLEAN, "run as an ordinary user, with that user's paths; see docs/design/rootless.md"),
-    _have("rootless-network", Kind.TEXT, "slirp4netns or pasta; by default the first that is installed"),
-    _have("storage-driver", Kind.TEXT, "overlay2, or vfs (whole copies) where it cannot be mounted", short="s"),
-    _have("log-driver", Kind.TEXT, "default log driver"),
-    _have("log-opt", Kind.MAP, "key=value of the default log driver", key="log-opts"),
-    _have("bridge", Kind.TEXT, "existing interface for the default network; none for no default network", short="b"),
-    _have("default-bridge-name", Kind.TEXT, "name of the bridge that the engine creates for the default network"),
-    _have("bip", Kind.TEXT, "address of the default bridge, with prefix length"),
-    _have("bip6", Kind.TEXT, "IPv6 address of the default bridge, with prefix length"),
-    _have("fixed-cidr", Kind.TEXT, "part of the default bridge's subnet for containers' addresses"),
-    _have("fixed-cidr-v6", Kind.TEXT, "the same for its IPv6 subnet"),
-    _have("default-gateway", Kind.TEXT, "default gateway of containers on the default bridge, if it is not the bridge"),
-    _have("default-gateway-v6", Kind.TEXT, "the same for IPv6"),
-    _have("ipv6", Kind.BOOLEAN, "the default bridge also has IPv6 addresses"),
-    _have("ip", Kind.TEXT, "address of the host where ports of the default network are published"),
-    _have("mtu", Kind.NUMBER, "MTU of the default bridge"),
-    _have(
+    _option("label", Kind.LIST, "key=value labels of the engine", key="labels"),
+    _option("registry-mirror", Kind.LIST, "mirrors of Docker Hub", key="registry-mirrors"),
+    _option("insecure-registry", Kind.LIST, "registries without verified TLS", key="insecure-registries"),
+    _option("http-proxy", Kind.TEXT, "URL of the proxy for registries without TLS"),
+    _option("https-proxy", Kind.TEXT, "URL of the proxy for registries with TLS"),
+    _option("no-proxy", Kind.TEXT, "hosts, domains and networks that are reached without a proxy"),
+    _option("max-concurrent-downloads", Kind.NUMBER, "concurrent downloads of layers per pull"),
+    _option("max-concurrent-uploads", Kind.NUMBER, "concurrent uploads of layers per push"),
+    _option("max-download-attempts", Kind.NUMBER, "attempts to download a layer"),
+    _option("default-runtime", Kind.TEXT, "runtime of containers that do not set one"),
+    _option("add-runtime", Kind.RUNTIMES, "name=path of an OCI runtime", key="runtimes"),
+    _option("exec-opt", Kind.LIST, "native.cgroupdriver=cgroupfs or systemd", key="exec-opts", field="cgroup_driver"),
+    _option("cgroup-parent", Kind.TEXT, "parent cgroup of all containers"),
+    _option("default-ulimit", Kind.ULIMITS, "name=soft[:hard]", key="default-ulimits"),
+    _option("default-shm-size", Kind.SIZE, "size of /dev/shm", field="default_shm_size_bytes"),
+    _option("cdi-spec-dir", Kind.LIST, "folders with specifications of CDI devices", key="cdi-spec-dirs"),
+    _option("init", Kind.BOOLEAN, "run an init in every container"),
+    _option("init-path", Kind.TEXT, "the init's binary"),
+    _option("no-new-privileges", Kind.BOOLEAN, "set no_new_privs by default"),
+    _option("seccomp-profile", Kind.TEXT, "builtin, unconfined or a path"),
+    _option("selinux-enabled", Kind.BOOLEAN, "new containers get SELinux labels, if the host has SELinux"),
+    _option("userns-remap", Kind.TEXT, "default or user[:group]: the containers' root is another user of the host"),
+    _option("rootless", Kind.BOOLEAN, "run as an ordinary user, with that user's paths; see docs/design/rootless.md"),
+    _option("rootless-network", Kind.TEXT, "slirp4netns or pasta; by default the first that is installed"),
+    _option("storage-driver", Kind.TEXT, "overlay2, or vfs (whole copies) where it cannot be mounted", short="s"),
+    _option("log-driver", Kind.TEXT, "default log driver"),
+    _option("log-opt", Kind.MAP, "key=value of the default log driver", key="log-opts"),
+    _option("bridge", Kind.TEXT, "existing interface for the default network; none for no default network", short="b"),
+    _option("default-bridge-name", Kind.TEXT, "name of the bridge that the engine creates for the default network"),
+    _option("bip", Kind.TEXT, "address of the default bridge, with prefix length"),
+    _option("bip6", Kind.TEXT, "IPv6 address of the default bridge, with prefix length"),
+    _option("fixed-cidr", Kind.TEXT, "part of the default bridge's subnet for containers' addresses"),
+    _option("fixed-cidr-v6", Kind.TEXT, "the same for its IPv6 subnet"),
+    _option(
+        "default-gateway", Kind.TEXT, "default gateway of containers on the default bridge, if it is not the bridge"
+    ),
+    _option("default-gateway-v6", Kind.TEXT, "the same for IPv6"),
+    _option("ipv6", Kind.BOOLEAN, "the default bridge also has IPv6 addresses"),
+    _option("ip", Kind.TEXT, "address of the host where ports of the default network are published"),
+    _option("mtu", Kind.NUMBER, "MTU of the default bridge"),
+    _option(
         "default-network-opt", Kind.DRIVER_OPTIONS, "driver=option=value of new networks", key="default-network-opts"
     ),
-    _have("default-address-pool", Kind.POOLS, "base=CIDR,size=N for new networks", key="default-address-pools"),
-    _have("iptables", Kind.BOOLEAN, "add firewall rules"),
-    _have("ip6tables", Kind.BOOLEAN, "the same for IPv6"),
-    _have("allow-direct-routing", Kind.BOOLEAN, "other hosts reach published ports at the containers' addresses too"),
-    _have("bridge-accept-fwmark", Kind.TEXT, "mark[/mask] of packets that reach any port of a container"),
-    _have("ip-forward", Kind.BOOLEAN, "enable IP forwarding on the host"),
-    _have("ip-masq", Kind.BOOLEAN, "masquerade the default bridge"),
-    _have("icc", Kind.BOOLEAN, "containers of the default bridge may reach each other"),
-    _have(
+    _option("default-address-pool", Kind.POOLS, "base=CIDR,size=N for new networks", key="default-address-pools"),
+    _option("iptables", Kind.BOOLEAN, "add firewall rules"),
+    _option("ip6tables", Kind.BOOLEAN, "the same for IPv6"),
+    _option("allow-direct-routing", Kind.BOOLEAN, "other hosts reach published ports at the containers' addresses too"),
+    _option("bridge-accept-fwmark", Kind.TEXT, "mark[/mask] of packets that reach any port of a container"),
+    _option("ip-forward", Kind.BOOLEAN, "enable IP forwarding on the host"),
+    _option("ip-masq", Kind.BOOLEAN, "masquerade the default bridge"),
+    _option("icc", Kind.BOOLEAN, "containers of the default bridge may reach each other"),
+    _option(
         "filter-published-ports",
         Kind.BOOLEAN,
         "the host's firewall decides who reaches a container's published port; not for a swarm's routing mesh",
         in_file_only=True,
     ),
-    _have("userland-proxy", Kind.BOOLEAN, "published ports are reachable over loopback"),
-    _have("dns", Kind.LIST, "name servers of containers"),
-    _have("dns-opt", Kind.LIST, "resolver options of containers", key="dns-opts"),
-    _have("dns-search", Kind.LIST, "search domains of containers"),
-    _have("history-events", Kind.NUMBER, "number of newest events that are not archived"),
-    _have(
+    _option("userland-proxy", Kind.BOOLEAN, "published ports are reachable over loopback"),
+    _option("dns", Kind.LIST, "name servers of containers"),
+    _option("dns-opt", Kind.LIST, "resolver options of containers", key="dns-opts"),
+    _option("dns-search", Kind.LIST, "search domains of containers"),
+    _option("history-events", Kind.NUMBER, "number of newest events that are not archived"),
+    _option(
         "history-low-days", Kind.NUMBER, "days after which events of low value (execs, notes) are removed; 0 keeps them"
     ),
-    _have("history-max-size", Kind.SIZE, "size limit of the archive; 0 is no limit", field="history_bytes_max"),
-    _have("default-ipc-mode", Kind.TEXT, "private or shareable, for containers that do not set it"),
-    _have("default-cgroupns-mode", Kind.TEXT, "private or host, for containers that do not set it"),
-    _have(
+    _option("history-max-size", Kind.SIZE, "size limit of the archive; 0 is no limit", field="history_bytes_max"),
+    _option("default-ipc-mode", Kind.TEXT, "private or shareable, for containers that do not set it"),
+    _option("default-cgroupns-mode", Kind.TEXT, "private or host, for containers that do not set it"),
+    _option(
         "default-stop-timeout",
         Kind.NUMBER,
         "seconds until SIGKILL, for containers that do not set it",
         field="default_stop_timeout_s",
     ),
-    _have(
+    _option(
         "host-gateway-ip",
         Kind.LIST,
         "address of host-gateway in --add-host, if it is not the default bridge's",
         key="host-gateway-ips",
     ),
-    _have("ip-forward-no-drop", Kind.BOOLEAN, "do not drop other forwarded packets when forwarding is enabled"),
-    _have("log-format", Kind.TEXT, "format of the engine's own log: text or json"),
-    _have("min-api-version", Kind.TEXT, "oldest supported version of the API", in_file_only=True),
+    _option("ip-forward-no-drop", Kind.BOOLEAN, "do not drop other forwarded packets when forwarding is enabled"),
+    _option("log-format", Kind.TEXT, "format of the engine's own log: text or json"),
+    _option("min-api-version", Kind.TEXT, "oldest supported version of the API", in_file_only=True),
     _accept("allow-nondistributable-artifacts", Kind.ANY, "dockerd ignores it, too", in_file_only=True),
-    _have("builder", Kind.BUILDER, "entitlements of builds, and how much their cache may keep", in_file_only=True),
+    _option("builder", Kind.BUILDER, "entitlements of builds, and how much their cache may keep", in_file_only=True),
     _accept("containerd", Kind.TEXT, "containers run without containerd"),
     _accept("containerd-namespace", Kind.TEXT, "containers run without containerd"),
     _accept("containerd-plugins-namespace", Kind.TEXT, "containers run without containerd"),
     _accept("deprecated-key-path", Kind.ANY, "dockerd ignores it, too", in_file_only=True),
-    _have("experimental", Kind.BOOLEAN, "allow checkpoints of containers"),
-    _have("checkpoint-timeout", Kind.NUMBER, "seconds until a checkpoint is given up", field="checkpoint_timeout_s"),
-    _have(
+    _option("experimental", Kind.BOOLEAN, "allow checkpoints of containers"),
+    _option("checkpoint-timeout", Kind.NUMBER, "seconds until a checkpoint is given up", field="checkpoint_timeout_s"),
+    _option(
         "feature",
         Kind.FEATURES,
         f"buildkit=false tells clients to use the classic builder; {' and '.join(ABSENT_FEATURES)} are refused; "
@@ -281,7 +290,7 @@ OPTIONS: tuple[Option, ...] = (
         accepted="`overlay2.override_kernel_check`",
         otherwise="the storage drivers have no options",
     ),
-    _have("swarm-default-advertise-addr", Kind.TEXT, "address or interface for a swarm, if the request names none"),
+    _option("swarm-default-advertise-addr", Kind.TEXT, "address or interface for a swarm, if the request names none"),
     _accept("userland-proxy-path", Kind.TEXT, "the engine relays ports itself"),
     _refuse(
         "api-cors-header", Kind.TEXT, "", "requests from other sites are not allowed; dockerd 29 has removed the option"
@@ -290,14 +299,16 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("cpu-rt-runtime", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cri-containerd", Kind.BOOLEAN, False, "there is no containerd"),
     _refuse("firewall-backend", Kind.TEXT, "nftables", "the rules are written with nftables", also=("",)),
-    _have("nri-opts", Kind.NRI, "enable, plugin-path, plugin-config-path, socket-path; see docs/design/plugins.md"),
+    _option("nri-opts", Kind.NRI, "enable, plugin-path, plugin-config-path, socket-path; see docs/design/plugins.md"),
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
 )
 
 
 def parser() -> argparse.ArgumentParser:
-    """Return the parser of the command line. Flags that were not given are missing in its result, so that `merge` can
-    distinguish them from defaults."""
+    """Return the parser of the engine's own command line.
+
+    Flags that were not given are missing in its result, so that `merge` can distinguish them from defaults.
+    """
     return argparse.ArgumentParser(
         prog="ishmaeld",
         usage="ishmaeld [OPTION]...",
@@ -332,19 +343,19 @@ def engine_options(listed: Collection[str] | None = None) -> argparse.ArgumentPa
             continue
         names = [f"-{option.short}"] if option.short else []
         names.append(f"--{option.flag}")
-        shown = option.help if option.implemented else argparse.SUPPRESS
+        help_text = option.help if option.implemented else argparse.SUPPRESS
         if option.kind is Kind.BOOLEAN:
-            add(*names, dest=option.flag, nargs="?", const=True, type=_boolean, metavar="BOOL", about=shown)
+            add(*names, dest=option.flag, nargs="?", const=True, type=_boolean, metavar="BOOL", about=help_text)
         elif option.kind in (Kind.TEXT, Kind.NUMBER, Kind.SIZE):
-            add(*names, dest=option.flag, metavar=option.kind.name, about=shown)
+            add(*names, dest=option.flag, metavar=option.kind.name, about=help_text)
         else:
-            add(*names, dest=option.flag, action="append", metavar=option.kind.name, about=shown)
+            add(*names, dest=option.flag, action="append", metavar=option.kind.name, about=help_text)
     return parent
 
 
 def load(arguments: argparse.Namespace) -> DaemonConfig:
     """Merge flags and file. The file at the default path may be missing. Raises ConfigError."""
-    return _merged(arguments, _file(arguments))
+    return _merged(arguments, _read_file(arguments))
 
 
 def _merged(arguments: argparse.Namespace, text: str) -> DaemonConfig:
@@ -362,13 +373,16 @@ def _flags(arguments: argparse.Namespace) -> dict[str, object]:
 
 
 def rereader(arguments: argparse.Namespace) -> Callable[[], DaemonConfig]:
-    """Return the function that reads the configuration again. It raises ConfigError for a file that has become empty or
-    is gone: that is usually an unfinished write, and it would remove all rules of authorization."""
-    had_text = bool(_file(arguments).strip())
+    """Return the function that reads the configuration again.
+
+    That function raises ConfigError for a file that has become empty or is gone: this is usually an unfinished write,
+    and it would remove all authorization rules.
+    """
+    had_text = bool(_read_file(arguments).strip())
 
     def reread() -> DaemonConfig:
         nonlocal had_text
-        text = _file(arguments)
+        text = _read_file(arguments)
         has_text = bool(text.strip())
         if had_text and not has_text:
             raise ConfigError(f"{_path(arguments)} is empty or missing; to remove all settings, write {{}} to it")
@@ -379,11 +393,11 @@ def rereader(arguments: argparse.Namespace) -> Callable[[], DaemonConfig]:
 
 
 def _path(arguments: argparse.Namespace) -> Path:
-    is_users = arguments.config_file == DEFAULT_CONFIG_FILE and getattr(arguments, "rootless", False)
-    return Path(rootless.config_file() if is_users else arguments.config_file)
+    use_users_file = arguments.config_file == DEFAULT_CONFIG_FILE and getattr(arguments, "rootless", False)
+    return Path(rootless.config_file() if use_users_file else arguments.config_file)
 
 
-def _file(arguments: argparse.Namespace) -> str:
+def _read_file(arguments: argparse.Namespace) -> str:
     """Return the text of daemon.json; "" if there is none at the default path. Raises ConfigError."""
     path = _path(arguments)
     try:
@@ -399,39 +413,46 @@ def _file(arguments: argparse.Namespace) -> str:
 
 def notes(arguments: argparse.Namespace) -> list[str]:
     """Return one line for each given option that is accepted but has no effect. Raises ConfigError."""
-    return notes_of(_flags(arguments), _file(arguments))
+    return notes_of(_flags(arguments), _read_file(arguments))
 
 
 def notes_of(flags: Mapping[str, object], text: str) -> list[str]:
-    """See `notes`."""
-    written = _written(text)
+    """Like `notes`, for flags by name and the text of a daemon.json."""
+    from_file = _parse_file(text)
     return [
         f"the option {option.name} changes nothing: {option.why}"
         for option in OPTIONS
-        if not option.implemented and (option.flag in flags or written.get(option.key) is not None)
+        if not option.implemented and (option.flag in flags or from_file.get(option.key) is not None)
     ]
 
 
 def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
-    """Merge flags (by flag name) and the text of a daemon.json. A key in both is an error, except `runtimes`.
-    Raises ConfigError with all errors."""
-    written = _written(text)
+    """Merge flags and file. A key in both is an error, except `runtimes`.
+
+    Args:
+        flags: The values of the command line, by flag name.
+        text: The content of daemon.json.
+
+    Raises:
+        ConfigError: With all errors in one message.
+    """
+    from_file = _parse_file(text)
     errors: list[str] = []
-    unknown = sorted(key for key in written if key not in _BY_KEY)
+    unknown = sorted(key for key in from_file if key not in _BY_KEY)
     if unknown:
         errors.append(f"the following directives don't match any configuration option: {', '.join(unknown)}")
-    both = [
-        f"{option.key}: (from flag: {_shown(flags[option.flag])}, from file: {_shown(written[option.key])})"
+    conflicts = [
+        f"{option.key}: (from flag: {_redacted(flags[option.flag])}, from file: {_redacted(from_file[option.key])})"
         for option in OPTIONS
-        if option.flag in flags and option.key in written and option.kind is not Kind.RUNTIMES
+        if option.flag in flags and option.key in from_file and option.kind is not Kind.RUNTIMES
     ]
-    if both:
+    if conflicts:
         errors.append(
-            f"the following directives are specified both as a flag and in the configuration file: {', '.join(both)}"
+            f"the following directives are specified both as a flag and in the configuration file: {', '.join(conflicts)}"
         )
     fields: dict[str, Any] = {}
     for option in OPTIONS:
-        for source in (written.get(option.key), flags.get(option.flag)):
+        for source in (from_file.get(option.key), flags.get(option.flag)):
             if source is not None:
                 try:
                     _set(fields, option, source)
@@ -456,15 +477,15 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
     return config
 
 
-def _written(text: str) -> dict[str, object]:
+def _parse_file(text: str) -> dict[str, object]:
     """Return the keys of a daemon.json under their current names. Raises ConfigError."""
-    written = flatten(_parse(text))
+    from_file = flatten(_parse(text))
     for old, new in LEGACY_KEYS.items():
-        if old in written and new in written:
+        if old in from_file and new in from_file:
             raise ConfigError(f"{old} and {new} must not both be specified in the config file")
-        if old in written:
-            written[new] = [written.pop(old)]
-    return written
+        if old in from_file:
+            from_file[new] = [from_file.pop(old)]
+    return from_file
 
 
 def flatten(document: Mapping[str, object]) -> dict[str, object]:
@@ -495,8 +516,8 @@ def _set(fields: dict[str, Any], option: Option, source: object) -> None:
         value = _READERS[option.kind](source)
     except (ValueError, TypeError, KeyError, msgspec.ValidationError) as error:
         reason = without_password(str(error))
-        shown = HIDDEN if option.kind is Kind.WEBHOOKS else _shown(source)
-        raise ConfigError(f'invalid value "{shown}" for {option.name}: {reason}') from error
+        text = HIDDEN if option.kind is Kind.WEBHOOKS else _redacted(source)
+        raise ConfigError(f'invalid value "{text}" for {option.name}: {reason}') from error
     if option.kind is Kind.FEATURES and any(value.get(name) for name in ABSENT_FEATURES):
         absent = f"{' and '.join(ABSENT_FEATURES)} are not implemented"
         raise ConfigError(f"the option {option.name} is not implemented by this engine: {absent}")
@@ -530,12 +551,14 @@ def _complete_tls(fields: dict[str, Any]) -> None:
             fields[name] = os.path.abspath(fields.get(name) or f"{folder}/{file}")
 
 
-def _hosts(given: Sequence[str], default_port: int) -> tuple[str, ...]:
-    """Remove duplicates, also those with different spellings. Returns the default if the list is empty (moby
-    daemon/command/daemon.go, normalizeHosts)."""
-    given = [f"{host}:{default_port}" if _WITHOUT_PORT.fullmatch(host) else host for host in given]
-    named = {split_host(host): host for host in reversed(given) if host.strip()}
-    return tuple(reversed(named.values())) or (DEFAULT_HOST,)
+def _hosts(hosts: Sequence[str], default_port: int) -> tuple[str, ...]:
+    """Remove duplicates, also those with different spellings. An empty list becomes the default.
+
+    Source: moby daemon/command/daemon.go (normalizeHosts).
+    """
+    hosts = [f"{host}:{default_port}" if _WITHOUT_PORT.fullmatch(host) else host for host in hosts]
+    by_address = {split_host(host): host for host in reversed(hosts) if host.strip()}
+    return tuple(reversed(by_address.values())) or (DEFAULT_HOST,)
 
 
 def _cgroup_driver(options: Sequence[str]) -> str:
@@ -555,9 +578,9 @@ def _cgroup_driver(options: Sequence[str]) -> str:
 def _boolean(source: object) -> bool:
     if isinstance(source, bool):
         return source
-    words = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
+    spellings = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
     try:
-        return words[str(source).lower()]
+        return spellings[str(source).lower()]
     except KeyError as error:
         raise ValueError("invalid syntax") from error
 
@@ -607,11 +630,11 @@ def _map(source: object) -> dict[str, str]:
 def _driver_options(source: object) -> dict[str, dict[str, str]]:
     if isinstance(source, dict):
         return {str(driver): _map(options) for driver, options in source.items()}
-    found: dict[str, dict[str, str]] = {}
+    by_driver: dict[str, dict[str, str]] = {}
     for text in _list(source):
         ((driver, option),) = _map([text]).items()
-        found[driver] = {**found.get(driver, {}), **_map([option])}
-    return found
+        by_driver[driver] = {**by_driver.get(driver, {}), **_map([option])}
+    return by_driver
 
 
 def _pools(source: object) -> tuple[AddressPool, ...]:
@@ -625,31 +648,33 @@ def _ulimits(source: object) -> tuple[Ulimit, ...]:
         return tuple(
             Ulimit(name=name, soft=int(value["Soft"]), hard=int(value["Hard"])) for name, value in source.items()
         )
-    found = []
+    ulimits = []
     for name, limits in _map(source).items():
         soft, _, hard = limits.partition(":")
-        found.append(Ulimit(name=name, soft=int(soft), hard=int(hard or soft)))
-    return tuple(found)
+        ulimits.append(Ulimit(name=name, soft=int(soft), hard=int(hard or soft)))
+    return tuple(ulimits)
 
 
 def _runtimes(source: object) -> dict[str, RuntimeConfig]:
-    """Ignores unknown keys, as dockerd does: NVIDIA's tool writes an unused `args`."""
+    """Read `runtimes`. Unknown keys are ignored, as in dockerd: NVIDIA's tool writes an unused `args`."""
     if not isinstance(source, dict):
         source = {name: {"path": path} for name, path in _map(source).items()}
-    found: dict[str, RuntimeConfig] = {}
+    runtimes: dict[str, RuntimeConfig] = {}
     for name, value in source.items():
         if name == "native":
             raise ValueError("runtime name 'native' is reserved")
         if not isinstance(value, dict):
             raise TypeError(f"runtime {name}: an object is needed")
         arguments = _list(value.get("runtimeArgs") or ())
-        found[name] = RuntimeConfig(path=_runtime_path(name, value), runtime_args=arguments)
-    return found
+        runtimes[name] = RuntimeConfig(path=_runtime_path(name, value), runtime_args=arguments)
+    return runtimes
 
 
 def _runtime_path(name: str, value: Mapping[str, Any]) -> str:
     """Return the path of the binary, or of the binary that containerd's shim for runc would run."""
-    path, kind, settings = value.get("path"), value.get("runtimeType"), value.get("options") or {}
+    path = value.get("path")
+    kind = value.get("runtimeType")
+    settings = value.get("options") or {}
     if path and (kind or settings):
         raise ValueError(f"runtime {name}: cannot have both a path and a runtimeType")
     if path:
@@ -673,21 +698,21 @@ def _features(source: object) -> dict[str, bool]:
 
 def _nri(source: object) -> NriConfig:
     if not isinstance(source, dict):
-        pairs = (word.partition("=") for text in _list(source) for word in text.split(","))
+        pairs = (term.partition("=") for text in _list(source) for term in text.split(","))
         source = {key: _boolean(value or True) if key == "enable" else value for key, _, value in pairs}
     return msgspec.convert({key: value for key, value in source.items() if value != ""}, NriConfig)
 
 
-def _shown(value: object) -> str:
+def _redacted(value: object) -> str:
     """Format a value for a message: without passwords in URLs, and without the secrets of log servers."""
     if isinstance(value, dict):
         value = {key: HIDDEN if is_secret(str(key)) else inner for key, inner in value.items()}
     elif isinstance(value, list):
-        value = [_shown_pair(inner) if isinstance(inner, str) else inner for inner in value]
+        value = [_redacted_pair(inner) if isinstance(inner, str) else inner for inner in value]
     return without_password(json.dumps(value) if isinstance(value, dict | list | bool) else str(value))
 
 
-def _shown_pair(text: str) -> str:
+def _redacted_pair(text: str) -> str:
     key, separator, _ = text.partition("=")
     return f"{key}={HIDDEN}" if separator and is_secret(key) else text
 

@@ -14,19 +14,22 @@ from engine.printable import without_password
 logger = logging.getLogger(__name__)
 
 
-def take_over(config: DaemonConfig, environment: MutableMapping[str, str]) -> None:
-    """Write the effective proxies to the environment. Sets both the upper-case and the lower-case variable, because
-    libraries differ in which one they prefer. An existing upper-case variable takes precedence."""
-    for name, given in (
+def export(config: DaemonConfig, environment: MutableMapping[str, str]) -> None:
+    """Write the effective proxies to the environment.
+
+    Both the upper-case and the lower-case variable are set, because libraries differ in which one they prefer. Of two
+    existing ones, the upper-case variable takes precedence.
+    """
+    for name, configured in (
         ("HTTP_PROXY", config.http_proxy),
         ("HTTPS_PROXY", config.https_proxy),
         ("NO_PROXY", config.no_proxy),
     ):
-        old = environment.get(name) or environment.get(name.lower()) or ""
-        if given and old and given != old:
+        inherited = environment.get(name) or environment.get(name.lower()) or ""
+        if configured and inherited and configured != inherited:
             logger.warning(
                 "overriding existing proxy variable with value from configuration: %s, %s instead of %s",
-                name, without_password(given), without_password(old),
+                name, without_password(configured), without_password(inherited),
             )  # fmt: skip
-        if given or old:
-            environment[name] = environment[name.lower()] = given or old
+        if configured or inherited:
+            environment[name] = environment[name.lower()] = configured or inherited

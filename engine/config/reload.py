@@ -50,18 +50,18 @@ LEVELS = {
 }
 
 
-def reloaded(current: DaemonConfig, read: DaemonConfig) -> DaemonConfig:
+def reloaded(current: DaemonConfig, new: DaemonConfig) -> DaemonConfig:
     """Return the effective configuration after a reload."""
-    if read.classic_store != current.classic_store:  # clients in the middle of a build rely on it
-        read = replace(read, features={**read.features, SNAPSHOTTER: not current.classic_store})
-    return replace(current, **{name: getattr(read, name) for name in RELOADABLE})
+    if new.classic_store != current.classic_store:  # clients in the middle of a build rely on it
+        new = replace(new, features={**new.features, SNAPSHOTTER: not current.classic_store})
+    return replace(current, **{name: getattr(new, name) for name in RELOADABLE})
 
 
-def left_alone(first: DaemonConfig, read: DaemonConfig) -> tuple[str, ...]:
-    """Return the names of changed values that need a restart. first: the configuration at the engine's start."""
+def needing_restart(initial: DaemonConfig, new: DaemonConfig) -> tuple[str, ...]:
+    """Return the names of the values that have changed since the engine's start, and cannot be reloaded."""
     names = DaemonConfig.__struct_fields__
-    changed = tuple(n for n in names if n not in RELOADABLE and getattr(first, n) != getattr(read, n))
-    return changed if first.classic_store == read.classic_store else (*changed, SNAPSHOTTER)
+    changed = tuple(name for name in names if name not in RELOADABLE and getattr(initial, name) != getattr(new, name))
+    return changed if initial.classic_store == new.classic_store else (*changed, SNAPSHOTTER)
 
 
 def attributes(config: DaemonConfig) -> dict[str, str]:
@@ -69,7 +69,7 @@ def attributes(config: DaemonConfig) -> dict[str, str]:
     return {
         "authorization-plugins": json.dumps(config.authorization_plugins, separators=(",", ":")),
         "authorization-rules": msgspec.json.encode(config.authorization_rules).decode(),
-        "debug": _word(config.debug),
+        "debug": _go_bool(config.debug),
         "default-cgroupns-mode": config.default_cgroupns_mode,
         "default-ipc-mode": config.default_ipc_mode,
         "default-runtime": config.default_runtime,
@@ -78,7 +78,7 @@ def attributes(config: DaemonConfig) -> dict[str, str]:
         "features": msgspec.json.encode(config.features).decode(),
         "insecure-registries": json.dumps(config.insecure_registries, separators=(",", ":")),
         "labels": json.dumps(config.labels, separators=(",", ":")),
-        "live-restore": _word(config.live_restore),
+        "live-restore": _go_bool(config.live_restore),
         "max-concurrent-downloads": str(config.max_concurrent_downloads),
         "max-concurrent-uploads": str(config.max_concurrent_uploads),
         "max-download-attempts": str(config.max_download_attempts),
@@ -94,5 +94,5 @@ def log_level(config: DaemonConfig) -> int:
     return logging.DEBUG if config.debug else LEVELS[config.log_level.lower()]
 
 
-def _word(value: bool) -> str:
+def _go_bool(value: bool) -> str:
     return "true" if value else "false"

@@ -10,7 +10,7 @@ OWNER_VARIABLE = "ISHMAEL_ROOTLESS_OWNER"
 
 
 class Owner(NamedTuple):
-    """The ids on the host."""
+    """The ids of a rootless engine's user on the host."""
 
     uid: int
     gid: int
@@ -24,7 +24,8 @@ def owner() -> Owner | None:
 
 def user_id() -> int:
     """Return the id by which the host knows this process's user."""
-    return found.uid if (found := owner()) else os.geteuid()
+    user = owner()
+    return user.uid if user else os.geteuid()
 
 
 def runtime_folder() -> str:

@@ -1,1 +1,1 @@
-"""The engine as a service: composition, start, inspection and stop."""
+"""The engine as a running daemon: composition, start, reload and stop."""

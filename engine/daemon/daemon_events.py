@@ -20,20 +20,22 @@ from engine.operations.context import EngineContext
 from engine.version import ENGINE_VERSION
 
 logger = logging.getLogger("ishmael")
-BEAT_S = 30.0
+HEARTBEAT_S = 30.0
 """The accuracy with which the time of a host's failure is known."""
 FILE = "last-seen"
 CAUSE = Cause(actor="reactor:engine", correlation="start-up")
 
 
 class DaemonEventRecorder:
+    """Records this engine's start and stop, and keeps its heartbeat file."""
+
     def __init__(self, context: EngineContext, data_root: str, host: HostFacts) -> None:
         self._context = context
         self._file = Path(data_root) / FILE
         self._host = host
 
     async def begin(self) -> None:
-        """Call before recovery, because the previous engine's end explains what recovery finds."""
+        """Record the start. Call it before recovery, because the previous engine's end explains what recovery finds."""
         now = self._context.clock.now_ns()
         started = ReportDaemonStarted(
             engine_id=self._context.engine_id,
@@ -43,22 +45,22 @@ class DaemonEventRecorder:
             host_name=self._host.name,
             seen_at=self._last_seen(),
         )
-        for event in await self._try(started):
+        for event in await self._record(started):
             if isinstance(event, DaemonStarted):
                 logger.log(logging.WARNING if event.crashed else logging.INFO, "%s", start_message(event))
 
     async def keep(self) -> None:
         """Update the file until cancelled."""
         while True:
-            self._beat()
-            await trio.sleep(BEAT_S)
+            self._write_heartbeat()
+            await trio.sleep(HEARTBEAT_S)
 
     async def end(self) -> None:
         """Record an orderly stop. Call it last, after containers that stop with the engine have stopped."""
-        self._beat()
-        await self._try(ReportDaemonStopped(engine_id=self._context.engine_id, at=self._context.clock.now_ns()))
+        self._write_heartbeat()
+        await self._record(ReportDaemonStopped(engine_id=self._context.engine_id, at=self._context.clock.now_ns()))
 
-    async def _try(self, command: Command) -> tuple[Event, ...]:
+    async def _record(self, command: Command) -> tuple[Event, ...]:
         """Execute the command. A full disk must not prevent the engine from starting or stopping."""
         try:
             committed = await self._context.application.execute(command, cause=CAUSE)
@@ -67,12 +69,12 @@ class DaemonEventRecorder:
             return ()
         return tuple(recorded.event for recorded in committed.recorded)
 
-    def _beat(self) -> None:
+    def _write_heartbeat(self) -> None:
         with contextlib.suppress(OSError):
             self._file.write_text(f"{self._context.clock.now_ns()}\n")
 
     def _last_seen(self) -> int:
-        """Return 0 if the time is unknown: at the first start, or if a power failure damaged the file."""
+        """Return the previous engine's last heartbeat (ns); 0 at the first start, or if the file is damaged."""
         try:
             return int(self._file.read_text())
         except (OSError, ValueError):
@@ -80,8 +82,10 @@ class DaemonEventRecorder:
 
 
 def start_message(event: DaemonStarted) -> str:
-    """One line for the engine's log."""
-    engine = f"engine {event.version} started" + (f", upgraded from {event.upgraded_from}" * bool(event.upgraded_from))
+    """Return the line about a start for the engine's log."""
+    engine = f"engine {event.version} started"
+    if event.upgraded_from:
+        engine += f", upgraded from {event.upgraded_from}"
     if event.crashed and event.rebooted:
         return f"{engine}: the host had gone down without a shutdown"
     if event.crashed:

@@ -23,7 +23,7 @@ CAUSE = Cause(actor="reactor:engine", correlation="disk")
 
 
 async def watch_disk(context: ApiContext) -> None:
-    """Run until cancelled. Another event is recorded only after twice the threshold has been free in between."""
+    """Check the free space until cancelled. After an event, the next needs twice the threshold free in between."""
     is_recorded = False
     await trio.to_thread.run_sync(keep_reserve, Path(context.config.data_root))
     while True:
@@ -40,7 +40,7 @@ async def watch_disk(context: ApiContext) -> None:
 
 
 async def _record(context: ApiContext, free_bytes: int) -> None:
-    """Raises DriverError."""
+    """Record the largest users of the disk. Raises DriverError."""
     now = context.clock.now_ns()
     users = [DiskUser(what=f"volume {state.name}", size=size) for state, size in await context.sizes.volumes()]
     for state, size in await context.sizes.containers():

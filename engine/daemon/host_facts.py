@@ -25,7 +25,11 @@ INIT_NAMES = ("docker-init", "tini-static", "tini")
 
 
 def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> HostProfile:
-    """bootstrap.py adds the capabilities of its drivers to `rules`. Raises ConfigError."""
+    """Read the host's profile, to whose `rules` bootstrap.py adds the capabilities of its drivers.
+
+    Raises:
+        ConfigError: The seccomp profile cannot be loaded.
+    """
     return HostProfile(
         traits=_traits(config, facts, id_map),
         rules=RuleFacts(
@@ -75,14 +79,14 @@ def _seccomp_profile(name: str) -> Mapping[str, Any] | None:
     try:
         return seccomp.load(path.read_bytes())
     except OSError as error:
-        words = (error.strerror or str(error)).lower()
-        raise ConfigError(f"opening seccomp profile ({name}) failed: open {name}: {words}") from error
+        reason = (error.strerror or str(error)).lower()
+        raise ConfigError(f"opening seccomp profile ({name}) failed: open {name}: {reason}") from error
     except Rejected as error:
         raise ConfigError(f"invalid seccomp profile ({name}): {error.message}") from error
 
 
 def _read_file(path: str) -> str:
-    """Does not wait for a container that has mounted the file and taken a lease on it."""
+    """Return a file's text, or "". It does not block if a container has mounted the file and taken a lease on it."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
             return file.readall().decode(errors="replace")

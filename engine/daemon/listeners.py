@@ -33,8 +33,16 @@ class _Inherited(socket.socket):
 def open_listeners(
     hosts: Sequence[str], *, group: str, environment: Mapping[str, str] | None = None
 ) -> tuple[socket.socket, ...]:
-    """Open all hosts, or none. Raises ConfigError with the host's name if one cannot be opened. environment: has
-    systemd's LISTEN_FDS; the process's own by default."""
+    """Open all hosts, or none.
+
+    Args:
+        hosts: See `DaemonConfig.hosts`.
+        group: The group of unix sockets, by name or number; "" leaves it unchanged.
+        environment: Has systemd's LISTEN_FDS; the process's own by default.
+
+    Raises:
+        ConfigError: A host cannot be opened; the message names it.
+    """
     opened: list[socket.socket] = []
     try:
         for host in hosts:
@@ -58,7 +66,7 @@ def metrics_listeners(config: DaemonConfig) -> Iterator[Sequence[socket.socket]]
 
 
 def check_exposure(sockets: Sequence[socket.socket], config: DaemonConfig) -> None:
-    """Raises ConfigError if other hosts could use the API, and the administrator has not chosen how they may."""
+    """Raise ConfigError if other hosts could use the API, and the administrator has not chosen how they may."""
     for sock in sockets:
         if sock.family == socket.AF_UNIX or config.tlsverify:
             continue
@@ -75,7 +83,7 @@ def close_listeners(sockets: Sequence[socket.socket]) -> None:
     """Close the sockets, and remove the files of unix sockets, unless another process has replaced them."""
     for sock in sockets:
         with contextlib.suppress(OSError):
-            _forget_path(sock)
+            _unlink_socket(sock)
         sock.close()
 
 
@@ -96,19 +104,21 @@ def _open(host: str, group: str, environment: Mapping[str, str]) -> list[socket.
 def _open_unix(path: str, group: str) -> socket.socket:
     folder = os.path.dirname(path) or "."
     os.makedirs(folder, exist_ok=True)
-    with _locked(folder):
+    with _lock_folder(folder):
         if _is_served(path):
             raise OSError(errno.EADDRINUSE, "another process is listening there")
         with contextlib.suppress(FileNotFoundError):
             if stat.S_ISSOCK(os.stat(path).st_mode):
                 os.unlink(path)  # left by a process that died
-        return _bound(path, group)
+        return _bind_unix(path, group)
 
 
 @contextlib.contextmanager
-def _locked(folder: str) -> Iterator[None]:
-    """Only one engine at a time may look for an unused socket and replace it. Otherwise the second of two engines could
-    remove the first one's socket before that one listens."""
+def _lock_folder(folder: str) -> Iterator[None]:
+    """Let one engine at a time look for an unused socket and replace it.
+
+    Otherwise the second of two engines could remove the first one's socket before that one listens.
+    """
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)
@@ -117,7 +127,7 @@ def _locked(folder: str) -> Iterator[None]:
         os.close(fd)
 
 
-def _bound(path: str, group: str) -> socket.socket:
+def _bind_unix(path: str, group: str) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         # `listen` comes last, so that no client can connect before the mode is set.
@@ -185,7 +195,7 @@ def _is_served(path: str) -> bool:
         return True
 
 
-def _forget_path(sock: socket.socket) -> None:
+def _unlink_socket(sock: socket.socket) -> None:
     if sock.family != socket.AF_UNIX or isinstance(sock, _Inherited):
         return
     path = sock.getsockname()
@@ -194,8 +204,10 @@ def _forget_path(sock: socket.socket) -> None:
 
 
 def _is_served_by_other(path: str, sock: socket.socket) -> bool:
-    """Whether another process listens on the path. Stops listening and tries to connect, because a socket and its file
-    have different inodes and cannot be compared."""
+    """Return whether another process listens on the path.
+
+    This stops listening and tries to connect, because a socket and its file have different inodes.
+    """
     with contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_RDWR)
     return _is_served(path)

@@ -12,13 +12,13 @@ import trio
 YOUNG_OBJECTS = 20_000
 """The number of new objects between two garbage collections: about two megabytes, or ten requests."""
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
-LOOK_S = 1.0
+POLL_S = 1.0
 BUSY_S = 0.02
-"""An engine that uses less CPU time than this between two looks is at rest."""
+"""An engine that uses less CPU time than this between two polls is idle."""
 
 
 def configure_heap() -> None:
-    """Call it before the first thread starts."""
+    """Tune glibc's allocator. Call it before the first thread starts."""
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "mallopt"):  # musl
         return
@@ -45,12 +45,13 @@ def settle() -> None:
 
 async def tidy() -> None:
     """Run until cancelled. Return free memory to the kernel whenever the engine becomes idle."""
-    libc, used_s, worked = ctypes.CDLL(None), time.process_time(), True
+    libc, used_s, was_busy = ctypes.CDLL(None), time.process_time(), True
     while True:
-        await trio.sleep(LOOK_S)
-        busy = time.process_time() - used_s > BUSY_S
-        if worked and not busy:
+        await trio.sleep(POLL_S)
+        is_busy = time.process_time() - used_s > BUSY_S
+        if was_busy and not is_busy:
             gc.collect(1)
             with suppress(AttributeError):  # musl returns memory by itself
                 libc.malloc_trim(0)
-        used_s, worked = time.process_time(), busy
+        used_s = time.process_time()
+        was_busy = is_busy

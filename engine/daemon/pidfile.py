@@ -26,8 +26,8 @@ def pidfile(path: str) -> Iterator[None]:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(str(os.getpid()))
     except OSError as error:
-        needed = ": the engine needs to be started with root privileges, or with --rootless" if os.geteuid() else ""
-        raise ConfigError(f"cannot write the pidfile {file}: {(error.strerror or '').lower()}{needed}") from error
+        advice = ": the engine needs to be started with root privileges, or with --rootless" if os.geteuid() else ""
+        raise ConfigError(f"cannot write the pidfile {file}: {(error.strerror or '').lower()}{advice}") from error
     try:
         yield
     finally:

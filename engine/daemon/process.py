@@ -12,13 +12,13 @@ from engine.api.http.tls import TlsTerminator
 from engine.api.operations import stack_dump
 from engine.clock import SystemClock
 from engine.config.daemon import ConfigError, DaemonConfig
-from engine.config.reload import left_alone, log_level
+from engine.config.reload import log_level, needing_restart
 from engine.daemon import memory
 from engine.daemon.engine import Engine
 from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael")
-PRESSED_MAX = 3
+SIGNALS_TO_FORCE_EXIT = 3
 
 
 def prepare_process() -> None:
@@ -30,9 +30,7 @@ def prepare_process() -> None:
     memory.settle()
 
 
-async def until_told_to_stop(
-    signals: AsyncIterator[int], reload: Callable[[], Awaitable[None]], exec_root: str
-) -> None:
+async def handle_signals(signals: AsyncIterator[int], reload: Callable[[], Awaitable[None]], exec_root: str) -> None:
     """Wait for SIGTERM or SIGINT. SIGHUP calls `reload`; SIGUSR1 writes the stacks of all tasks below exec_root."""
     async for number in signals:
         if number == signal.SIGHUP:
@@ -45,40 +43,41 @@ async def until_told_to_stop(
 
 
 async def reload(
-    engine: Engine, first: DaemonConfig, reread: Callable[[], DaemonConfig], tls: TlsTerminator | None
+    engine: Engine, initial_config: DaemonConfig, reread: Callable[[], DaemonConfig], tls: TlsTerminator | None
 ) -> None:
-    """SYS-04: apply all reloadable settings, or none and log the reason. Certificates are read again first."""
+    """Apply all reloadable settings, or none and log the reason. Certificates are read again first."""
     try:
         if tls is not None:
             tls.load()
-        read = reread()
-        await engine.reload(read)
+        new_config = reread()
+        await engine.reload(new_config)
     except (ConfigError, DriverError) as error:
         logger.error("SIGHUP: the configuration is not reloaded: %s", error)  # noqa: TRY400 - a slip, not a bug
         return
     logging.getLogger().setLevel(log_level(engine.config))
     logger.info("SIGHUP: the configuration is reloaded")
-    waiting = left_alone(first, read)
-    if waiting:
-        logger.warning("these have changed and wait for a restart of the engine: %s", ", ".join(waiting))
+    pending = needing_restart(initial_config, new_config)
+    if pending:
+        logger.warning("these have changed and wait for a restart of the engine: %s", ", ".join(pending))
 
 
-async def quit_when_pressed(signals: AsyncIterator[int]) -> None:
-    """While containers are stopping, a third signal ends the engine immediately, as in moby. The next engine recovers
-    as after a crash."""
-    pressed = 1
+async def exit_on_third_signal(signals: AsyncIterator[int]) -> None:
+    """End the process at the third signal while containers are stopping, as moby does.
+
+    The next engine recovers as after a crash.
+    """
+    count = 1
     async for number in signals:
         if number not in (signal.SIGTERM, signal.SIGINT):
             continue
-        pressed += 1
-        if pressed == PRESSED_MAX:
+        count += 1
+        if count == SIGNALS_TO_FORCE_EXIT:
             logger.error("%s, for the third time: leaving containers behind", signal.Signals(number).name)
             os._exit(128 + number)
         logger.warning("%s: containers are still ending; once more leaves them behind", signal.Signals(number).name)
 
 
 def _dump_stacks(folder: str) -> None:
-    """SYS-14."""
     try:
         logger.info("SIGUSR1: stacks of all tasks written to %s", stack_dump.dump(folder, SystemClock().now_ns()))
     except OSError as error:

@@ -64,29 +64,38 @@ _ENGINE_ID = regexp.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 def locked(
     data_root: str, exec_root: str, *, remapped_group: int = 0, rootless: bool = False, others: Sequence[str] = ()
 ) -> Iterator[None]:
-    """Create both roots if necessary, check that they are the engine's, restrict their permissions, and lock them until
-    the block ends.
+    """Lock both roots until the block ends.
 
-    remapped_group: with userns-remap, the group of the containers' root; the roots are then inside those of an engine
-    without it. others: other paths of the configuration that may be inside a root (pidfile, sockets). Raises
-    ConfigError if a root is not an engine's, before anything is changed, or if another engine holds one.
+    They are created if necessary, checked to be an engine's, and closed to other users.
+
+    Args:
+        data_root: The folder of persistent data.
+        exec_root: The folder of state until the next boot.
+        remapped_group: With userns-remap, the group of the containers' root. The roots are then inside those of an
+            engine without that option.
+        rootless: Close the roots to the group as well.
+        others: Other configured paths that may be inside a root (pidfile, sockets).
+
+    Raises:
+        ConfigError: A root is not an engine's, in which case nothing was changed, or another engine has locked one.
     """
     group = remapped_group
     outer = (os.path.dirname(data_root), os.path.dirname(exec_root)) if group else ()
-    for data, runtime in (outer, (data_root, exec_root)) if outer else ((data_root, exec_root),):
+    pairs = [outer, (data_root, exec_root)] if outer else [(data_root, exec_root)]
+    for data, runtime in pairs:
         check_data_root(data, (runtime, *others))
         check_exec_root(runtime, (data, *others))
     with contextlib.ExitStack() as stack:
         if outer:
-            _make(outer[0], DATA_ROOT_MODE, group)
-            _make(outer[1], EXEC_ROOT_MODE)
-        for root, name, mode, owners in (
+            _create_root(outer[0], DATA_ROOT_MODE, group)
+            _create_root(outer[1], EXEC_ROOT_MODE)
+        for root, name, mode, group_id in (
             (data_root, "lock", DATA_ROOT_MODE, group),
             (exec_root, "engine.lock", EXEC_ROOT_MODE, 0),
         ):
             # Without root, group 0 is the user's own, which other users may share.
-            _make(root, mode & stat.S_IRWXU if rootless else mode, owners)
-            stack.callback(os.close, _locked(root, name))
+            _create_root(root, mode & stat.S_IRWXU if rootless else mode, group_id)
+            stack.callback(os.close, _lock(root, name))
         for name, mode in FOLDER_MODES.items():
             if os.path.isdir(f"{data_root}/{name}"):
                 close_to_others(f"{data_root}/{name}", mode)
@@ -94,66 +103,72 @@ def locked(
 
 
 def check_data_root(path: str, configured: Sequence[str] = ()) -> None:
-    """Raises ConfigError for a folder that is neither empty nor an engine's data root. configured: other paths that may
-    be in it."""
-    names = _names(path)
+    """Raise ConfigError for a folder that is neither empty nor an engine's data root.
+
+    The `configured` paths may be in it.
+    """
+    names = _list_folder(path)
     if "events.db" in names:
         return
-    strange = [name for name in names if name != "lost+found" and not _is_own(path, name, configured)]
+    foreign = [name for name in names if name != "lost+found" and not _belongs_to_engine(path, name, configured)]
     if os.path.isfile(f"{path}/cluster/events.db"):  # The backup of a manager, on a new machine.
-        strange = [name for name in strange if name != "cluster"]
+        foreign = [name for name in foreign if name != "cluster"]
     if "lock" in names:  # An engine that ended before it created its log, or whose log was lost.
-        strange = [name for name in strange if name not in FOLDER_MODES and not name.startswith(_FILES)]
+        foreign = [name for name in foreign if name not in FOLDER_MODES and not name.startswith(_FILES)]
         if any(link.is_symlink() for link in Path(path).glob("image/*/layerdb/mounts")):  # Docker's is a folder.
-            strange = [name for name in strange if name != "image"]
-    if strange:
-        raise _refused("data", path, strange)
+            foreign = [name for name in foreign if name != "image"]
+    if foreign:
+        raise _not_a_root_error("data", path, foreign)
 
 
 def check_exec_root(path: str, configured: Sequence[str] = ()) -> None:
-    """Raises ConfigError for a folder that contains another program's folders. Single files are accepted, because
-    services put files there before the engine starts."""
-    names = _names(path)
+    """Raise ConfigError for a folder that contains another program's folders.
+
+    Single files are accepted, because service managers put files there before the engine starts.
+    """
+    names = _list_folder(path)
     if _EXEC_ROOT_MARKS.intersection(names):
         return
-    strange = [name for name in names if not _is_own(path, name, configured) and os.path.isdir(f"{path}/{name}")]
-    if strange:
-        raise _refused("exec", path, strange)
+    foreign = [
+        name for name in names if not _belongs_to_engine(path, name, configured) and os.path.isdir(f"{path}/{name}")
+    ]
+    if foreign:
+        raise _not_a_root_error("exec", path, foreign)
 
 
 def close_to_others(path: str, mode: int, group: int = 0) -> None:
     """Set owner and mode of a folder, also if it existed before."""
-    found = os.stat(path)
-    if (found.st_uid, found.st_gid) != (os.geteuid(), group):
+    status = os.stat(path)
+    if (status.st_uid, status.st_gid) != (os.geteuid(), group):
         os.chown(path, os.geteuid(), group)
-    if stat.S_IMODE(found.st_mode) != mode:
+    if stat.S_IMODE(status.st_mode) != mode:
         os.chmod(path, mode)
 
 
 def engine_id(data_root: str, entropy: Entropy, exec_root: str = "") -> str:
-    """Return `Info.ID`, which also marks the engine's objects in the kernel. Generated once and kept in a file
-    (SYS-06).
+    """Return `Info.ID`, which also marks the engine's objects in the kernel. It is generated once and kept in a file.
 
-    exec_root: has a copy until the next boot. If the data root was emptied, the engine takes its id from there, and so
-    recognises its old bridges and rules.
+    The exec root, if given, has a copy until the next boot. If the data root was emptied, the engine takes its id from
+    there, and so recognises its old bridges and rules.
     """
     path = Path(data_root) / "engine-id"
-    known = written = path.read_text(errors="replace").strip() if path.exists() else ""
+    identifier = stored = path.read_text(errors="replace").strip() if path.exists() else ""
     copy = Path(exec_root) / "engine.id"
     if exec_root and copy.exists():
-        kept, _, owner = copy.read_text(errors="replace").partition("\n")
-        known = known if _ENGINE_ID.fullmatch(known) or owner != data_root else kept
-    if not _ENGINE_ID.fullmatch(known):
+        copied_id, _, owner = copy.read_text(errors="replace").partition("\n")
+        if owner == data_root and not _ENGINE_ID.fullmatch(identifier):
+            identifier = copied_id
+    if not _ENGINE_ID.fullmatch(identifier):
         raw = entropy.token(16).hex()
-        known = f"{raw[:8]}-{raw[8:12]}-{raw[12:16]}-{raw[16:20]}-{raw[20:]}"
-    if known != written:
-        path.write_text(known)
+        identifier = f"{raw[:8]}-{raw[8:12]}-{raw[12:16]}-{raw[16:20]}-{raw[20:]}"
+    if identifier != stored:
+        path.write_text(identifier)
     if exec_root:
-        copy.write_text(f"{known}\n{data_root}")
-    return known
+        copy.write_text(f"{identifier}\n{data_root}")
+    return identifier
 
 
-def _make(path: str, mode: int, group: int = 0) -> None:
+def _create_root(path: str, mode: int, group: int = 0) -> None:
     try:
         os.makedirs(path, mode, exist_ok=True)
         close_to_others(path, mode, group)
@@ -161,10 +176,15 @@ def _make(path: str, mode: int, group: int = 0) -> None:
         raise ConfigError(f"cannot make {path}: {(error.strerror or str(error)).lower()}") from error
 
 
-def _locked(root: str, name: str) -> int:
-    """Take a lock that ends with the process. Two engines on one log would both write to it, and two on one exec root
-    would stop each other's containers. `replay` and the doctor hold the lock for a moment to see whether an engine
-    runs, so it is tried for 0.2 s. Raises ConfigError."""
+def _lock(root: str, name: str) -> int:
+    """Take a lock that ends with the process, and return its descriptor.
+
+    Two engines on one log would both write to it, and two on one exec root would stop each other's containers. `replay`
+    and the doctor hold the lock for a moment to see whether an engine runs, so it is tried for 0.2 s.
+
+    Raises:
+        ConfigError: Another engine has the lock.
+    """
     fd = os.open(f"{root}/{name}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     for _ in range(_LOCK_TRIES):
         with contextlib.suppress(OSError):
@@ -175,9 +195,12 @@ def _locked(root: str, name: str) -> int:
     raise ConfigError(f"another engine runs on {root}")
 
 
-def _is_own(root: str, name: str, configured: Sequence[str]) -> bool:
-    """Whether the name leads to another path of the configuration, is the file of the engine's own messages, or is the
-    root of an engine with `--userns-remap`, which is inside the root of one without it."""
+def _belongs_to_engine(root: str, name: str, configured: Sequence[str]) -> bool:
+    """Return whether an entry of a root is expected there.
+
+    It may lead to another configured path, be the file of the engine's own messages, or be the root of an engine with
+    `--userns-remap`, which is inside the root of one without it.
+    """
     path = f"{root}/{name}"
     if any(other == path or other.startswith(f"{path}/") for other in configured):
         return True
@@ -189,7 +212,7 @@ def _is_own(root: str, name: str, configured: Sequence[str]) -> bool:
         return False
 
 
-def _names(path: str) -> list[str]:
+def _list_folder(path: str) -> list[str]:
     try:
         return sorted(os.listdir(path))
     except FileNotFoundError:
@@ -198,9 +221,9 @@ def _names(path: str) -> list[str]:
         raise ConfigError(f"cannot use {path}: {(error.strerror or str(error)).lower()}") from error
 
 
-def _refused(kind: str, path: str, strange: list[str]) -> ConfigError:
-    shown = ", ".join(strange[:_NAMES_SHOWN]) + (", ..." if len(strange) > _NAMES_SHOWN else "")
+def _not_a_root_error(kind: str, path: str, foreign: list[str]) -> ConfigError:
+    listing = ", ".join(foreign[:_NAMES_SHOWN]) + (", ..." if len(foreign) > _NAMES_SHOWN else "")
     return ConfigError(
-        f"{path} is neither empty nor the {kind} root of an Ishmael engine (it contains {shown}): "
+        f"{path} is neither empty nor the {kind} root of an Ishmael engine (it contains {listing}): "
         f"nothing in it was touched; choose an empty folder with --{kind}-root"
     )

@@ -14,10 +14,10 @@ _SAMPLE_S = 0.05
 
 
 class StallReporter(trio.abc.Instrument):
-    """Measures CPU time, so that a busy host raises no alarm.
+    """A trio instrument that logs long steps. It measures CPU time, so that a busy host raises no alarm.
 
-    Reading that clock is a system call, so it is read at most once in 50 ms. A step's time may include that much of
-    the steps before it.
+    Reading that clock is a system call, so it is read at most once in 50 ms. A step's time may include that much of the
+    steps before it.
     """
 
     def __init__(self, cpu_s_max: float = STEP_CPU_S_MAX) -> None:
@@ -30,6 +30,8 @@ class StallReporter(trio.abc.Instrument):
         if now - self._sampled_at < _SAMPLE_S:
             return
         previous_cpu_s = self._cpu_s
-        self._sampled_at, self._cpu_s = now, time.thread_time()
-        if (spent_s := self._cpu_s - previous_cpu_s) > self._cpu_s_max:
+        self._sampled_at = now
+        self._cpu_s = time.thread_time()
+        spent_s = self._cpu_s - previous_cpu_s
+        if spent_s > self._cpu_s_max:
             logger.warning("%s for %.1f s of CPU time by the task %r", MESSAGE, spent_s, task.name)

@@ -11,13 +11,16 @@ from contextlib import contextmanager
 from engine.config.daemon import ConfigError
 from engine.errors import DriverError, Rejected
 
-_KNOWN = (ConfigError, DriverError, Rejected, OSError)
+_EXPECTED_ERRORS = (ConfigError, DriverError, Rejected, OSError)
 
 
 @contextmanager
 def explained(applies: Callable[[], bool] = lambda: True) -> Iterator[None]:
-    """Raises ConfigError for refusals by the host, the configuration or a rule. applies: whether the engine is still
-    starting; later errors are bugs."""
+    """Turn refusals by the host, the configuration or a rule into one ConfigError.
+
+    Args:
+        applies: Returns whether the engine is still starting; later errors are bugs.
+    """
     try:
         yield
     except BaseException as error:
@@ -30,16 +33,14 @@ def explained(applies: Callable[[], bool] = lambda: True) -> Iterator[None]:
 def reason_of(error: BaseException) -> ConfigError | None:
     """Return the first reason in an exception or a group. Returns None if it contains any other exception."""
     if isinstance(error, BaseExceptionGroup):
-        reasons, others = error.split(_KNOWN)
+        reasons, others = error.split(_EXPECTED_ERRORS)
         if reasons is None or others is not None:
             return None
         return reason_of(reasons.exceptions[0])
     match error:
         case ConfigError():
             return error
-        case DriverError():
-            return ConfigError(f"failed to start the engine: {error.message}")
-        case Rejected():
+        case DriverError() | Rejected():
             return ConfigError(f"failed to start the engine: {error.message}")
         case OSError():
             where = f"{error.filename}: " if error.filename else ""

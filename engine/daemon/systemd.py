@@ -16,8 +16,11 @@ STOPPING = "STOPPING=1"
 
 
 def notify(state: str, environment: Mapping[str, str] | None = None) -> bool:
-    """Send a state to the service manager. Returns False if there is none, or if it cannot be reached, which is only
-    logged."""
+    """Send a state to the service manager.
+
+    Returns:
+        False if there is none, or if it cannot be reached, which is only logged.
+    """
     address = (os.environ if environment is None else environment).get("NOTIFY_SOCKET", "")
     if not address:
         return False
@@ -32,10 +35,13 @@ def notify(state: str, environment: Mapping[str, str] | None = None) -> bool:
 
 
 async def feed_watchdog(environment: Mapping[str, str] = os.environ) -> None:
-    """Show the service manager that the event loop runs, until cancelled (sd_watchdog_enabled(3)). Returns at once if
-    the unit has no watchdog."""
-    interval_us, own = environment.get("WATCHDOG_USEC", ""), str(os.getpid())
-    if not interval_us.isdecimal() or not int(interval_us) or environment.get("WATCHDOG_PID", own) != own:
+    """Show the service manager that the event loop runs, until cancelled (sd_watchdog_enabled(3)).
+
+    Returns at once if the unit has no watchdog.
+    """
+    interval_us = environment.get("WATCHDOG_USEC", "")
+    pid = str(os.getpid())
+    if not interval_us.isdecimal() or not int(interval_us) or environment.get("WATCHDOG_PID", pid) != pid:
         return
     while True:
         notify("WATCHDOG=1", environment)

@@ -17,46 +17,52 @@ _MAGIC, _IS_BRANCH = 0xED0CDAED, 1
 
 
 def bucket(database: bytes, *path: bytes) -> dict[bytes, bytes]:
-    """Return the entries of a nested bucket; none if it does not exist. Raises ValueError for a damaged file."""
+    """Return the entries of the nested bucket at `path`; none if it does not exist.
+
+    Raises:
+        ValueError: The file is damaged.
+    """
     data = memoryview(database)
     try:
-        size = _META.unpack_from(data, _PAGE.size)[1]
-        _, root = max(_roots(data, size))
-        page = data[root * size :]
+        page_size = _META.unpack_from(data, _PAGE.size)[1]
+        _, root = max(_roots(data, page_size))
+        page = data[root * page_size :]
         for name in path:
-            header = next((value for key, value in _entries(data, size, page) if key == name), None)
+            header = next((value for key, value in _entries(data, page_size, page) if key == name), None)
             if header is None:
                 return {}
             (root,) = _BUCKET.unpack_from(header)
-            page = data[root * size :] if root else header[_BUCKET.size :]
-        return {bytes(key): bytes(value) for key, value in _entries(data, size, page)}
+            page = data[root * page_size :] if root else header[_BUCKET.size :]
+        return {bytes(key): bytes(value) for key, value in _entries(data, page_size, page)}
     except (struct.error, ValueError) as error:
         raise ValueError("not a valid bbolt database") from error
 
 
-def _roots(data: memoryview, size: int) -> Iterator[tuple[int, int]]:
+def _roots(data: memoryview, page_size: int) -> Iterator[tuple[int, int]]:
     """Yield (transaction, root page) of each of the two meta pages that is complete."""
-    for at in (_PAGE.size, size + _PAGE.size):
-        magic, _, root, transaction, checksum = _META.unpack_from(data, at)
+    for position in (_PAGE.size, page_size + _PAGE.size):
+        magic, _, root, transaction, checksum = _META.unpack_from(data, position)
         fnv = 0xCBF29CE484222325
-        for byte in data[at : at + _META.size - 8]:
+        for byte in data[position : position + _META.size - 8]:
             fnv = (fnv ^ byte) * 0x100000001B3 % 2**64
         if (magic, checksum) == (_MAGIC, fnv):
             yield transaction, root
 
 
-def _entries(data: memoryview, size: int, root: memoryview) -> Iterator[tuple[memoryview, memoryview]]:
-    """A valid tree has no more bytes than its file, which also ends cycles."""
-    waiting, left = [root], len(data)
-    while waiting:
-        page = waiting.pop()
+def _entries(data: memoryview, page_size: int, root: memoryview) -> Iterator[tuple[memoryview, memoryview]]:
+    """Yield the keys and values of a tree. Reading no more bytes than the file has also guards against cycles."""
+    pending = [root]
+    remaining = len(data)
+    while pending:
+        page = pending.pop()
         flags, count = _PAGE.unpack_from(page)
-        for at in range(_PAGE.size, _PAGE.size + count * _LEAF.size, _LEAF.size):
-            offset, key_size, value_size = (0, 0, 0) if flags & _IS_BRANCH else _LEAF.unpack_from(page, at)
-            if (left := left - _LEAF.size - key_size - value_size) < 0:
+        for position in range(_PAGE.size, _PAGE.size + count * _LEAF.size, _LEAF.size):
+            offset, key_size, value_size = (0, 0, 0) if flags & _IS_BRANCH else _LEAF.unpack_from(page, position)
+            remaining -= _LEAF.size + key_size + value_size
+            if remaining < 0:
                 raise ValueError("the tree is larger than its file")
             if flags & _IS_BRANCH:
-                waiting.append(data[_BRANCH.unpack_from(page, at)[0] * size :])
+                pending.append(data[_BRANCH.unpack_from(page, position)[0] * page_size :])
             else:
-                entry = page[at + offset :]
+                entry = page[position + offset :]
                 yield entry[:key_size], entry[key_size : key_size + value_size]

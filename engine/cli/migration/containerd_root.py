@@ -1,6 +1,6 @@
-"""Reads the images and the read-write layers that a dockerd keeps in containerd's root, as new ones do since 29.
+"""Reads images and read-write layers from containerd's root, where new installations keep them since Docker 29.
 
-Only reads. Source: containerd core/metadata/buckets.go, core/snapshots/storage/bolt.go.
+Source: containerd core/metadata/buckets.go, core/snapshots/storage/bolt.go.
 """
 
 from __future__ import annotations
@@ -17,10 +17,14 @@ _NAMESPACE = b"v1", b"moby"
 
 
 class ContainerdRoot:
-    """An image's id is the digest of its index or manifest. A missing root has no images."""
+    """A read-only view of containerd's root. An image's id is the digest of its index or manifest.
+
+    A root that does not exist has no images.
+    """
 
     def __init__(self, path: Path) -> None:
-        self._path, self._database = path, path / "io.containerd.metadata.v1.bolt/meta.db"
+        self._path = path
+        self._database = path / "io.containerd.metadata.v1.bolt/meta.db"
 
     def exists(self) -> bool:
         return self._database.is_file()
@@ -36,35 +40,38 @@ class ContainerdRoot:
 
     def images(self) -> dict[str, list[str]]:
         """Return the tags of each image by its id."""
-        found: dict[str, list[str]] = {}
+        tags_by_id: dict[str, list[str]] = {}
         for name, target in sorted(self._targets.items()):
-            found.setdefault(target[b"digest"].decode(), []).extend([] if "@" in name else [name])
-        return found
+            tags_by_id.setdefault(target[b"digest"].decode(), []).extend([] if "@" in name else [name])
+        return tags_by_id
 
     def layout(self, image_id: str, tags: list[str]) -> Iterator[tuple[str, bytes | Path]]:
         """Yield the files of an OCI layout. Platforms that were never pulled are missing in it."""
-        kind = next(one[b"mediatype"] for one in self._targets.values() if one[b"digest"].decode() == image_id)
-        top = {"mediaType": kind.decode(), "digest": image_id, "size": self._blob(image_id).stat().st_size}
+        media_type = next(
+            entry[b"mediatype"] for entry in self._targets.values() if entry[b"digest"].decode() == image_id
+        )
+        top = {"mediaType": media_type.decode(), "digest": image_id, "size": self._blob(image_id).stat().st_size}
         entries = [{**top, "annotations": {"io.containerd.image.name": tag}} for tag in tags] or [top]
         yield "oci-layout", b'{"imageLayoutVersion":"1.0.0"}'
         yield "index.json", json.dumps({"schemaVersion": 2, "manifests": entries}).encode()
-        waiting, seen = [(image_id, True)], set()
-        while waiting:
-            digest, is_manifest = waiting.pop()
+        pending = [(image_id, True)]
+        seen = set()
+        while pending:
+            digest, is_manifest = pending.pop()
             if digest not in seen and (blob := self._blob(digest)).is_file():
                 seen.add(digest)
                 yield f"blobs/sha256/{blob.name}", blob
                 document = json.loads(blob.read_bytes()) if is_manifest else {}
-                waiting += [(one["digest"], True) for one in document.get("manifests") or ()]
-                parts = document.get("config"), *(document.get("layers") or ())
-                waiting += [(one["digest"], False) for one in parts if one]
+                pending += [(entry["digest"], True) for entry in document.get("manifests") or ()]
+                blobs = document.get("config"), *(document.get("layers") or ())
+                pending += [(entry["digest"], False) for entry in blobs if entry]
 
-    def written_by(self, container_id: str) -> Path:
+    def upper_dir(self, container_id: str) -> Path:
         """Return the upper directory of a container."""
-        home = self._path / "io.containerd.snapshotter.v1.overlayfs"
+        snapshotter = self._path / "io.containerd.snapshotter.v1.overlayfs"
         key = bolt.bucket(self._metadata, *_NAMESPACE, b"snapshots", b"overlayfs", container_id.encode())[b"name"]
-        varint = bolt.bucket((home / "metadata.db").read_bytes(), b"v1", b"snapshots", key)[b"id"]
-        return home / f"snapshots/{sum((byte & 0x7F) << 7 * at for at, byte in enumerate(varint))}/fs"
+        varint = bolt.bucket((snapshotter / "metadata.db").read_bytes(), b"v1", b"snapshots", key)[b"id"]
+        return snapshotter / f"snapshots/{sum((byte & 0x7F) << 7 * index for index, byte in enumerate(varint))}/fs"
 
     def _blob(self, digest: str) -> Path:
         if not regexp.fullmatch("sha256:[0-9a-f]{64}", digest):  # an image chose it

@@ -1,8 +1,8 @@
-"""Reads the data root of a dockerd with overlay2 or containerd's image store, and describes its objects as requests of
-the API.
+"""Reads the data root of a dockerd, and describes its objects as API requests.
 
-Opens every file read-only. Methods raise one of UNREADABLE. Source: moby daemon/internal/{image,layer},
-daemon/container, daemon/volume, daemon/libnetwork/network.go; github.com/vbatts/tar-split.
+Both overlay2 and containerd's image store are understood. Every file is opened read-only, and methods raise one of
+UNREADABLE. Source: moby daemon/internal/{image,layer}, daemon/container, daemon/volume, daemon/libnetwork/network.go;
+github.com/vbatts/tar-split.
 """
 
 from __future__ import annotations
@@ -32,22 +32,31 @@ _FILE = 1
 
 
 class DockerRoot:
-    """containerd: its root; by default that of the one which dockerd starts itself, or the folder beside `path`."""
+    """A read-only view of dockerd's data root.
+
+    Args:
+        path: The data root.
+        containerd: containerd's root. By default that of the containerd which dockerd starts itself, or else the folder
+            next to `path`.
+    """
 
     def __init__(self, path: Path, containerd: Path | None = None) -> None:
-        self.path, self._images = path, path / "image/overlay2"
-        self._places = [containerd] if containerd else [path / "containerd/daemon", path.parent / "containerd"]
+        self.path = path
+        self._images = path / "image/overlay2"
+        self._containerd_candidates = (
+            [containerd] if containerd else [path / "containerd/daemon", path.parent / "containerd"]
+        )
 
     @cached_property
     def containerd_path(self) -> Path:
-        return max(self._places, key=lambda path: ContainerdRoot(path).exists())
+        return max(self._containerd_candidates, key=lambda path: ContainerdRoot(path).exists())
 
     @cached_property
     def _containerd(self) -> ContainerdRoot:
         return ContainerdRoot(self.containerd_path)
 
     def check(self) -> None:
-        """Raises ConfigError if this is no such root, or if its dockerd runs."""
+        """Raise ConfigError if this is not a supported data root, or if its dockerd runs."""
         drivers = {file.parent.name for file in self.path.glob("image/*/repositories.json")}
         has_store = "overlay2" in drivers if drivers else self._containerd.exists()
         if not has_store or not (self.path / "volumes/metadata.db").is_file():
@@ -67,37 +76,38 @@ class DockerRoot:
         return self._containerd.images() | (self._classic_images() if has_classic else {})
 
     def _classic_images(self) -> dict[str, list[str]]:
-        """Leaves out the nameless steps of builds that no container uses."""
-        found: dict[str, list[str]] = {
+        """Return the images of overlay2, without the untagged build steps that no container uses."""
+        tags_by_id: dict[str, list[str]] = {
             f"sha256:{name}": [] for name in sorted(os.listdir(self._images / "imagedb/content/sha256"))
         }
-        for names in _document(self._images / "repositories.json")["Repositories"].values():
+        for names in _read_json(self._images / "repositories.json")["Repositories"].values():
             for name, image_id in names.items():
-                found.get(image_id, []).extend([] if "@" in name else [name])
+                tags_by_id.get(image_id, []).extend([] if "@" in name else [name])
         steps = {path.read_text() for path in self._images.glob("imagedb/metadata/sha256/*/parent")}
         steps -= {container["Image"] for container in self.containers()}
-        return {image_id: tags for image_id, tags in found.items() if tags or image_id not in steps}
+        return {image_id: tags for image_id, tags in tags_by_id.items() if tags or image_id not in steps}
 
     def image_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
         """Yield what `docker save` would. The layers have their original bytes, so the image keeps its id."""
         if image_id in self._containerd.images():
             for name, content in self._containerd.layout(image_id, tags):
-                yield from _member(name, [content])
+                yield from _tar_member(name, [content])
         else:
             yield from self._classic_archive(image_id, tags)
         yield bytes(2 * tarfile.BLOCKSIZE)
 
     def _classic_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
         config = (self._images / "imagedb/content" / image_id.replace(":", "/")).read_bytes()
-        chain, layers = "", []
+        chain = ""
+        layers = []
         for diff_id in json.loads(config)["rootfs"].get("diff_ids") or ():
             chain = f"sha256:{hashlib.sha256(f'{chain} {diff_id}'.encode()).hexdigest()}" if chain else diff_id
             layers.append(f"{chain.partition(':')[2]}/layer.tar")
             parts = list(self._parts(self._images / "layerdb" / chain.replace(":", "/")))
-            yield from _member(layers[-1], parts)
+            yield from _tar_member(layers[-1], parts)
         manifest = json.dumps([{"Config": "config.json", "RepoTags": tags, "Layers": layers}]).encode()
         for name, body in (("config.json", config), ("manifest.json", manifest)):
-            yield from _member(name, [body])
+            yield from _tar_member(name, [body])
 
     def _parts(self, layer: Path) -> Iterator[bytes | Path]:
         files = self._diff(layer / "cache-id").resolve()
@@ -117,83 +127,97 @@ class DockerRoot:
 
     def volumes(self) -> list[Document]:
         """Return bodies for `POST /volumes/create`."""
-        found = {path.parent.name: {"Name": path.parent.name} for path in sorted(self.path.glob("volumes/*/_data"))}
-        for kept in map(json.loads, bolt.bucket((self.path / "volumes/metadata.db").read_bytes(), b"volumes").values()):
-            found[kept["Name"]] = {**kept, "DriverOpts": kept.get("Options")}
-        return list(found.values())
+        bodies = {path.parent.name: {"Name": path.parent.name} for path in sorted(self.path.glob("volumes/*/_data"))}
+        for record in map(
+            json.loads, bolt.bucket((self.path / "volumes/metadata.db").read_bytes(), b"volumes").values()
+        ):
+            bodies[record["Name"]] = {**record, "DriverOpts": record.get("Options")}
+        return list(bodies.values())
 
     def networks(self) -> list[Document]:
-        """Return bodies for `POST /networks/create`. A subnet that Docker chose is chosen anew, because Docker's
-        bridge keeps it until the next boot."""
+        """Return bodies for `POST /networks/create`.
+
+        A subnet that Docker chose is left out, and so chosen anew, because Docker's bridge keeps it until the next
+        boot.
+        """
         entries = bolt.bucket((self.path / "network/files/local-kv.db").read_bytes(), b"libnetwork")
         # Each value begins with its version, in eight bytes.
-        kept = [
+        records = [
             json.loads(value[8:]) for key, value in entries.items() if key.startswith(b"docker/network/v1.0/network/")
         ]
-        own = [each for each in kept if each["name"] not in ("bridge", "host", "none", "docker_gwbridge", "ingress")]
-        return [_network(each) for each in own]
+        user_defined = [
+            record
+            for record in records
+            if record["name"] not in ("bridge", "host", "none", "docker_gwbridge", "ingress")
+        ]
+        return [_network_body(record) for record in user_defined]
 
     def containers(self) -> list[Document]:
         """Return dockerd's records, oldest first, because containers refer to older ones."""
-        found = [
-            {**_document(path), "HostConfig": _document(path.with_name("hostconfig.json"))}
+        records = [
+            {**_read_json(path), "HostConfig": _read_json(path.with_name("hostconfig.json"))}
             for path in self.path.glob("containers/*/config.v2.json")
         ]
-        return sorted((each for each in found if not each.get("Managed")), key=lambda each: each["Created"])
+        return sorted((record for record in records if not record.get("Managed")), key=lambda record: record["Created"])
 
-    def written_by(self, container: Document) -> Path:
+    def upper_dir(self, container: Document) -> Path:
         """Return the upper directory of a container."""
         if container["Driver"] == "overlayfs":
-            return self._containerd.written_by(container["ID"])
+            return self._containerd.upper_dir(container["ID"])
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
 
 
-def container_body(kept: Document, names: Mapping[str, str]) -> Document:
-    """Return the body for `POST /containers/create`. names: of containers and networks by their ids, which change."""
-    host = {**kept["HostConfig"], "VolumesFrom": None}
+def container_body(record: Document, names: Mapping[str, str]) -> Document:
+    """Return the body for `POST /containers/create`.
+
+    Args:
+        record: dockerd's record of the container.
+        names: The names of containers and networks by their ids, which an import changes.
+    """
+    host = {**record["HostConfig"], "VolumesFrom": None}
     for key in ("NetworkMode", "PidMode", "IpcMode"):
         kind, colon, other = (host.get(key) or "").rpartition(":")
         host[key] = kind + colon + names.get(other, other)
     # Anonymous and inherited volumes are asked for by name, or the container would get new ones.
-    host["Mounts"] = [each for each in host.get("Mounts") or () if each["Type"] != "volume" or each.get("Source")]
+    host["Mounts"] = [mount for mount in host.get("Mounts") or () if mount["Type"] != "volume" or mount.get("Source")]
     host["Binds"] = [bind for bind in host.get("Binds") or () if ":" in bind]
-    given = [*(each["Target"] for each in host["Mounts"]), *(bind.split(":")[1] for bind in host["Binds"])]
-    for place, point in (kept.get("MountPoints") or {}).items():
-        if place not in map(os.path.normpath, given):
-            host["Binds"].append(f"{point['Name'] or point['Source']}:{place}:{'rw' if point['RW'] else 'ro'}")
+    targets = [*(mount["Target"] for mount in host["Mounts"]), *(bind.split(":")[1] for bind in host["Binds"])]
+    for destination, point in (record.get("MountPoints") or {}).items():
+        if destination not in map(os.path.normpath, targets):
+            host["Binds"].append(f"{point['Name'] or point['Source']}:{destination}:{'rw' if point['RW'] else 'ro'}")
     endpoints = {
         name: {key: endpoint.get(key) for key in ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")}
-        for name, endpoint in (kept["NetworkSettings"].get("Networks") or {}).items()
+        for name, endpoint in (record["NetworkSettings"].get("Networks") or {}).items()
     }
-    borrowed = host["NetworkMode"].startswith("container:") or host.get("UTSMode") == "host"
-    config = {**kept["Config"], **({"Hostname": "", "ExposedPorts": None} if borrowed else {})}
+    shares_namespace = host["NetworkMode"].startswith("container:") or host.get("UTSMode") == "host"
+    config = {**record["Config"], **({"Hostname": "", "ExposedPorts": None} if shares_namespace else {})}
     return {**config, "HostConfig": host, "NetworkingConfig": {"EndpointsConfig": endpoints}}
 
 
-def _network(kept: Document) -> Document:
-    asked = [pool for key in ("ipamV4Config", "ipamV6Config") for pool in json.loads(kept.get(key) or "[]")]
+def _network_body(record: Document) -> Document:
+    configured = [pool for key in ("ipamV4Config", "ipamV6Config") for pool in json.loads(record.get(key) or "[]")]
     keys = {"Subnet": "PreferredPool", "IPRange": "SubPool", "Gateway": "Gateway", "AuxiliaryAddresses": "AuxAddresses"}
-    pools = [{new: pool.get(old) for new, old in keys.items()} for pool in asked if pool["PreferredPool"]]
+    pools = [{new: pool.get(old) for new, old in keys.items()} for pool in configured if pool["PreferredPool"]]
     return {
-        "Id": kept["id"],
-        "Name": kept["name"],
-        "Driver": kept["networkType"],
-        "Labels": kept.get("labels"),
-        "Internal": kept.get("internal"),
-        "Attachable": kept.get("attachable"),
-        "ConfigOnly": kept.get("configOnly"),
-        "EnableIPv4": kept.get("enableIPv4"),
-        "EnableIPv6": kept.get("enableIPv6"),
-        "Options": (kept.get("generic") or {}).get("com.docker.network.generic"),
-        "IPAM": {"Driver": kept.get("ipamType"), "Config": pools},
+        "Id": record["id"],
+        "Name": record["name"],
+        "Driver": record["networkType"],
+        "Labels": record.get("labels"),
+        "Internal": record.get("internal"),
+        "Attachable": record.get("attachable"),
+        "ConfigOnly": record.get("configOnly"),
+        "EnableIPv4": record.get("enableIPv4"),
+        "EnableIPv6": record.get("enableIPv6"),
+        "Options": (record.get("generic") or {}).get("com.docker.network.generic"),
+        "IPAM": {"Driver": record.get("ipamType"), "Config": pools},
     }
 
 
-def _document(path: Path) -> Document:
+def _read_json(path: Path) -> Document:
     return dict(json.loads(path.read_bytes()))
 
 
-def _joined(parts: Iterable[bytes | Path]) -> Iterator[bytes]:
+def _read_chunks(parts: Iterable[bytes | Path]) -> Iterator[bytes]:
     for part in parts:
         if isinstance(part, bytes):
             yield part
@@ -203,9 +227,9 @@ def _joined(parts: Iterable[bytes | Path]) -> Iterator[bytes]:
                 yield chunk
 
 
-def _member(name: str, parts: Sequence[bytes | Path]) -> Iterator[bytes]:
+def _tar_member(name: str, parts: Sequence[bytes | Path]) -> Iterator[bytes]:
     header = tarfile.TarInfo(name)
     header.size = sum(len(part) if isinstance(part, bytes) else part.lstat().st_size for part in parts)
     yield header.tobuf()
-    yield from _joined(parts)
+    yield from _read_chunks(parts)
     yield bytes(-header.size % tarfile.BLOCKSIZE)

@@ -1,9 +1,10 @@
-"""Copies the objects of a Docker that is switched off into a running engine (WIN-27).
+"""Copies the objects of a stopped Docker into a running engine.
 
-It is a client of the API, so every object passes the engine's rules and has its events. Only the files of volumes and
-containers are copied directly. Workers in the sandbox read Docker's data root (reading.py).
- An object gets its name or its files in a last step, so an interrupted import can be
-repeated, and what exists under the same name is never replaced.
+This is a client of the API, so every object passes the engine's rules and has its events. Only the files of volumes and
+containers are copied directly. Sandboxed workers read Docker's data root (reading.py).
+
+An object gets its name or its files in a last step, so an interrupted import can be repeated. An object that exists
+under the same name is never replaced.
 """
 
 from __future__ import annotations
@@ -35,15 +36,26 @@ _DIRECTORIES = ("containers", "image", "network", "overlay2", "volumes")
 
 
 def import_docker(path: Path, socket: str, containerd: Path | None = None) -> None:
-    """Print a line for each object. Raises ConfigError at the end if one has failed."""
+    """Import all objects, and print a line for each.
+
+    Args:
+        path: Docker's data root.
+        socket: The path of this engine's socket.
+        containerd: See `DockerRoot`.
+
+    Raises:
+        ConfigError: The root cannot be read, or, at the end, an object was not imported.
+    """
     root = DockerRoot(path.resolve(), containerd.resolve() if containerd else None)
     root.check()
     trio.run(_import_all, root, socket)
 
 
 async def _import_all(root: DockerRoot, socket: str) -> None:
-    launcher, failed = Launcher(), 0
-    transport, timeout = httpx.AsyncHTTPTransport(uds=socket), httpx.Timeout(None, connect=10)
+    launcher = Launcher()
+    failed = 0
+    transport = httpx.AsyncHTTPTransport(uds=socket)
+    timeout = httpx.Timeout(None, connect=10)
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost", timeout=timeout) as client:
         try:
             await _check_engine(client, socket)
@@ -52,12 +64,13 @@ async def _import_all(root: DockerRoot, socket: str) -> None:
             raise ConfigError(f"no engine at unix://{socket}: start it, or name its socket with -H") from error
         except (DriverError, *UNREADABLE) as error:
             raise ConfigError(f"cannot read {root.path}: {error}") from error
-        for what, step in steps:
+        for label, step in steps:
             try:
                 outcome = await step()
             except (httpx.HTTPError, DriverError, *UNREADABLE) as error:
-                outcome, failed = f"failed: {error}", failed + 1
-            print(printable(f"{what}: {outcome}"), flush=True)
+                outcome = f"failed: {error}"
+                failed += 1
+            print(printable(f"{label}: {outcome}"), flush=True)
     await launcher.retire(idle_s=0)
     if failed:
         raise ConfigError(f"{failed} of {len(steps)} objects were not imported; the command can be repeated")
@@ -90,7 +103,8 @@ class _Import:
 
     def _steps(self, objects: Document) -> Iterator[Step]:
         networks, containers = objects["networks"], objects["containers"]
-        names = {each["Id"]: each["Name"] for each in networks} | {each["ID"]: each["Name"][1:] for each in containers}
+        names = {network["Id"]: network["Name"] for network in networks}
+        names |= {container["ID"]: container["Name"][1:] for container in containers}
         for image_id, tags in objects["images"].items():
             yield f"image {', '.join(tags) or image_id[7:19]}", partial(self._image, image_id, tags)
         for volume in objects["volumes"]:
@@ -106,19 +120,21 @@ class _Import:
             return EXISTS
         fields = {"image_id": image_id, "tags": free}
         async with self._launcher.start(ARCHIVE_IMAGE, self._fields | fields, trees=self._trees, stdout=PIPE) as worker:
-            _checked(await self._client.post("/images/load?quiet=1", content=_output(worker)))
+            _parse_response(await self._client.post("/images/load?quiet=1", content=_output(worker)))
         return IMPORTED if free == tags else f"{IMPORTED}, without the names that are taken"
 
     async def _volume(self, body: Document) -> str:
         self._unfinished_volumes.add(body["Name"])
         existed = await self._get(f"/volumes/{body['Name']}")
-        volume = _checked(await self._client.post("/volumes/create", json=body))
-        source, data = self._root.path / "volumes" / body["Name"] / "_data", Path(volume["Mountpoint"])
-        plain = volume["Driver"] == "local" and "device" not in (volume["Options"] or {})
+        volume = _parse_response(await self._client.post("/volumes/create", json=body))
+        source = self._root.path / "volumes" / body["Name"] / "_data"
+        data = Path(volume["Mountpoint"])
+        is_plain_directory = volume["Driver"] == "local" and "device" not in (volume["Options"] or {})
         users = await self._client.get(
             "/containers/json", params={"all": 1, "filters": json.dumps({"volume": [body["Name"]]})}
         )
-        if copies := plain and not os.listdir(data) and not users.json():
+        needs_copy = is_plain_directory and not os.listdir(data) and not users.json()
+        if needs_copy:
             staged = data.with_name("importing")
             if staged.exists():  # from an interrupted import
                 await self._launcher.run(TASKS["empty_directory"], {"directory": Bind(str(staged), writable=True)})
@@ -127,46 +143,48 @@ class _Import:
             await self._copy(source, staged)
             staged.rename(data)
         self._unfinished_volumes.remove(body["Name"])
-        return IMPORTED if copies or not existed else EXISTS
+        return IMPORTED if needs_copy or not existed else EXISTS
 
     async def _network(self, body: Document) -> str:
         if (await self._get(f"/networks/{body['Name']}")).get("Name") == body["Name"]:
             return EXISTS
-        _checked(await self._client.post("/networks/create", json=body))
+        _parse_response(await self._client.post("/networks/create", json=body))
         return IMPORTED
 
-    async def _container(self, kept: Document, names: dict[str, str]) -> str:
-        name, staged, body = names[kept["ID"]], f"importing-{kept['ID']}", container_body(kept, names)
-        if (await self._get(f"/containers/{name}/json")).get("Name") == kept["Name"]:
+    async def _container(self, record: Document, names: dict[str, str]) -> str:
+        name = names[record["ID"]]
+        staged = f"importing-{record['ID']}"
+        body = container_body(record, names)
+        if (await self._get(f"/containers/{name}/json")).get("Name") == record["Name"]:
             return EXISTS
-        if "UpperDirError" in kept:
-            raise ValueError(kept["UpperDirError"])
-        if kept["State"]["Running"]:
+        if "UpperDirError" in record:
+            raise ValueError(record["UpperDirError"])
+        if record["State"]["Running"]:
             raise ValueError("Docker has not stopped it")
-        if any(point["Name"] in self._unfinished_volumes for point in (kept.get("MountPoints") or {}).values()):
+        if any(point["Name"] in self._unfinished_volumes for point in (record.get("MountPoints") or {}).values()):
             raise ValueError("one of its volumes was not imported")
-        image = (kept.get("ImageManifest") or {}).get("digest") or kept["Image"]
-        if (await self._get(f"/images/{body['Image']}/json")).get("Id") != (
-            await self._get(f"/images/{image}/json")
-        ).get("Id"):
+        image = (record.get("ImageManifest") or {}).get("digest") or record["Image"]
+        by_name = await self._get(f"/images/{body['Image']}/json")
+        by_id = await self._get(f"/images/{image}/json")
+        if by_name.get("Id") != by_id.get("Id"):
             body["Image"] = image  # the name has moved to another image
         await self._client.delete(f"/containers/{staged}")
-        _checked(await self._client.post("/containers/create", params={"name": staged}, json=body))
+        _parse_response(await self._client.post("/containers/create", params={"name": staged}, json=body))
         await self._client.head(f"/containers/{staged}/archive?path=/")  # makes its read-write layer
-        made = await self._get(f"/containers/{staged}/json")
-        await self._copy(Path(kept["UpperDir"]), Path(made["GraphDriver"]["Data"]["UpperDir"]))
-        folder = Path((await self._get("/info"))["DockerRootDir"], "containers", made["Id"])
-        for log in (self._root.path / "containers" / kept["ID"]).glob("*-json.log*"):
+        created = await self._get(f"/containers/{staged}/json")
+        await self._copy(Path(record["UpperDir"]), Path(created["GraphDriver"]["Data"]["UpperDir"]))
+        folder = Path((await self._get("/info"))["DockerRootDir"], "containers", created["Id"])
+        for log in (self._root.path / "containers" / record["ID"]).glob("*-json.log*"):
             folder.mkdir(0o710, parents=True, exist_ok=True)
-            shutil.copy2(log, folder / log.name.replace(kept["ID"], made["Id"]), follow_symlinks=False)
-        libc.syncfs(made["GraphDriver"]["Data"]["UpperDir"])
-        _checked(await self._client.post(f"/containers/{staged}/rename", params={"name": name}))
+            shutil.copy2(log, folder / log.name.replace(record["ID"], created["Id"]), follow_symlinks=False)
+        libc.syncfs(created["GraphDriver"]["Data"]["UpperDir"])
+        _parse_response(await self._client.post(f"/containers/{staged}/rename", params={"name": name}))
         return IMPORTED
 
     async def _get(self, path: str) -> Document:
         """Return an object; {} if there is none."""
         response = await self._client.get(path)
-        return {} if response.status_code == 404 else _checked(response)
+        return {} if response.status_code == 404 else _parse_response(response)
 
     async def _copy(self, source: Path, target: Path) -> None:
         for tree in self._trees:
@@ -177,8 +195,10 @@ class _Import:
 
 
 async def copy_files(launcher: Launcher, directory: Path, subpath: Path, target: Path) -> None:
-    """Copy a tree below `directory` with owners, links, holes and extended attributes, and so with the whiteouts of an
-    overlay. No link is followed, because a container that runs under live-restore may change the tree meanwhile."""
+    """Copy a tree below `directory` with owners, links, holes and extended attributes, and so with overlay whiteouts.
+
+    No link is followed, because a container that runs under live-restore may change the tree meanwhile.
+    """
     source = Bind(str(directory), subpath=str(subpath), follow_links=False)
     await launcher.run(TASKS["import_tree"], {"source": source, "target": Bind(str(target), writable=True)})
 
@@ -190,7 +210,7 @@ async def _output(worker: Worker) -> AsyncIterator[bytes]:
     await worker.outcome()
 
 
-def _checked(response: httpx.Response) -> Document:
+def _parse_response(response: httpx.Response) -> Document:
     """Return the last document of a response. Raises ValueError with the engine's message."""
     last: Document = json.loads((response.content.splitlines() or [b"{}"])[-1])
     if response.is_error or "error" in last:

@@ -21,7 +21,7 @@ def describe_root(fields: dict[str, Any]) -> Document:
         containers = root.containers()
         for container in containers:
             try:
-                container["UpperDir"] = str(root.written_by(container))
+                container["UpperDir"] = str(root.upper_dir(container))
             except UNREADABLE as error:
                 container["UpperDirError"] = str(error)
         return {

@@ -81,7 +81,7 @@ def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
         assert (sorted(networks), networks["shop"]["IPAddress"]) == (["back", "shop"], "10.77.0.9")
         assert (engine.out("logs", "web"), engine.out("start", "-a", "side")) == ("first run", "file")
         assert engine.out("run", "--rm", "newer:1", "sh", "-c", "echo $STORE") == "containerd"
-        assert f"{ContainerdRoot(home / 'data/containerd/daemon').written_by('one')} " in upper
+        assert f"{ContainerdRoot(home / 'data/containerd/daemon').upper_dir('one')} " in upper
         assert imported().stdout.count("exists already") == 10
         assert fingerprint(home / "data") == before
         damaged_databases_are_refused((home / "data/network/files/local-kv.db").read_bytes())

@@ -9,7 +9,7 @@ import pytest
 
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig, RuntimeConfig
-from engine.config.reload import RELOADABLE, attributes, left_alone, log_level, reloaded
+from engine.config.reload import RELOADABLE, attributes, log_level, needing_restart, reloaded
 
 
 def test_only_what_can_be_reloaded_is_taken_up() -> None:
@@ -17,7 +17,7 @@ def test_only_what_can_be_reloaded_is_taken_up() -> None:
     read = DaemonConfig(labels=("a=b",), debug=True, icc=False, data_root="/elsewhere")
     now = reloaded(DaemonConfig(cgroup_driver="systemd"), read)
     assert now == DaemonConfig(labels=("a=b",), debug=True, cgroup_driver="systemd")
-    assert left_alone(DaemonConfig(), read) == ("data_root", "icc")
+    assert needing_restart(DaemonConfig(), read) == ("data_root", "icc")
 
 
 def test_every_value_that_is_taken_up_is_told() -> None:
@@ -50,4 +50,4 @@ def test_the_kind_of_image_store_waits_for_a_restart() -> None:
     """SYS-21."""
     first, read = DaemonConfig(), DaemonConfig(features={"containerd-snapshotter": False})
     assert (reloaded(first, read).classic_store, reloaded(read, first).classic_store) == (False, True)
-    assert left_alone(first, read) == ("containerd-snapshotter",)
+    assert needing_restart(first, read) == ("containerd-snapshotter",)
