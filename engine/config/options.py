@@ -447,9 +447,8 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
         if option.flag in flags and option.key in from_file and option.kind is not Kind.RUNTIMES
     ]
     if conflicts:
-        errors.append(
-            f"the following directives are specified both as a flag and in the configuration file: {', '.join(conflicts)}"
-        )
+        listing = ", ".join(conflicts)
+        errors.append(f"the following directives are specified both as a flag and in the configuration file: {listing}")
     fields: dict[str, Any] = {}
     for option in OPTIONS:
         for source in (from_file.get(option.key), flags.get(option.flag)):

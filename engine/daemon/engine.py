@@ -197,7 +197,7 @@ class Engine:
 
     async def until_plugin_collects(self) -> socket.socket:
         """Wait until a metrics plugin is enabled, and return the socket at which it expects `metrics_app`."""
-        await self._reactors.plugins.collects.wait()
+        await self._reactors.plugins.metrics_plugin_enabled.wait()
         return self._drivers.plugin_files.metrics_listener()
 
     def _assemble(self, log: EventLog, views: Views, vault: Vault) -> None:
@@ -231,7 +231,7 @@ class Engine:
         """Compare the log of a stopped engine with the machine. Changes nothing."""
         async with self._opened():
             await self._reactors.plugins.recover()
-            return await self._reactors.drift.look()
+            return await self._reactors.drift.inspect()
 
     async def recover(self) -> tuple[Outcome, ...]:
         """Execute the first half of a start: repair the differences, and return them with their outcomes. Nothing is

@@ -30,13 +30,25 @@ async def run_attached(
     stdin: bool = False,
     drain_s: float = math.inf,
 ) -> T:
-    """Return the result of `run`, which starts the process and waits for its end. read: reads the output until the
-    socket's end; multiplexed: with 8-byte frames. drain_s: how long to wait for the end of the output after the end of
-    the process. stdin: what `read` writes to the socket is the input of the process. Raises DriverError."""
-    ours, theirs = socket.socketpair()
-    ours.setblocking(False)
+    """Run a process with its output attached, and return the result of `run`.
+
+    Args:
+        streams: The driver that attaches.
+        container_id: Of the container or build step.
+        run: Starts the process and waits for its end.
+        read: Reads the output until the socket's end.
+        exec_id: "" for the main process.
+        multiplexed: Whether the output has Docker's 8-byte frame headers.
+        stdin: Whether what `read` writes to the socket is the input of the process.
+        drain_s: How long to wait for the end of the output after the process has ended.
+
+    Raises:
+        DriverError: From `run`.
+    """
+    engine_end, copier_end = socket.socketpair()
+    engine_end.setblocking(False)
     outcome: T | DriverError
-    with trio.socket.from_stdlib_socket(ours) as output, theirs:
+    with trio.socket.from_stdlib_socket(engine_end) as output, copier_end:
         async with trio.open_nursery() as nursery:
             has_read = trio.Event()
 
@@ -47,7 +59,7 @@ async def run_attached(
             async def attach(task_status: trio.TaskStatus[None]) -> None:
                 await streams.attach(
                     container_id,
-                    theirs.fileno(),
+                    copier_end.fileno(),
                     exec_id=exec_id,
                     stdin=stdin,
                     stdout=True,
@@ -55,7 +67,7 @@ async def run_attached(
                     multiplexed=multiplexed,
                     registered=task_status.started,
                 )
-                theirs.close()
+                copier_end.close()
 
             nursery.start_soon(listen, name="read output")
             await nursery.start(attach, name="attach output")

@@ -1,7 +1,4 @@
-"""The common parts of all reactors: their context, and following the log.
-
-If a reactor fails on an event, the error is logged and the next event follows. Tasks are in tasks.py.
-"""
+"""The components that operations and reactors share, and helpers for following the log."""
 
 from __future__ import annotations
 
@@ -36,8 +33,11 @@ S = TypeVar("S")
 
 
 class EngineContext(msgspec.Struct, frozen=True, kw_only=True):
-    """The components for a reactor. config: as of the engine's start; reactors that support a reload get the new one
-    separately."""
+    """The components that operations and reactors share.
+
+    Attributes:
+        config: As of the engine's start. Parts that support a reload get the new one separately.
+    """
 
     application: EventLog
     views: Views
@@ -84,17 +84,28 @@ class EngineContext(msgspec.Struct, frozen=True, kw_only=True):
         return await self.application.execute(*commands, cause=cause)
 
     async def report_with_retry(self, reactor: str, correlation: str, *commands: Command) -> Committed:
-        """Like `report`, for a result whose effect must not be repeated: if the log cannot be written (a full disk), it
-        waits without a deadline. If the engine ends in the meantime, the next start finds the result."""
+        """Like `report`, for a result whose effect must not be repeated.
+
+        If the log cannot be written (a full disk), this waits without a deadline. If the engine ends in the meantime,
+        the next start finds the result.
+        """
         return await retry_until_done(partial(self.report, reactor, correlation, *commands), "cannot record an event")
 
 
 async def follow_log(
-    context: EngineContext, part: str, after: int, *topics: str, handle: Callable[[Recorded], None]
+    context: EngineContext, name: str, after: int, *topics: str, handle: Callable[[Recorded], None]
 ) -> None:
-    """Pass every event after `after` to `handle`, until cancelled. If `handle` fails, the event is logged and skipped,
-    so that one container does not affect the others. topics: see `Pump.subscribe`."""
-    bulkhead, cursor = Bulkhead(part), after
+    """Pass every event after a position to `handle`, until cancelled.
+
+    Args:
+        context: The engine's shared components.
+        name: Names the follower in error messages.
+        after: A position in the log.
+        *topics: See `Pump.subscribe`.
+        handle: If it raises, the error is logged and the event skipped, so that one object does not affect the others.
+    """
+    bulkhead = Bulkhead(name)
+    cursor = after
 
     async def follow() -> None:
         nonlocal cursor
@@ -109,26 +120,31 @@ async def follow_log(
 async def follow_states(
     context: EngineContext,
     decider: Decider[S],
-    living: Iterable[S],
+    states: Iterable[S],
     dispatch: Callable[[KeyedTasks, S, str], None],
     after: int,
     task_status: trio.TaskStatus[None],
 ) -> None:
-    """The main loop of every reactor that works on states: start the tasks of each existing state, then follow the log
-    from `after`.
+    """Run the main loop of a reactor that works on states: dispatch each existing state, then follow the log.
 
-    dispatch(works, state, correlation) starts the tasks that a state requires. It is called once for each existing
-    state, and after every event of a stream of this kind. `started` is called after the existing states.
+    Args:
+        context: The engine's shared components.
+        decider: The kind of aggregate.
+        states: Those that exist now.
+        dispatch: Takes tasks, state and correlation id, and starts the tasks that the state requires. It is called
+            again after every event of such an aggregate.
+        after: The position from which the log is followed.
+        task_status: Started when the existing states have been dispatched.
     """
-    part = f"{decider.name} reactor"
+    name = f"{decider.name} reactor"
     async with trio.open_nursery() as nursery:
-        works = KeyedTasks(nursery)
+        tasks = KeyedTasks(nursery)
 
         def handle(recorded: Recorded) -> None:
-            dispatch(works, context.application.state(decider, recorded.key), recorded.cause.correlation)
+            dispatch(tasks, context.application.state(decider, recorded.key), recorded.cause.correlation)
 
-        for state in living:
-            with Bulkhead(part).contain():
-                dispatch(works, state, "start-up")
+        for state in states:
+            with Bulkhead(name).contain():
+                dispatch(tasks, state, "start-up")
         task_status.started()
-        await follow_log(context, part, after, decider.name, handle=handle)
+        await follow_log(context, name, after, decider.name, handle=handle)

@@ -19,9 +19,16 @@ from engine.planning.transactions import EphemeralRange
 
 
 class HostProfile(msgspec.Struct, frozen=True, kw_only=True):
-    """traits: affect the spec of every process. rules: facts for the check of container configurations. platform: that
-    of new images. ephemeral: ports for automatic choice. link_variables: whether legacy links set environment
-    variables. read_file: returns the current text of a small file of the host, "" if there is none."""
+    """What an engine knows about its host.
+
+    Attributes:
+        traits: Facts that affect the spec of every process.
+        rules: Facts against which container configurations are checked.
+        platform: That of new images.
+        ephemeral: The ports that are chosen automatically.
+        link_variables: Whether legacy links set environment variables.
+        read_file: Returns the current text of a small file of the host; "" if there is none.
+    """
 
     traits: HostTraits
     rules: RuleFacts
@@ -31,8 +38,10 @@ class HostProfile(msgspec.Struct, frozen=True, kw_only=True):
     read_file: Callable[[str], str]
 
     def resolv_conf(self, *, reaches_loopback: bool = True) -> ResolvConf:
-        """Read the host's file, which DHCP or a VPN may change at any time. A client that cannot reach the stub of
-        systemd-resolved on the host's loopback gets the servers behind it."""
+        """Read the host's resolv.conf, which DHCP or a VPN may change at any time.
+
+        A client that cannot reach the stub of systemd-resolved on the host's loopback gets the servers behind it.
+        """
         conf = parse_resolv_conf(self.read_file(HOST_RESOLV_CONF))
         if not reaches_loopback and set(conf.nameservers) == {"127.0.0.53"}:
             return parse_resolv_conf(self.read_file(ALTERNATE_RESOLV_CONF))

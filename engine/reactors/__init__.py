@@ -1,2 +1,5 @@
-"""Reactors make the machine match the log: `plan` is pure, `perform` calls ports, and report commands record the
-results."""
+"""Reactors make the machine match the log.
+
+Each computes from a state which effects are due, performs them through drivers, and records the results with report
+commands.
+"""

@@ -1,5 +1,8 @@
-"""Creates and removes volume directories according to the log. A volume is also created at every use, so this reactor
-mainly removes volumes, and unmounts unused ones (volume_mounts.py)."""
+"""Creates and removes volume directories according to the log.
+
+A volume is also created at every use, so this reactor mainly removes volumes, and unmounts unused ones
+(engine/operations/container/volume_mounts.py).
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ NAME = "volumes"
 
 
 class VolumeReactor:
-    """Run inside the root nursery, after reconciliation."""
+    """Performs what the states of volumes require. It runs after reconciliation."""
 
     def __init__(self, context: EngineContext, mounts: VolumeMounts) -> None:
         self._context = context
@@ -33,42 +36,42 @@ class VolumeReactor:
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all volumes require now, then follow the log from `after`."""
-        living = self._context.views.volumes
+        volumes = self._context.views.volumes
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "volumes that nobody uses", partial(self._release, after))
-            await follow_states(self._context, VOLUME, living, self._dispatch, after, task_status)
+            await follow_states(self._context, VOLUME, volumes, self._dispatch, after, task_status)
 
     async def _release(self, after: int) -> None:
         """Unmount what the previous engine may have left, and then, after each exit of a container, its volumes."""
         await self._mounts.release_all()
         async with trio.open_nursery() as nursery:
-            works = KeyedTasks(nursery)
+            tasks = KeyedTasks(nursery)
 
-            def handle(ended: Recorded) -> None:
-                for name in self._mounts.with_device(self._context.container(ended.key)):
-                    works.begin(("release", name, ended.position), partial(self._mounts.release, name))
+            def handle(recorded: Recorded) -> None:
+                for name in self._mounts.with_device(self._context.container(recorded.key)):
+                    tasks.begin(("release", name, recorded.position), partial(self._mounts.release, name))
 
-            ends = (ContainerExited.NAME, ContainerStartFailed.NAME)
-            await follow_log(self._context, NAME, after, *ends, handle=handle)
+            topics = (ContainerExited.NAME, ContainerStartFailed.NAME)
+            await follow_log(self._context, NAME, after, *topics, handle=handle)
 
-    def _dispatch(self, works: KeyedTasks, state: VolumeState, correlation: str) -> None:
-        def wanted() -> bool:
-            now = self._context.application.state(VOLUME, state.name)
-            return now.status is state.status and now.created_at == state.created_at
+    def _dispatch(self, tasks: KeyedTasks, state: VolumeState, correlation: str) -> None:
+        def is_unchanged() -> bool:
+            current = self._context.application.state(VOLUME, state.name)
+            return current.status is state.status and current.created_at == state.created_at
 
         match state.status:
             case VolumeStatus.READY if not state.references:
-                works.begin(("make", state.name, state.created_at), partial(self._make, state), wanted)
+                tasks.begin(("make", state.name, state.created_at), partial(self._create, state), is_unchanged)
             case VolumeStatus.REMOVING:
-                works.begin(("remove", state.name), partial(self._remove, works, state, correlation), wanted)
+                tasks.begin(("remove", state.name), partial(self._remove, tasks, state, correlation), is_unchanged)
 
-    async def _make(self, state: VolumeState) -> None:
-        gone = partial(self._context.views.volumes.is_gone, state.name)
-        await self._volumes.create(state.name, state.local_options, unless=gone)
+    async def _create(self, state: VolumeState) -> None:
+        is_gone = partial(self._context.views.volumes.is_gone, state.name)
+        await self._volumes.create(state.name, state.local_options, unless=is_gone)
 
-    async def _remove(self, works: KeyedTasks, state: VolumeState, correlation: str) -> None:
+    async def _remove(self, tasks: KeyedTasks, state: VolumeState, correlation: str) -> None:
         # Otherwise a concurrent creation would create the directory again after the removal.
-        await works.settled(("make", state.name, state.created_at))
+        await tasks.settled(("make", state.name, state.created_at))
         name = VolumeName(state.name)
         try:
             await self._volumes.unmount(name, state.local_options)
@@ -82,14 +85,14 @@ class VolumeReactor:
         await self._context.report(NAME, correlation, ReportVolumeRemoved(name=name))
 
     async def _remove_in_plugin(self, state: VolumeState) -> None:
-        """Raises DriverError, unless the plugin's list shows that an earlier attempt or another host has removed it."""
-        port = self._context.drivers.plugins
-        await port.find(state.driver, plugins.VOLUME)
+        """Remove the volume in its plugin. An error is ignored if an earlier attempt or another host has removed it."""
+        catalog = self._context.drivers.plugins
+        await catalog.find(state.driver, plugins.VOLUME)
         try:
-            await port.call(state.driver, "VolumeDriver.Remove", {"Name": state.name}, plugins.Answer)
+            await catalog.call(state.driver, "VolumeDriver.Remove", {"Name": state.name}, plugins.Answer)
         except DriverError as error:
             if error.retriable:
                 raise
-            listed = await port.call(state.driver, "VolumeDriver.List", {}, plugins.VolumeAnswer)
-            if any(each.name == state.name for each in listed.volumes):
+            listed = await catalog.call(state.driver, "VolumeDriver.List", {}, plugins.VolumeAnswer)
+            if any(volume.name == state.name for volume in listed.volumes):
                 raise

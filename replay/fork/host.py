@@ -83,18 +83,18 @@ class Host:
         match effect:
             case effects.Start():
                 return self._start(state, at)
-            case effects.StartAgain():
+            case effects.Restart():
                 requested_at = self._record.requested_at.get((of, state.run + 1), at)
                 return (
                     self.start(state, c.StartContainer(container_id=of, at=requested_at)) if effect.due_at <= at else ()
                 )
-            case effects.End() | effects.Kill():
+            case effects.Stop() | effects.Kill():
                 return self._end(state, effect, at)
             case effects.Freeze():
                 return (c.ReportPaused(container_id=of, at=at),)
             case effects.Thaw():
                 return (c.ReportUnpaused(container_id=of, at=at),)
-            case effects.Fill():
+            case effects.CopyUp():
                 return (c.ReportVolumesFilled(container_id=of, at=at),)
             case effects.Update():
                 return (c.ReportUpdated(container_id=of, update=effect.number),)
@@ -185,7 +185,7 @@ class Host:
             ),
         )
 
-    def _end(self, state: ContainerState, effect: effects.End | effects.Kill, at: int) -> tuple[Command, ...]:
+    def _end(self, state: ContainerState, effect: effects.Stop | effects.Kill, at: int) -> tuple[Command, ...]:
         run = (state.container_id, state.run)
         recorded = self._record.ends.get(run) if run in self._record.asked else None
         if recorded is None and effect.signal not in DEADLY:

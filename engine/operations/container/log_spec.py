@@ -1,4 +1,4 @@
-"""The data about a container for its log driver (LOG-01, 06, 08).
+"""The data about a container for its log driver.
 
 It includes the decrypted environment, which is passed to the driver in memory and never stored.
 """
@@ -14,18 +14,18 @@ from engine.gocompat.rfc3339 import fixed_time_of
 
 
 def log_spec(state: ContainerState, *, env: tuple[str, ...], folder: str, hostname: str) -> LogSpec:
-    """folder: the container's own. hostname: this host's."""
+    """Return the log configuration of a run. `folder` is the container's own, and `hostname` is this host's."""
     log = state.host.log_config
     cached = reads_from_cache(log)
     file = log_file(log.type, cached=cached, folder=folder, container_id=state.container_id)
     path = file.path if file is not None else ""
-    words = (*(state.config.entrypoint or ()), *(state.config.cmd or ()))
+    command = (*(state.config.entrypoint or ()), *(state.config.cmd or ()))
     subject = LogSubject(
         config=log.config or {},
         container_id=state.container_id,
         name=state.name,
-        path=words[0] if words else "",
-        args=words[1:],
+        path=command[0] if command else "",
+        args=command[1:],
         image_id=state.image_id,
         image_name=state.config.image,
         created_at=fixed_time_of(state.created_at),

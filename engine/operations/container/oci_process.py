@@ -1,8 +1,8 @@
-"""What is executed: the OCI spec of a process, be it a container's, an exec's or a build step's.
+"""The OCI spec of a process, be it a container's, an exec's or a build step's.
 
-Looks up what a spec needs of the host (user, devices, namespaces of others) and decrypts the environment. Pure
-functions build the spec itself (engine/oci). `process_spec` takes values and knows no container; `Processes` finds
-these values for containers.
+This module looks up what a spec needs of the host (user, devices, namespaces of others) and decrypts the environment.
+Pure functions build the spec itself (engine/oci). `process_spec` takes values and knows no container; `ProcessSpecs`
+finds these values for containers.
 """
 
 from __future__ import annotations
@@ -31,7 +31,13 @@ from engine.operations.context import EngineContext
 
 
 class Sandboxing(msgspec.Struct, frozen=True, kw_only=True):
-    """The network namespace: an fd, a path to join, or the host's."""
+    """The network namespace of a process.
+
+    Attributes:
+        netns_fd: A new namespace; -1 if there is none.
+        path: Otherwise that of another container, under /proc.
+        host: Otherwise the host's.
+    """
 
     netns_fd: int
     path: str = ""
@@ -39,8 +45,14 @@ class Sandboxing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProcessInput(msgspec.Struct, frozen=True, kw_only=True):
-    """The values that a process is made of. owner_id: of the container or build step. env: not encrypted. files: path
-    in the container -> host path of generated files. shared: namespaces of others."""
+    """The values from which the spec of a process is built.
+
+    Attributes:
+        owner_id: The id of the container or build step.
+        env: Decrypted.
+        files: The host paths of generated files, by their path in the container.
+        shared: Namespaces of others to join.
+    """
 
     owner_id: str
     config: ContainerConfig
@@ -54,29 +66,39 @@ class ProcessInput(msgspec.Struct, frozen=True, kw_only=True):
     selinux: SecurityLabels | None = None
 
 
-async def process_spec(context: EngineContext, given: ProcessInput) -> dict[str, Any]:
-    """The OCI spec. Raises Rejected or DriverError."""
-    ports, traits = context.drivers, context.host_profile.traits
-    wanted = oci.SpecInput(
-        container_id=given.owner_id,
-        config=given.config,
-        env=given.env,
-        host=given.host,
-        identity=await ports.identities.resolve(given.config.user, tuple(given.host.group_add or ()), given.rootfs),
-        mounts=given.mounts,
-        files=given.files,
-        shared=given.shared,
-        devices=given.devices,
+async def process_spec(context: EngineContext, process: ProcessInput) -> dict[str, Any]:
+    """Return the OCI runtime spec, as its JSON document.
+
+    Raises:
+        Rejected: The configuration cannot be satisfied on this host.
+        DriverError: The user or a device cannot be looked up.
+    """
+    drivers = context.drivers
+    traits = context.host_profile.traits
+    spec_input = oci.SpecInput(
+        container_id=process.owner_id,
+        config=process.config,
+        env=process.env,
+        host=process.host,
+        identity=await drivers.identities.resolve(
+            process.config.user, tuple(process.host.group_add or ()), process.rootfs
+        ),
+        mounts=process.mounts,
+        files=process.files,
+        shared=process.shared,
+        devices=process.devices,
         traits=traits,
-        selinux=given.selinux,
-        device_numbers={path: await ports.devices.numbers(path) for path in limited_devices(given.host)},
+        selinux=process.selinux,
+        device_numbers={path: await drivers.devices.numbers(path) for path in limited_devices(process.host)},
     )
-    if oci.uses_init(wanted) and not traits.init_path:
+    if oci.uses_init(spec_input) and not traits.init_path:
         raise Rejected(Reason.SYSTEM, 'exec: "docker-init": executable file not found in $PATH')
-    return oci.build_spec(wanted)
+    return oci.build_spec(spec_input)
 
 
-class Processes:
+class ProcessSpecs:
+    """Builds the OCI specs of containers and execs."""
+
     def __init__(self, context: EngineContext, legacy_links: LegacyLinks) -> None:
         self._context = context
         self._legacy_links = legacy_links
@@ -94,7 +116,7 @@ class Processes:
     ) -> dict[str, Any]:
         """The spec of a start. Raises Rejected or DriverError."""
         edits = await self._device_edits(state)
-        given = ProcessInput(
+        process = ProcessInput(
             owner_id=state.container_id,
             config=state.config,
             env=(*self._legacy_links.variables(state), *self.env(state)),
@@ -107,50 +129,59 @@ class Processes:
             },
             shared=self._shared(state, sandboxing),
             mounts=mounts,
-            devices=(*await self._nodes(state), *await self._named_nodes(edits)),
+            devices=(*await self._nodes(state), *await self._cdi_nodes(edits)),
             selinux=self._labels(state),
         )
-        if given.selinux:
-            await self._relabel(given, given.selinux)
-        spec = await process_spec(self._context, given)
-        for each in edits:
-            cdi.apply(spec, each)
+        if process.selinux:
+            await self._relabel(process, process.selinux)
+        spec = await process_spec(self._context, process)
+        for edit in edits:
+            cdi.apply(spec, edit)
         return spec
 
     def _labels(self, state: ContainerState) -> SecurityLabels | None:
-        """SELinux may have been turned off since the container was created."""
+        """Return the container's SELinux labels, unless SELinux was turned off since it was created."""
         return state.selinux if self._context.host_profile.rules.selinux else None
 
-    async def _relabel(self, given: ProcessInput, labels: SecurityLabels) -> None:
-        """Label what the container gets as binds (VOL-15). The generated files always get the shared label, because
-        another container may join the network, and use them, at any time."""
-        wanted = dict.fromkeys(given.files.values(), labels.shared)
-        if not given.rootfs.lowers:  # vfs; an overlay gets its label from its mount
-            wanted[given.rootfs.upper] = labels.mount
-        for point in given.mounts:
+    async def _relabel(self, process: ProcessInput, labels: SecurityLabels) -> None:
+        """Set the SELinux labels of the container's bind mounts.
+
+        The generated files always get the shared label, because another container may join the network, and use them,
+        at any time.
+        """
+        label_by_path = dict.fromkeys(process.files.values(), labels.shared)
+        if not process.rootfs.lowers:  # vfs; an overlay gets its label from its mount
+            label_by_path[process.rootfs.upper] = labels.mount
+        for point in process.mounts:
             modes = point.mode.split(",")
             if "Z" in modes:
-                wanted[point.source] = labels.mount
+                label_by_path[point.source] = labels.mount
             elif "z" in modes or (point.type == "volume" and point.driver == "local"):
-                wanted[point.source] = labels.shared
-        for path, label in wanted.items():
+                label_by_path[point.source] = labels.shared
+        for path, label in label_by_path.items():
             await self._context.drivers.host_paths.relabel(path, label)
 
     async def _device_edits(self, state: ContainerState) -> tuple[cdi.Edits, ...]:
-        """Specifications are read at each start, because a boot or a new driver changes them."""
+        """Return the edits of CDI devices. Their specifications are read at each start, because a boot changes them."""
         if not state.host.device_requests:
             return ()
         specifications, _ = await self._devices.specifications(self._context.config.cdi_spec_dirs)
         return cdi.resolve(state.host.device_requests, cdi.by_name(specifications))
 
-    async def _named_nodes(self, edits: tuple[cdi.Edits, ...]) -> list[DeviceNode]:
-        found: dict[str, DeviceNode] = {}
-        for wanted in (node for each in edits for node in each.device_nodes):
-            given = {"mode": wanted.file_mode and wanted.file_mode & 0o777, "uid": wanted.uid, "gid": wanted.gid}
-            changes = {key: value for key, value in given.items() if value is not None}
-            for node in await self._devices.find(wanted.host_path or wanted.path, wanted.path, wanted.permissions):
-                found[node.path] = msgspec.structs.replace(node, **changes)
-        return list(found.values())
+    async def _cdi_nodes(self, edits: tuple[cdi.Edits, ...]) -> list[DeviceNode]:
+        nodes: dict[str, DeviceNode] = {}
+        for requested in (node for edit in edits for node in edit.device_nodes):
+            overrides = {
+                "mode": requested.file_mode and requested.file_mode & 0o777,
+                "uid": requested.uid,
+                "gid": requested.gid,
+            }
+            changes = {key: value for key, value in overrides.items() if value is not None}
+            for node in await self._devices.find(
+                requested.host_path or requested.path, requested.path, requested.permissions
+            ):
+                nodes[node.path] = msgspec.structs.replace(node, **changes)
+        return list(nodes.values())
 
     def is_remapped(self, state: ContainerState) -> bool:
         """Whether its namespaces belong to a separate user namespace."""
@@ -160,54 +191,54 @@ class Processes:
         """Return the decrypted environment from the container's creation."""
         return self._context.env(state)
 
-    def donor(self, state: ContainerState, kind: Kind) -> ContainerState | None:
+    def namespace_owner(self, state: ContainerState, kind: Kind) -> ContainerState | None:
         """Return the container whose namespace is shared, if any. Raises Rejected if this is impossible."""
         reference = namespace_owners(state.host).get(kind)
         if reference is None:
             return None
-        donor = self._context.views.containers.find(reference)
-        check_namespace_owner(state, donor, kind)
-        return donor
+        owner = self._context.views.containers.find(reference)
+        check_namespace_owner(state, owner, kind)
+        return owner
 
     def namespace_owners(self, state: ContainerState) -> dict[int, str]:
-        """Return the ids of the containers whose namespaces are shared, by their pids. Raises Rejected like `donor`."""
-        owners = (self.donor(state, kind) for kind in (Kind.NETWORK, Kind.PID, Kind.IPC))
+        """Return the ids of the containers whose namespaces are shared, by pid. Raises like `namespace_owner`."""
+        owners = (self.namespace_owner(state, kind) for kind in (Kind.NETWORK, Kind.PID, Kind.IPC))
         return {owner.pid: owner.container_id for owner in owners if owner is not None}
 
     def _shared(self, state: ContainerState, sandboxing: Sandboxing) -> oci.Shared:
-        pids, ipc = self.donor(state, Kind.PID), self.donor(state, Kind.IPC)
+        pids, ipc = self.namespace_owner(state, Kind.PID), self.namespace_owner(state, Kind.IPC)
         # To share one of these namespaces, the containers must also share the user namespace to which it belongs.
-        owner = self.donor(state, Kind.NETWORK) or ipc or pids
+        owner = self.namespace_owner(state, Kind.NETWORK) or ipc or pids
         return oci.Shared(
             user=f"/proc/{owner.pid}/ns/user" if owner else "",
             pid=f"/proc/{pids.pid}/ns/pid" if pids else "",
             ipc=f"/proc/{ipc.pid}/ns/ipc" if ipc else "",
             shm=f"/proc/{ipc.pid}/root/dev/shm" if ipc else "",
             network=sandboxing.path,
-            host_network=sandboxing.host or self._donor_is_on_host(state, Kind.NETWORK),
-            host_pids=self._donor_is_on_host(state, Kind.PID),
-            host_ipc=self._donor_is_on_host(state, Kind.IPC),
+            host_network=sandboxing.host or self._owner_is_on_host(state, Kind.NETWORK),
+            host_pids=self._owner_is_on_host(state, Kind.PID),
+            host_ipc=self._owner_is_on_host(state, Kind.IPC),
         )
 
-    def _donor_is_on_host(self, state: ContainerState, kind: Kind) -> bool:
-        """Whether the last donor is in the host's namespace, in which a rootless engine may stay but which it may not
-        join."""
+    def _owner_is_on_host(self, state: ContainerState, kind: Kind) -> bool:
+        """Return whether a chain of shared namespaces ends in the host's, which a rootless engine cannot join."""
         if not self._traits.rootless:
             return False
-        host, containers = state.host, self._context.views.containers
-        while (donor_id := namespace_owners(host).get(kind)) and (donor := containers.get(ContainerID(donor_id))):
-            host = donor.host
+        host = state.host
+        containers = self._context.views.containers
+        while (owner_id := namespace_owners(host).get(kind)) and (owner := containers.get(ContainerID(owner_id))):
+            host = owner.host
         return {Kind.NETWORK: host.network_mode, Kind.PID: host.pid_mode, Kind.IPC: host.ipc_mode}[kind] == "host"
 
     async def _nodes(self, state: ContainerState) -> tuple[DeviceNode, ...]:
         """Return the requested devices; privileged containers also get all devices of the host."""
-        found: list[DeviceNode] = list(await self._devices.all()) if state.host.privileged else []
-        there = {node.path for node in found}
+        devices: list[DeviceNode] = list(await self._devices.all()) if state.host.privileged else []
+        host_paths = {node.path for node in devices}
         for device in state.host.devices or ():
             access = "rwm" if state.host.privileged else device.cgroup_permissions
             nodes = await self._devices.find(device.path_on_host, device.path_in_container, access)
-            found += [node for node in nodes if node.path not in there]
-        return tuple(found)
+            devices += [node for node in nodes if node.path not in host_paths]
+        return tuple(devices)
 
     async def of_exec(
         self, state: ContainerState, spec: ExecSpec, cmd: tuple[str, ...], env: tuple[str, ...]

@@ -1,8 +1,8 @@
-"""`docker commit`: a container's changes become the topmost layer of a new image (CTR-34).
+"""`docker commit`: a container's changes become the topmost layer of a new image.
 
-Owns the order: intent (and pause), layer, configuration, then image, names and outcome in one transaction. Any failure
-in between is also an outcome, and thaws the container. After a crash, `recover` reports open commits as failed, and
-their stored content is discarded like that of a failed transfer.
+The order is: intent (and pause), layer, configuration, then image, names and outcome in one transaction. Any failure in
+between is also an outcome, and thaws the container. After a crash, `recover` reports open commits as failed, and their
+stored content is discarded like that of a failed transfer.
 
 Source: moby daemon/commit.go, image/image.go NewChildImage.
 """
@@ -43,7 +43,9 @@ EMPTY_TAR = DiffID("sha256:5f70bf18a086007016e948b04aed3b82103a36bea41755b6cddfa
 """1,024 zeros: a container without changes adds a step to the history, but no layer."""
 
 
-class Commits:
+class ImageCommitter:
+    """Creates images from containers."""
+
     def __init__(self, context: EngineContext, registrar: ImageRegistrar, staging: StagingArea) -> None:
         self._context = context
         self._rootfs = context.drivers.rootfs
@@ -56,15 +58,19 @@ class Commits:
         """At the start, report interrupted commits as failed, and thaw their containers."""
         for state in list(self._context.views.containers):
             for commit_id in state.commits:
-                failed = self._failed(state, commit_id, "interrupted by a restart of the engine")
+                failed = self._failure_report(state, commit_id, "interrupted by a restart of the engine")
                 await self._context.report(NAME, "start-up", failed)
 
     async def commit(self, state: ContainerState, request: CommitRequest, cause: Cause) -> ImageID:
-        """Return the new image. Raises Rejected (invalid changes, a container that is being removed, a missing image)
-        or DriverError; then nothing is left."""
+        """Create the image, and return its id. A failure leaves nothing behind.
+
+        Raises:
+            Rejected: The changes are invalid, the container is being removed, or its image is missing.
+            DriverError: The layer cannot be written.
+        """
         parent = self._parent(state)
-        own = self._config_of(state)
-        config = inherit(apply_changes(request.config or own, request.changes), own)
+        container_config = self._config_of(state)
+        config = inherit(apply_changes(request.config or container_config, request.changes), container_config)
         commit_id = self._context.entropy.hex_id()
         begin = c.CommitContainer(
             container_id=state.container_id,
@@ -75,19 +81,19 @@ class Commits:
         )
         with trio.CancelScope(shield=True):  # a cancellation does not undo the intent, which then needs its outcome
             begun = await self._context.application.execute(begin, cause=cause)
-        reactor = Cause(actor=f"reactor:{NAME}", correlation=cause.correlation, causation=f"@{begun.position}")
+        reactor_cause = Cause(actor=f"reactor:{NAME}", correlation=cause.correlation, causation=f"@{begun.position}")
         try:
-            await self._frozen(state)
+            await self._wait_until_paused(state)
             async with self._staging.hold() as hold:
-                image_id = await self._made(state, parent, config, request, commit_id, hold, reactor)
+                image_id = await self._create_image(state, parent, config, request, commit_id, hold, reactor_cause)
         except BaseException as error:
             failure = first_failure(error)
-            words = "cancelled by the client" if isinstance(failure, trio.Cancelled) else str(failure)
+            message = "cancelled by the client" if isinstance(failure, trio.Cancelled) else str(failure)
             with trio.CancelScope(shield=True):
-                failed = self._failed(state, commit_id, words or type(failure).__name__)
-                await self._context.application.execute(failed, cause=reactor)
+                failed = self._failure_report(state, commit_id, message or type(failure).__name__)
+                await self._context.application.execute(failed, cause=reactor_cause)
             raise
-        await self._thawed(state)
+        await self._wait_until_resumed(state)
         return image_id
 
     def _parent(self, state: ContainerState) -> ImageState:
@@ -102,20 +108,22 @@ class Commits:
         env = msgspec.json.decode(self._context.vault.decrypt(state.env), type=tuple[str, ...])
         return msgspec.structs.replace(state.config, env=env)
 
-    async def _frozen(self, state: ContainerState) -> None:
+    async def _wait_until_paused(self, state: ContainerState) -> None:
         """Wait until a pause in progress has its outcome. Raises Rejected if it failed."""
         failures = state.freeze_failures
-        now: ContainerState = await self._context.pump.until(
-            CONTAINER, state.container_id, lambda now: now.status is not Status.PAUSING
+        current: ContainerState = await self._context.pump.until(
+            CONTAINER, state.container_id, lambda current: current.status is not Status.PAUSING
         )
-        if now.freeze_failures > failures:
-            raise Rejected(Reason.SYSTEM, f"Cannot pause container {state.container_id}: {now.freeze_error}")
+        if current.freeze_failures > failures:
+            raise Rejected(Reason.SYSTEM, f"Cannot pause container {state.container_id}: {current.freeze_error}")
 
-    async def _thawed(self, state: ContainerState) -> None:
-        """When the client gets the image, the container runs again, as in moby."""
-        await self._context.pump.until(CONTAINER, state.container_id, lambda now: now.status is not Status.UNPAUSING)
+    async def _wait_until_resumed(self, state: ContainerState) -> None:
+        """Wait until the container runs again, which moby also does before it responds."""
+        await self._context.pump.until(
+            CONTAINER, state.container_id, lambda current: current.status is not Status.UNPAUSING
+        )
 
-    async def _made(
+    async def _create_image(
         self,
         state: ContainerState,
         parent: ImageState,
@@ -131,17 +139,17 @@ class Commits:
         await self._rootfs.prepare(
             state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
         )
-        written = await self._rootfs.diff_layer(state.container_id, hold.add)
+        layer = await self._rootfs.diff_layer(state.container_id, hold.add)
         if self._context.container(state.container_id).status in (Status.REMOVING, Status.REMOVED):
             raise Rejected(Reason.CONFLICT, f"container {state.container_id} was removed while it was committed")
         at = self._context.clock.now_ns()
-        body = msgspec.json.encode(child_config(inherited, state, config, request, written.diff_id, at))
+        body = msgspec.json.encode(child_config(inherited, state, config, request, layer.diff_id, at))
         descriptor = descriptor_of(body, DOCKER_CONFIG)
         await hold.add((descriptor.digest,))
-        await self._blobs.ingest(_once(body), descriptor.digest)
+        await self._blobs.ingest(_as_stream(body), descriptor.digest)
         parsed = parse_image_config(body)
-        check_config(parsed, len(parent.layers) + (written.diff_id != EMPTY_TAR))
-        layers = await self._stacked(parent, written, hold)
+        check_config(parsed, len(parent.layers) + (layer.diff_id != EMPTY_TAR))
+        layers = await self._stack_layer(parent, layer, hold)
         add: AddImage = add_image(
             parsed, descriptor, layers, at=at, origin="commit", manifest=None, parent=parent.image_id
         )
@@ -157,17 +165,17 @@ class Commits:
         await self._registrar.add(add, cause=cause, names=names, also=(done,))
         return add.image_id
 
-    async def _stacked(self, parent: ImageState, written: ImportedLayer, hold: Hold) -> tuple[ImageLayer, ...]:
-        if written.diff_id == EMPTY_TAR:
+    async def _stack_layer(self, parent: ImageState, layer: ImportedLayer, hold: Hold) -> tuple[ImageLayer, ...]:
+        if layer.diff_id == EMPTY_TAR:
             return parent.layers
         below = parent.layers[-1].chain_id if parent.layers else None
-        chain = chain_id(below, written.diff_id)
+        chain = chain_id(below, layer.diff_id)
         await hold.add(layers=(chain,))
-        made = await self._layers.unpack(written.blob.digest, written.blob.media_type, written.diff_id, below)
-        top = ImageLayer(diff_id=written.diff_id, chain_id=chain, blob=written.blob, size=made.size)
+        unpacked = await self._layers.unpack(layer.blob.digest, layer.blob.media_type, layer.diff_id, below)
+        top = ImageLayer(diff_id=layer.diff_id, chain_id=chain, blob=layer.blob, size=unpacked.size)
         return (*parent.layers, top)
 
-    def _failed(self, state: ContainerState, commit_id: str, error: str) -> c.ReportCommitFailed:
+    def _failure_report(self, state: ContainerState, commit_id: str, error: str) -> c.ReportCommitFailed:
         now = self._context.clock.now_ns()
         return c.ReportCommitFailed(container_id=state.container_id, at=now, commit_id=commit_id, error=error)
 
@@ -189,9 +197,9 @@ def child_config(
         step["empty_layer"] = True
     else:
         diff_ids = (*diff_ids, diff_id)
-    kept = ("architecture", "variant", "os", "os.version", "os.features")
+    inherited_keys = ("architecture", "variant", "os", "os.version", "os.features")
     return {
-        **{key: parent[key] for key in kept if parent.get(key)},
+        **{key: parent[key] for key in inherited_keys if parent.get(key)},
         **({"author": request.author} if request.author else {}),
         "config": msgspec.to_builtins(config),
         "container": state.container_id,
@@ -201,5 +209,5 @@ def child_config(
     }
 
 
-async def _once(body: bytes) -> AsyncIterator[bytes]:
+async def _as_stream(body: bytes) -> AsyncIterator[bytes]:
     yield body

@@ -38,20 +38,20 @@ class ImageConfigs:
         self._configs = _DocumentCache(parse_image_config)
         self._indexes = _DocumentCache(index_entries)
 
-    async def of(self, state: ImageState) -> ImageConfig:
+    async def read(self, state: ImageState) -> ImageConfig:
         """Return the configuration of an image. Raises DriverError if its blob cannot be read."""
-        known = self._configs.get(state.image_id)
-        if known is not None:
-            return known
+        cached = self._configs.get(state.image_id)
+        if cached is not None:
+            return cached
         if state.config is None:
             raise DriverError("image configuration", f"No such image: {state.image_id}", kind=ErrorKind.NOT_FOUND)
         return self._configs.add(state.image_id, await self._blobs.read(state.config.digest))
 
     async def entries(self, index: Digest) -> Sequence[Mapping[str, Any]]:
         """Return the descriptors of an index, unchanged. Raises DriverError if its blob cannot be read."""
-        known = self._indexes.get(index)
-        if known is not None:
-            return known
+        cached = self._indexes.get(index)
+        if cached is not None:
+            return cached
         return self._indexes.add(index, await self._blobs.read(index))
 
 

@@ -1,6 +1,6 @@
 """Creates images from archives: `docker load` and `docker import`.
 
-The archives port converts files to blobs. Here they are held, unpacked, and appended to the log. Content that belongs
+The archives driver converts files to blobs. Here they are held, unpacked, and appended to the log. Content that belongs
 to no image at the end is discarded, also when the load fails. Only a crash leaves complete layers for the next attempt.
 """
 
@@ -27,7 +27,7 @@ from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image import progress as messages
 from engine.operations.image.content.holds import Hold, Holds
-from engine.operations.image.content.layers import Emit, WantedLayer, progress_of, wanted_layers
+from engine.operations.image.content.layers import Emit, LayerSpec, layer_specs, progress_of
 from engine.operations.image.content.leases import needless
 from engine.operations.image.content.staging import StagingArea
 from engine.operations.image.content.transfers import Transfer, recorded_transfer
@@ -38,9 +38,14 @@ from engine.planning.image.requests import ImportRequest, LoadRequest
 Work = Callable[[Hold, Transfer], Awaitable[tuple[ImageID, ...]]]
 
 
-class Arrived(msgspec.Struct, frozen=True, kw_only=True):
-    """An image whose blobs are all present. manifest: None if the archive has none. index: the index to which it
-    belongs. attestations: see `Membership`."""
+class _StagedImage(msgspec.Struct, frozen=True, kw_only=True):
+    """An image from an archive, whose blobs are all in the store.
+
+    Attributes:
+        manifest: None if the archive has none.
+        index: The index to which it belongs, if any.
+        attestations: See `Membership`.
+    """
 
     config: Descriptor
     layers: tuple[LoadedLayer, ...]
@@ -50,7 +55,9 @@ class Arrived(msgspec.Struct, frozen=True, kw_only=True):
     attestations: tuple[Descriptor, ...] = ()
 
 
-class Loads:
+class ImageLoader:
+    """Loads and imports images, each as a transfer in the log."""
+
     def __init__(self, context: EngineContext, registrar: ImageRegistrar, holds: Holds, staging: StagingArea) -> None:
         self._context = context
         self._archives = context.drivers.archives
@@ -67,7 +74,7 @@ class Loads:
 
         async def work(hold: Hold, transfer: Transfer) -> tuple[ImageID, ...]:
             async with self._archives.load(archive, hold.add, request.platforms) as loaded:
-                return await self._arrived(loaded, request, emit, hold, transfer)
+                return await self._add_all(loaded, request, emit, hold, transfer)
 
         return await self._transfer("load", "", work, cause)
 
@@ -79,14 +86,14 @@ class Loads:
             layer = await self._archives.import_layer(archive, hold.add)
             now_ns = self._context.clock.now_ns()
             body = _imported_config(config, request.platform, request.message, layer.diff_id, now_ns)
-            image = Arrived(
+            image = _StagedImage(
                 config=descriptor_of(body, DOCKER_CONFIG),
                 layers=(LoadedLayer(diff_id=layer.diff_id, blob=layer.blob),),
                 names=(request.reference,) if request.reference is not None else (),
             )
             await hold.add((image.config.digest,))
-            await self._blobs.ingest(_once(body), image.config.digest)
-            add = await self._unpacked(image, hold, transfer, _silent, origin="import")
+            await self._blobs.ingest(_as_stream(body), image.config.digest)
+            add = await self._unpack_layers(image, hold, transfer, _silent, origin="import")
             await self._registrar.add(add, cause=transfer.cause, names=image.names)
             return (add.image_id,)
 
@@ -94,7 +101,7 @@ class Loads:
 
     async def _transfer(self, kind: str, reference: str, work: Work, cause: Cause) -> tuple[ImageID, ...]:
         """Run `work` between its intent and its outcome in the log."""
-        async with recorded_transfer(self._context, kind, reference, cause, kept=False) as transfer:
+        async with recorded_transfer(self._context, kind, reference, cause, keep_on_failure=False) as transfer:
             async with self._staging.hold() as hold:
                 images = await work(hold, transfer)
             with trio.CancelScope(shield=True):
@@ -102,7 +109,7 @@ class Loads:
                 await self._context.application.execute(done, *needless(self._context, kind), cause=transfer.cause)
         return images
 
-    async def _arrived(
+    async def _add_all(
         self,
         loaded: Sequence[LoadedImage],
         request: LoadRequest,
@@ -110,8 +117,8 @@ class Loads:
         hold: Hold,
         transfer: Transfer,
     ) -> tuple[ImageID, ...]:
-        arrived = (  # Lazily, so that other tasks run between the names of two images.
-            Arrived(
+        staged = (  # Lazily, so that other tasks run between the names of two images.
+            _StagedImage(
                 config=image.config,
                 layers=image.layers,
                 names=_names(image.references),
@@ -123,32 +130,32 @@ class Loads:
         )
         names: set[str] = set()
         images = []
-        for image in arrived:
-            add = await self._unpacked(image, hold, transfer, _silent if request.quiet else emit, origin="load")
+        for image in staged:
+            add = await self._unpack_layers(image, hold, transfer, _silent if request.quiet else emit, origin="load")
             _check_platform(add, request.platforms)
             await self._add(image, add, names, emit, transfer.cause)
             images.append(add.image_id)
         return tuple(images)
 
-    async def _add(self, image: Arrived, add: AddImage, reported: set[str], emit: Emit, cause: Cause) -> None:
-        """reported: names that were reported already, because the images of an index have the same ones."""
-        fresh = [name for name in image.names if str(name) not in reported]
-        reported.update(map(str, fresh))
-        for name in fresh:
+    async def _add(self, image: _StagedImage, add: AddImage, reported: set[str], emit: Emit, cause: Cause) -> None:
+        """Add the image, and report its names unless they are in `reported`: the images of an index share theirs."""
+        new_names = [name for name in image.names if str(name) not in reported]
+        reported.update(map(str, new_names))
+        for name in new_names:
             owner = self._context.views.images.owner(str(name))
             if owner and owner != add.image_id:
-                moved = (
+                notice = (
                     f"The image {name.familiar} already exists, renaming the old one with ID {owner} to empty string"
                 )
-                await emit(messages.stream(moved + "\n"))
+                await emit(messages.stream(notice + "\n"))
         source_index = await self._source_index(image)
         await self._registrar.add(add, cause=cause, names=image.names, source_index=source_index)
-        for name in fresh:
+        for name in new_names:
             await emit(messages.stream(f"Loaded image: {name.familiar}\n"))
         if not image.names:
             await emit(messages.stream(f"Loaded image ID: {add.image_id}\n"))
 
-    async def _source_index(self, image: Arrived) -> SourceIndex | None:
+    async def _source_index(self, image: _StagedImage) -> SourceIndex | None:
         if image.index is None or image.manifest is None:
             return None
         parsed = parse_manifest(await self._blobs.read(image.index.digest), image.index.media_type)
@@ -161,55 +168,60 @@ class Loads:
             attestations=image.attestations,
         )
 
-    async def _unpacked(self, image: Arrived, hold: Hold, transfer: Transfer, emit: Emit, *, origin: str) -> AddImage:
-        """Unpack the image's layers. They are leased before they are stored, so that the next load can use complete
-        ones after a crash. Blobs are not leased, because the next load brings them again."""
+    async def _unpack_layers(
+        self, image: _StagedImage, hold: Hold, transfer: Transfer, emit: Emit, *, origin: str
+    ) -> AddImage:
+        """Unpack the image's layers, and return the command that adds it.
+
+        Layers are leased before they are stored, so that the next load can use complete ones after a crash. Blobs are
+        not leased, because the next load brings them again.
+        """
         config = parse_image_config(await self._blobs.read(image.config.digest))
         check_config(config, len(image.layers))
-        wanted = wanted_layers([layer.blob for layer in image.layers], config.diff_ids)
-        chain = [layer.chain_id for layer in wanted]
+        specs = layer_specs([layer.blob for layer in image.layers], config.diff_ids)
+        chain = [layer.chain_id for layer in specs]
         await hold.add(layers=chain)
         await transfer.lease(self._holds, layers=chain)
         sizes: dict[ChainID, int] = {}
         async with trio.open_nursery() as nursery:
-            for layer in wanted:  # the layer store unpacks several at a time, and keeps their order
+            for layer in specs:  # the layer store unpacks several at a time, and keeps their order
                 await nursery.start(self._unpack, layer, sizes, emit, name=f"layer {short(layer.diff_id)}")
         layers = tuple(
             ImageLayer(diff_id=layer.diff_id, chain_id=layer.chain_id, blob=layer.blob, size=sizes[layer.chain_id])
-            for layer in wanted
+            for layer in specs
         )
         at = self._context.clock.now_ns()
         return add_image(config, image.config, layers, at=at, origin=origin, manifest=image.manifest)
 
     async def _unpack(
-        self, layer: WantedLayer, sizes: dict[ChainID, int], emit: Emit, *, task_status: trio.TaskStatus[None]
+        self, layer: LayerSpec, sizes: dict[ChainID, int], emit: Emit, *, task_status: trio.TaskStatus[None]
     ) -> None:
-        """`started` is called when the layer is requested, because the next one may wait for it."""
+        """Unpack one layer. `started` is called when it is requested, because the next one may wait for it."""
         async with progress_of(short(layer.diff_id), "Loading layer", emit) as progress:
             task_status.started()
-            made = await self._layers.unpack(
+            unpacked = await self._layers.unpack(
                 layer.blob.digest, layer.blob.media_type, layer.diff_id, layer.parent, progress
             )
-        sizes[layer.chain_id] = made.size
+        sizes[layer.chain_id] = unpacked.size
 
 
 def _check_platform(image: AddImage, platforms: Sequence[Platform]) -> None:
-    if platforms and not any(image.platform.normalized in fallbacks(wanted) for wanted in platforms):
-        wanted = ", ".join(map(str, platforms))
-        raise Rejected(Reason.NOT_FOUND, f"image {image.image_id} is for {image.platform}, not for {wanted}")
+    if platforms and not any(image.platform.normalized in fallbacks(requested) for requested in platforms):
+        requested = ", ".join(map(str, platforms))
+        raise Rejected(Reason.NOT_FOUND, f"image {image.image_id} is for {image.platform}, not for {requested}")
 
 
 def _names(references: Iterable[str]) -> tuple[Reference, ...]:
     """Return the names in an archive. Invalid names are ignored, as in moby, so that the image itself is loaded."""
-    found = []
+    names = []
     for text in references:
         try:
             reference = parse(text).with_default_tag()
         except Rejected:
             continue
         if not reference.digest:
-            found.append(reference)
-    return tuple(found)
+            names.append(reference)
+    return tuple(names)
 
 
 def _imported_config(config: ContainerConfig, platform: Platform, message: str, layer: DiffID, now_ns: int) -> bytes:
@@ -227,7 +239,7 @@ def _imported_config(config: ContainerConfig, platform: Platform, message: str, 
     return msgspec.json.encode(document)
 
 
-async def _once(body: bytes) -> AsyncIterator[bytes]:
+async def _as_stream(body: bytes) -> AsyncIterator[bytes]:
     yield body
 
 

@@ -1,4 +1,4 @@
-"""The interface of images for the API, and its background tasks.
+"""The entry point for operations on images, and their background tasks.
 
 It combines pull, push, load, commit, names, removal and collection, which share the same holds and downloads.
 """
@@ -23,9 +23,9 @@ from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
 from engine.config.daemon import DaemonConfig
 from engine.operations.context import EngineContext
-from engine.operations.image.commit import Commits
+from engine.operations.image.commit import ImageCommitter
 from engine.operations.image.content.compression import Compression
-from engine.operations.image.content.discards import Discards
+from engine.operations.image.content.discards import Discarder
 from engine.operations.image.content.downloads import UNLIMITED, Downloads
 from engine.operations.image.content.holds import Holds
 from engine.operations.image.content.layers import Emit
@@ -33,24 +33,29 @@ from engine.operations.image.content.staging import StagingArea
 from engine.operations.image.content.transfers import LEASE_KEPT_NS, NAME
 from engine.operations.image.content.uploads import Uploads
 from engine.operations.image.image_configs import ImageConfigs
-from engine.operations.image.load import Loads
-from engine.operations.image.pull import Pulls
-from engine.operations.image.push import Pushes
-from engine.operations.image.push_targets import Target, Targets
+from engine.operations.image.load import ImageLoader
+from engine.operations.image.pull import ImagePuller
+from engine.operations.image.push import ImagePusher
+from engine.operations.image.push_targets import Target, TargetResolver
 from engine.operations.image.registrar import ImageRegistrar
 from engine.operations.image.removal import Collector, ImageReactor
-from engine.operations.image.save import Saves
+from engine.operations.image.save import ImageSaver
 from engine.operations.image.url_imports import fetched
 from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
 from engine.planning.transactions import NO_DIGEST
 
 
 class ImageManager:
-    """Implements ImageService of engine/api/context.py. First call `recover`, then start `run` in the root nursery."""
+    """Builds the parts that work on images, and delegates to them. Call `recover`, then start `run`.
+
+    Args:
+        context: The engine's shared components.
+        retry_step_s: See `Downloads`.
+    """
 
     def __init__(self, context: EngineContext, retry_step_s: float = 5.0) -> None:
-        """retry_step_s: see `Downloads`."""
-        blobs, config = context.drivers.blobs, context.config
+        blobs = context.drivers.blobs
+        config = context.config
         self._context = context
         self.host_platform = context.host_profile.platform
         self.configs = ImageConfigs(blobs)
@@ -66,26 +71,31 @@ class ImageManager:
         self._uploads = Uploads(
             context.drivers.registry, blobs, views=context.views.images, parallel=config.max_concurrent_uploads
         )
-        discards = Discards(context)
-        targets = Targets(context.views.images, blobs, self.configs, self.host_platform)
-        self.staging = StagingArea(context, self.holds, discards)
-        self._pulls = Pulls(context, self.downloads, self.registrar, self.holds)
+        discarder = Discarder(context)
+        targets = TargetResolver(context.views.images, blobs, self.configs, self.host_platform)
+        self.staging = StagingArea(context, self.holds, discarder)
+        self._puller = ImagePuller(context, self.downloads, self.registrar, self.holds)
         self.compression = Compression(context)
-        self._pushes = Pushes(context, self._uploads, targets, self.compression, self.staging)
-        self._loads = Loads(context, self.registrar, self.holds, self.staging)
-        self._commits = Commits(context, self.registrar, self.staging)
-        self._saves = Saves(context, self.holds)
+        self._pusher = ImagePusher(context, self._uploads, targets, self.compression, self.staging)
+        self._loader = ImageLoader(context, self.registrar, self.holds, self.staging)
+        self._committer = ImageCommitter(context, self.registrar, self.staging)
+        self._saver = ImageSaver(context, self.holds)
         self._reactor = ImageReactor(context, self.holds)
-        self._collector = Collector(context, self.holds, discards)
+        self._collector = Collector(context, self.holds, discarder)
 
     def configure(self, config: DaemonConfig) -> None:
         """Change the limits, also for transfers in progress."""
         self.downloads.configure(parallel=config.max_concurrent_downloads, attempts=config.max_download_attempts)
-        self._uploads.places.total_tokens = config.max_concurrent_uploads or UNLIMITED
+        self._uploads.limiter.total_tokens = config.max_concurrent_uploads or UNLIMITED
 
     async def recover(self) -> int:
-        """At the start, report interrupted transfers and commits as failed, and discard their content without a lease.
-        Return the number of discarded items. `run` completes interrupted removals."""
+        """Report interrupted transfers and commits as failed, and discard their content that has no lease.
+
+        Interrupted removals are completed by `run`.
+
+        Returns:
+            The number of discarded blobs and layers.
+        """
         for transfer_id in self._context.application.live(TRANSFER):
             failed = ReportTransferFailed(
                 transfer_id=transfer_id,
@@ -93,7 +103,7 @@ class ImageManager:
                 kept_until=self._context.clock.now_ns() + LEASE_KEPT_NS,
             )
             await self._context.report(NAME, "start-up", failed)
-        await self._commits.recover()
+        await self._committer.recover()
         return await self._collector.collect("a start")
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -106,7 +116,7 @@ class ImageManager:
 
     async def collect(self) -> int:
         """Discard unused content, including that of failed pulls. Return the number of blobs and layers."""
-        return await self._collector.give_up()
+        return await self._collector.prune()
 
     async def collect_unused(self) -> int:
         """Discard unused content without a lease. Return the number of blobs and layers."""
@@ -117,7 +127,7 @@ class ImageManager:
         await self._collector.expire(now_ns)
 
     async def config_of(self, image: ImageState) -> ImageConfig:
-        return await self.configs.of(image)
+        return await self.configs.read(image)
 
     async def entries_of(self, index: Digest) -> Sequence[Mapping[str, Any]]:
         return await self.configs.entries(index)
@@ -129,17 +139,17 @@ class ImageManager:
         await self.registrar.hand_over(image_id, index, cause)
 
     async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
-        async with self._cleared_after_failure():
-            return await self._pulls.pull(request, emit, cause)
+        async with self._collecting_on_failure():
+            return await self._puller.pull(request, emit, cause)
 
     async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Target | None = None) -> None:
-        await self._pushes.push(request, emit, cause, built)
+        await self._pusher.push(request, emit, cause, built)
 
     async def load(
         self, archive: AsyncIterator[bytes], request: LoadRequest, emit: Emit, cause: Cause
     ) -> tuple[ImageID, ...]:
-        async with self._cleared_after_failure():
-            return await self._loads.load(archive, request, emit, cause)
+        async with self._collecting_on_failure():
+            return await self._loader.load(archive, request, emit, cause)
 
     async def import_image(
         self, archive: AsyncIterator[bytes], request: ImportRequest, emit: Emit, cause: Cause
@@ -148,19 +158,21 @@ class ImageManager:
             if request.url:
                 registry = self._context.drivers.registry
                 archive = await stack.enter_async_context(fetched(registry, request.url, emit))
-            await stack.enter_async_context(self._cleared_after_failure())
-            return await self._loads.import_image(archive, request, cause)
+            await stack.enter_async_context(self._collecting_on_failure())
+            return await self._loader.import_image(archive, request, cause)
 
     async def commit(self, state: ContainerState, request: CommitRequest, cause: Cause) -> ImageID:
-        return await self._commits.commit(state, request, cause)
+        return await self._committer.commit(state, request, cause)
 
     def save(self, names: Sequence[str], cause: Cause, platforms: Sequence[Platform] = ()) -> AsyncIterator[bytes]:
-        return self._saves.save(names, cause, platforms)
+        return self._saver.save(names, cause, platforms)
 
     @asynccontextmanager
-    async def _cleared_after_failure(self) -> AsyncIterator[None]:
-        """After a failure, immediately discard content without a lease: the layers of an incomplete archive, or, if the
-        disk is full, everything."""
+    async def _collecting_on_failure(self) -> AsyncIterator[None]:
+        """Discard content without a lease at once if the block fails.
+
+        That is the layers of an incomplete archive, or everything that was fetched if the disk is full.
+        """
         try:
             yield
         except BaseException:

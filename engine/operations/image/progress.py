@@ -24,7 +24,7 @@ def update(identifier: str, action: str) -> Message:
 
 
 def progress(identifier: str, action: str, current: int, total: int) -> Message:
-    """Return the line of one layer with a bar. total: 0 if unknown."""
+    """Return the line of one layer with a bar. `total` is 0 if it is unknown."""
     return {
         "status": action,
         "progressDetail": {"current": current, "total": total} if total else {"current": current},
@@ -44,7 +44,7 @@ def stream(text: str) -> Message:
 
 
 def bar(current: int, total: int) -> str:
-    """`[=====>        ]  1.05MB/3.4MB`."""
+    """Return a text such as `[=====>        ]  1.05MB/3.4MB`."""
     if current <= 0 and total <= 0:
         return ""
     if total <= 0:

@@ -1,8 +1,9 @@
 """Pulls images from a registry.
 
-Owns the steps: intent, manifest, platform, configuration, layers, one transaction. Fetched content is held until it
-belongs to an image (holds.py), so that no concurrent removal discards a layer that the pull has found. Source: moby
-daemon/internal/distribution/pull_v2.go.
+The steps are: intent, manifest, platform, configuration, layers, one transaction. Fetched content is held until it
+belongs to an image (holds.py), so that no concurrent removal discards a layer that the pull has found.
+
+Source: moby daemon/internal/distribution/pull_v2.go.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from engine.operations.context import EngineContext
 from engine.operations.image import progress
 from engine.operations.image.content.downloads import Downloads
 from engine.operations.image.content.holds import Hold, Holds
-from engine.operations.image.content.layers import LayerFetch, wanted_layers
+from engine.operations.image.content.layers import LayerFetch, layer_specs
 from engine.operations.image.content.leases import superseded
 from engine.operations.image.content.transfers import Transfer, recorded_transfer
 from engine.operations.image.registrar import ImageRegistrar, SourceIndex
@@ -44,8 +45,14 @@ Emit = Callable[[object], Awaitable[None]]
 
 
 class Resolved(msgspec.Struct, frozen=True, kw_only=True):
-    """The registry's content for a reference. top: what the name refers to; index: the same, if it is an index; remote
-    and manifest: those of the selected image."""
+    """The registry's content for a reference.
+
+    Attributes:
+        top: What the name refers to.
+        index: The same, parsed, if it is an index.
+        remote: The manifest of the selected image.
+        manifest: The same, parsed.
+    """
 
     top: RemoteManifest
     index: ImageIndex | None
@@ -63,7 +70,9 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-class Pulls:
+class ImagePuller:
+    """Pulls images, each as a transfer in the log."""
+
     def __init__(self, context: EngineContext, downloads: Downloads, registrar: ImageRegistrar, holds: Holds) -> None:
         self._context = context
         self._registry = context.drivers.registry
@@ -75,29 +84,33 @@ class Pulls:
         self._host = context.host_profile.platform
 
     async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
-        """Pull an image (with `all_tags`: every tag of the repository). Return the id of the (last) one.
+        """Pull an image, or with `all_tags` every tag of the repository, and return the id of the last one.
 
-        Nothing is emitted before the registry has responded, so that an error is still an HTTP status. Raises
-        DriverError, Rejected. Cancelled with its client; downloads that other pulls need continue.
+        Nothing is emitted before the registry has responded, so that an error is still an HTTP status. If the pull is
+        cancelled, downloads that other pulls need continue.
+
+        Raises:
+            DriverError: The registry or the store has failed.
+            Rejected: The image is invalid, or not available for the platform.
         """
         reference = request.reference
         if not request.all_tags:
-            image_id, fresh = await self._pull_recorded(request, emit, cause)
+            image_id, has_changed = await self._pull_recorded(request, emit, cause)
         else:
             tags = await self._registry.tags(reference, request.credentials)
             if not tags:
                 raise Rejected(Reason.NOT_FOUND, f"manifest for {reference.familiar} not found: no tags")
-            fresh = False
+            has_changed = False
             for tag in tags:
-                one = replace(request, reference=replace(reference, tag=tag, digest=""))
-                image_id, newer = await self._pull_recorded(one, emit, cause)
-                fresh = fresh or newer
-        word = "Downloaded newer image for" if fresh else "Image is up to date for"
-        await emit(progress.status(f"Status: {word} {reference.familiar}"))
+                tag_request = replace(request, reference=replace(reference, tag=tag, digest=""))
+                image_id, is_new = await self._pull_recorded(tag_request, emit, cause)
+                has_changed = has_changed or is_new
+        status = "Downloaded newer image for" if has_changed else "Image is up to date for"
+        await emit(progress.status(f"Status: {status} {reference.familiar}"))
         return image_id
 
     async def _pull_recorded(self, request: PullRequest, emit: Emit, cause: Cause) -> tuple[ImageID, bool]:
-        """Execute one pull between its intent and its outcome in the log."""
+        """Execute one pull between its intent and its outcome in the log. Return the image, and whether it is new."""
         async with recorded_transfer(self._context, "pull", str(request.reference), cause) as transfer:
             return await self._pull(request, emit, transfer)
 
@@ -107,12 +120,15 @@ class Pulls:
         repository = replace(reference, tag="", digest="")
         await emit(progress.status(f"Pulling from {reference.path}", reference.digest or reference.tag))
         async with self._holds.hold() as hold:
-            image = await self._image(request, resolved, hold, transfer, emit)
+            image = await self._fetch_image(request, resolved, hold, transfer, emit)
             image_id = image.image_id
             digest = resolved.top.descriptor.digest
-            fresh = self._is_news(image_id, reference, resolved)
-            ended = superseded(self._context, "pull", str(reference))
-            also: list[Command] = [ReportTransferDone(transfer_id=transfer.transfer_id, images=(image_id,)), *ended]
+            is_new = self._is_new(image_id, reference, resolved)
+            lease_releases = superseded(self._context, "pull", str(reference))
+            also: list[Command] = [
+                ReportTransferDone(transfer_id=transfer.transfer_id, images=(image_id,)),
+                *lease_releases,
+            ]
             if request.is_base:
                 platform = request.platform or self._host
                 base = BaseImage(reference=str(reference), platform=platform, digest=digest, fetched_at=image.at)
@@ -125,12 +141,12 @@ class Pulls:
                 also=also,
                 source_index=resolved.source_index,
             )
-            if ended:
+            if lease_releases:
                 self._holds.request_collection()  # an earlier attempt may have fetched other content
         await emit(progress.status(f"Digest: {digest}"))
-        return image_id, fresh
+        return image_id, is_new
 
-    def _is_news(self, image_id: ImageID, reference: Reference, resolved: Resolved) -> bool:
+    def _is_new(self, image_id: ImageID, reference: Reference, resolved: Resolved) -> bool:
         """Whether the name referred to something else, or to an index of which this image was missing."""
         images = self._context.views.images
         state, owner = images.get(image_id), images.get(images.owner(str(reference)))
@@ -154,7 +170,7 @@ class Pulls:
                 raise Rejected(Reason.INVALID, "an image index inside an image index is not supported")
         return Resolved(top=top, index=index, remote=remote, manifest=parsed)
 
-    async def _image(
+    async def _fetch_image(
         self, request: PullRequest, resolved: Resolved, hold: Hold, transfer: Transfer, emit: Emit
     ) -> AddImage:
         """Store all parts of the image."""
@@ -162,19 +178,16 @@ class Pulls:
         body = replace(resolved.remote.descriptor, media_type=manifest.media_type)
         top = resolved.top.descriptor.digest
         await hold.add(blobs=(top, body.digest, manifest.config.digest, *(blob.digest for blob in manifest.layers)))
-        here = self._context.views.images.get(ImageID(manifest.config.digest)) is not None
-        if not here:
+        exists = self._context.views.images.get(ImageID(manifest.config.digest)) is not None
+        if not exists:
             await transfer.lease(self._holds, blobs=hold.blobs)
-        config = await self._config(request, manifest)
+        config = await self._fetch_config(request, manifest)
         self._check(request, manifest, config)
-        wanted = wanted_layers(manifest.layers, config.diff_ids)
-        await hold.add(layers=(layer.chain_id for layer in wanted))
-        known = await self._known(ImageID(manifest.config.digest), hold)
-        if known is None:
+        specs = layer_specs(manifest.layers, config.diff_ids)
+        await hold.add(layers=(layer.chain_id for layer in specs))
+        existing = await self._find_complete(ImageID(manifest.config.digest), hold)
+        if existing is None:
             await transfer.lease(self._holds, hold.blobs, hold.layers)
-        if known is not None:
-            layers, body = known.layers, known.manifest or body
-        else:
             fetch = LayerFetch(
                 self._downloads,
                 self._blobs,
@@ -183,31 +196,40 @@ class Pulls:
                 credentials=request.credentials,
                 emit=emit,
             )
-            layers = await fetch.run(wanted)
-        for part in (resolved.remote, resolved.top) if known is None or resolved.index is not None else ():
-            if not await self._blobs.has(part.descriptor.digest):
-                await self._blobs.ingest(_once(part.body), part.descriptor.digest)
+            layers = await fetch.run(specs)
+        else:
+            layers = existing.layers
+            body = existing.manifest or body
+        for document in (resolved.remote, resolved.top) if existing is None or resolved.index is not None else ():
+            if not await self._blobs.has(document.descriptor.digest):
+                await self._blobs.ingest(_as_stream(document.body), document.descriptor.digest)
         return add_image(config, manifest.config, layers, at=self._context.clock.now_ns(), origin="pull", manifest=body)
 
-    async def _config(self, request: PullRequest, manifest: Manifest) -> ImageConfig:
+    async def _fetch_config(self, request: PullRequest, manifest: Manifest) -> ImageConfig:
         if not await self._blobs.has(manifest.config.digest):
             async with self._downloads.fetching(request.reference, manifest.config, request.credentials) as download:
-                await download.finished()
+                await download.wait()
         return parse_image_config(await self._blobs.read(manifest.config.digest))
 
     def _check(self, request: PullRequest, manifest: Manifest, config: ImageConfig) -> None:
         check_config(config, len(manifest.layers))
-        asked = request.platform
-        if asked is not None and not request.is_preferred and config.platform.normalized not in fallbacks(asked):
+        requested = request.platform
+        if (
+            requested is not None
+            and not request.is_preferred
+            and config.platform.normalized not in fallbacks(requested)
+        ):
             raise Rejected(
                 Reason.NOT_FOUND,
                 f"image with reference {request.reference.familiar} was found but its platform "
-                f"({config.platform}) does not match the specified platform ({asked})",
+                f"({config.platform}) does not match the specified platform ({requested})",
             )
 
-    async def _known(self, image_id: ImageID, hold: Hold) -> ImageState | None:
-        """Return the image if it already exists and is complete. Its content is held, because its blobs may differ from
-        those of this pull."""
+    async def _find_complete(self, image_id: ImageID, hold: Hold) -> ImageState | None:
+        """Return the image if it already exists and is complete.
+
+        Its content is held, because its blobs may differ from those of this pull.
+        """
         state = self._context.views.images.get(image_id)
         if state is not None:
             await hold.add(state.blobs, state.chain)
@@ -255,5 +277,5 @@ def add_image(
     )
 
 
-async def _once(body: bytes) -> AsyncIterator[bytes]:
+async def _as_stream(body: bytes) -> AsyncIterator[bytes]:
     yield body

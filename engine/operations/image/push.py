@@ -1,8 +1,10 @@
-"""Pushes an image, or all images of a repository, to the registry in their name (IMG-07).
+"""Pushes an image, or all images of a repository, to the registry in their name.
 
-Owns the steps: intent, layers, configuration, manifest, and recording the registry's digest. An image that was received
+The steps are: intent, layers, configuration, manifest, and recording the registry's digest. An image that was received
 with a manifest is pushed with the same one. An image that was created here, or received in Docker's old archive format,
-gets a manifest with compressed layers. Source: moby daemon/internal/distribution/push.go and push_v2.go.
+gets a manifest with compressed layers.
+
+Source: moby daemon/internal/distribution/push.go and push_v2.go.
 """
 
 from __future__ import annotations
@@ -30,13 +32,13 @@ from engine.operations.image.content.holds import Hold
 from engine.operations.image.content.staging import StagingArea
 from engine.operations.image.content.transfers import recorded_transfer
 from engine.operations.image.content.uploads import LayerPush, Uploads
-from engine.operations.image.push_targets import Target, Targets
+from engine.operations.image.push_targets import Target, TargetResolver
 from engine.planning.image.requests import PushRequest
 
 Emit = Callable[[object], Awaitable[None]]
 
 
-class _Sending(msgspec.Struct, frozen=True, kw_only=True):
+class _Upload(msgspec.Struct, frozen=True, kw_only=True):
     """The common data for everything that one push sends."""
 
     layers: LayerPush
@@ -45,9 +47,16 @@ class _Sending(msgspec.Struct, frozen=True, kw_only=True):
     cause: Cause
 
 
-class Pushes:
+class ImagePusher:
+    """Pushes images, each as a transfer in the log."""
+
     def __init__(
-        self, context: EngineContext, uploads: Uploads, targets: Targets, compression: Compression, staging: StagingArea
+        self,
+        context: EngineContext,
+        uploads: Uploads,
+        targets: TargetResolver,
+        compression: Compression,
+        staging: StagingArea,
     ) -> None:
         self._context = context
         self._uploads = uploads
@@ -57,18 +66,26 @@ class Pushes:
         self._staging = staging
 
     async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Target | None = None) -> None:
-        """Push a tag, or without one every tag of the repository. built: what a build holds; it is pushed instead,
-        by its digest if there is no tag.
+        """Push a tag, or without one every tag of the repository.
 
-        Raises Rejected, DriverError, both after the first message. Cancelled with its client; the registry keeps the
-        content that it has received, without a name.
+        If the push is cancelled, the registry keeps the content that it has received, without a name.
+
+        Args:
+            request: The reference, platform and credentials.
+            emit: Takes progress messages. The first one precedes any error.
+            cause: For the events.
+            built: The held result of a build, which is pushed instead; by its digest if there is no tag.
+
+        Raises:
+            Rejected: There is no such image.
+            DriverError: The registry or the store has failed.
         """
         reference = request.reference
         repository = replace(reference, tag="", digest="")
         async with recorded_transfer(self._context, "push", str(reference), cause) as transfer:
             await emit(progress.status(f"The push refers to repository [{repository}]"))
             async with self._staging.hold() as hold:
-                sending = _Sending(
+                upload = _Upload(
                     layers=LayerPush(self._uploads, repository, request.credentials, emit),
                     credentials=request.credentials,
                     hold=hold,
@@ -76,8 +93,8 @@ class Pushes:
                 )
                 pushed = []
                 for tag in (reference,) if built else self._tags(reference):
-                    target = built or await self._targets.of(tag, request.platform, hold)
-                    pushed.append(await self._one(tag, target, sending, emit))
+                    target = built or await self._targets.resolve(tag, request.platform, hold)
+                    pushed.append(await self._push_target(tag, target, upload, emit))
             with trio.CancelScope(shield=True):
                 done = ReportTransferDone(transfer_id=transfer.transfer_id, images=tuple(dict.fromkeys(pushed)))
                 await self._context.application.execute(done, cause=transfer.cause)
@@ -85,40 +102,40 @@ class Pushes:
     def _tags(self, reference: Reference) -> Sequence[Reference]:
         """Return the tags to push. Raises Rejected with moby's message."""
         states = self._context.views.images
-        own = [
+        names = [
             name
             for state in states
             for name in map(parse, state.references | state.repository_digests)
             if name.repository == reference.repository
         ]
-        if not own:
-            words = f"An image does not exist locally with the tag: {reference.familiar_name}"
-            raise Rejected(Reason.NOT_FOUND, words)
+        if not names:
+            message = f"An image does not exist locally with the tag: {reference.familiar_name}"
+            raise Rejected(Reason.NOT_FOUND, message)
         if reference.digest:
             raise Rejected(Reason.INVALID, "cannot push a digest reference")
         if reference.tag:
             return (reference,)
-        tags = sorted(name for name in own if name.tag)
+        tags = sorted(name for name in names if name.tag)
         if not tags:
             raise Rejected(Reason.NOT_FOUND, f"no tags to push for {reference.familiar_name}")
         return tags
 
-    async def _one(self, reference: Reference, target: Target, sending: _Sending, emit: Emit) -> ImageID:
+    async def _push_target(self, reference: Reference, target: Target, upload: _Upload, emit: Emit) -> ImageID:
         top = target.index
         for state, manifest in target.images:
-            place = reference if top is None else replace(reference, tag="")
-            sent = await self._image(place, state, manifest, sending)
+            destination = reference if top is None else replace(reference, tag="")
+            sent = await self._push_image(destination, state, manifest, upload)
         for attestation, *blobs in target.attestations:
             for blob in blobs:
-                await sending.layers.send(blob)
+                await upload.layers.send(blob)
             body = await self._blobs.read(attestation.digest)
-            await self._uploads.registry.push_manifest(place, attestation, body, sending.credentials)
+            await self._uploads.registry.push_manifest(destination, attestation, body, upload.credentials)
         if top is None:
             top = sent
         else:
             body = await self._blobs.read(top.digest)
-            await self._uploads.registry.push_manifest(reference, top, body, sending.credentials)
-        await self._record(target.named.image_id, replace(reference, tag="", digest=top.digest), sending.cause)
+            await self._uploads.registry.push_manifest(reference, top, body, upload.credentials)
+        await self._record(target.named.image_id, replace(reference, tag="", digest=top.digest), upload.cause)
         if target.instead_of is not None:
             index, chosen = map(descriptor, (target.instead_of, top))
             note = {"manifestPushedInsteadOfIndex": True, "originalIndex": index, "selectedManifest": chosen}
@@ -127,8 +144,8 @@ class Pushes:
         await emit(progress.aux({"Tag": reference.tag, "Digest": top.digest, "Size": top.size}))
         return target.images[0][0].image_id
 
-    async def _image(
-        self, reference: Reference, state: ImageState, manifest: Descriptor | None, sending: _Sending
+    async def _push_image(
+        self, reference: Reference, state: ImageState, manifest: Descriptor | None, upload: _Upload
     ) -> Descriptor:
         """Push one image with its content, with the tag if there is one. Return its manifest in the registry."""
         assert state.config is not None, "an image that is there has a configuration"
@@ -136,16 +153,16 @@ class Pushes:
         async def choose(layer: ImageLayer) -> Descriptor:
             if manifest is not None:
                 return layer.blob
-            return await self._compression.of(layer, state.image_id, sending.hold, sending.cause)
+            return await self._compression.blob_to_push(layer, state.image_id, upload.hold, upload.cause)
 
-        there = await sending.layers.run(state.layers, choose)
-        await sending.layers.send(state.config)
+        pushed_layers = await upload.layers.run(state.layers, choose)
+        await upload.layers.send(state.config)
         if manifest is not None:
             body = await self._blobs.read(manifest.digest)
         else:
-            media_type, body = render_for_registry(state.config, there)
+            media_type, body = render_for_registry(state.config, pushed_layers)
             manifest = descriptor_of(body, media_type)
-        await self._uploads.registry.push_manifest(reference, manifest, body, sending.credentials)
+        await self._uploads.registry.push_manifest(reference, manifest, body, upload.credentials)
         return manifest
 
     async def _record(self, image_id: ImageID, reference: Reference, cause: Cause) -> None:

@@ -33,8 +33,14 @@ from engine.planning.transactions import NO_DIGEST
 
 
 class SourceIndex(msgspec.Struct, frozen=True, kw_only=True):
-    """The index from which an image was pulled or loaded; it is in the store. manifest: the image's; manifests: all in
-    the index. layers, attestations: see `Membership`."""
+    """The index from which an image was pulled or loaded. Its blob is in the store.
+
+    Attributes:
+        manifest: The image's entry in the index.
+        manifests: All entries, by digest.
+        layers: See `Membership`.
+        attestations: See `Membership`.
+    """
 
     index: Descriptor
     manifest: Descriptor
@@ -44,10 +50,12 @@ class SourceIndex(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageRegistrar:
+    """Adds images to the log, and moves names between them."""
+
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._ranks = {platform: rank for rank, platform in enumerate(fallbacks(context.host_profile.platform))}
-        self._moving = trio.Lock()
+        self._names_lock = trio.Lock()
 
     async def add(
         self,
@@ -60,12 +68,14 @@ class ImageRegistrar:
         also: Sequence[Command] = (),
         source_index: SourceIndex | None = None,
     ) -> None:
-        """Add an image with its names in one transaction, after `first` and before `also`. Waits for a removal of the
-        same image to end."""
+        """Add an image with its names in one transaction, after the commands in `first` and before those in `also`.
+
+        Waits for a removal of the same image to end.
+        """
         while True:
             await self._until_not_removing(image.image_id)
             try:
-                async with self._moving:
+                async with self._names_lock:
                     commands = (*first, image, *self._memberships(image, source_index))
                     moves = self._moves(image, (*names, *repository_digests), source_index)
                     await self._append((*commands, *moves, *also), cause)
@@ -77,17 +87,19 @@ class ImageRegistrar:
                 return
 
     async def tag(self, image_id: ImageID, reference: Reference, cause: Cause, index: Digest = NO_DIGEST) -> None:
-        """Give a name to an image, and take it from its current owner. Raises Rejected: NOT_FOUND, or CONFLICT during
-        its removal."""
-        async with self._moving:
+        """Give a name to an image, and take it from its current owner.
+
+        Raises:
+            Rejected: NOT_FOUND, or CONFLICT while the image is being removed.
+        """
+        async with self._names_lock:
             owner = self._context.views.images.owner(str(reference))
             now = self._context.clock.now_ns()
             await self._append(transactions.tag(image_id, str(reference), owner, now, index), cause)
 
     async def hand_over(self, image_id: ImageID, index: Digest, cause: Cause) -> None:
-        """Move the names of an image that refer to an index to another existing image of the index. If there is none,
-        the names stay."""
-        async with self._moving:
+        """Move an image's names that refer to an index to another image of that index, if there is one."""
+        async with self._names_lock:
             images, now = self._context.views.images, self._context.clock.now_ns()
             state = images.get(image_id)
             others = [
@@ -97,15 +109,15 @@ class ImageRegistrar:
             ]
             if state is None or not others:
                 return
-            heir = min(others, key=lambda other: self.rank(other.platform)).image_id
+            successor = min(others, key=lambda other: self.rank(other.platform)).image_id
             commands: list[Command] = []
             for name in sorted(state.references):
                 if state.tagged_indexes.get(name) == index:
-                    commands += transactions.tag(heir, name, image_id, now, index)
+                    commands += transactions.tag(successor, name, image_id, now, index)
             for name in sorted(state.repository_digests):
                 if name.endswith(f"@{index}"):
                     commands.append(UntagImage(image_id=image_id, reference=name))
-                    commands.append(RecordRepositoryDigest(image_id=heir, reference=name))
+                    commands.append(RecordRepositoryDigest(image_id=successor, reference=name))
             if commands:
                 await self._append(commands, cause)
 
@@ -114,8 +126,7 @@ class ImageRegistrar:
             await self._context.application.execute(*commands, cause=cause)
 
     def _memberships(self, image: AddImage, source_index: SourceIndex | None) -> Iterator[Command]:
-        """Record that the image belongs to the index, and the same for images that existed before the index was
-        known."""
+        """Record that the image belongs to the index, as do images that existed before the index was known."""
         if source_index is None:
             return
         yield RecordIndex(
@@ -133,14 +144,13 @@ class ImageRegistrar:
     def _moves(
         self, image: AddImage, names: Sequence[Reference], source_index: SourceIndex | None
     ) -> Iterator[Command]:
-        """Return the commands that give names (and digests) to the image, or keep them at an image of the same index
-        that fits better."""
+        """Yield the commands that give names to the image, or keep them at a better fitting image of the same index."""
         images, now = self._context.views.images, self._context.clock.now_ns()
         index = source_index.index.digest if source_index is not None else NO_DIGEST
         for reference in dict.fromkeys(map(str, names)):
             owner = images.get(images.owner(reference))
-            mine = owner is None or source_index is None or not self._fits_better(owner, image, source_index)
-            image_id = image.image_id if owner is None or mine else owner.image_id
+            takes_name = owner is None or source_index is None or not self._fits_better(owner, image, source_index)
+            image_id = image.image_id if owner is None or takes_name else owner.image_id
             if "@" not in reference:
                 yield from transactions.tag(image_id, reference, owner.image_id if owner else "", now, index)
                 continue
@@ -149,18 +159,18 @@ class ImageRegistrar:
             yield RecordRepositoryDigest(image_id=image_id, reference=reference)
 
     def _fits_better(self, owner: ImageState, image: AddImage, source_index: SourceIndex) -> bool:
-        here = source_index.index.digest in owner.indexes or (
+        is_in_index = source_index.index.digest in owner.indexes or (
             owner.manifest is not None and owner.manifest.digest in source_index.manifests
         )
-        ready = owner.status is ImageStatus.READY and owner.image_id != image.image_id
-        return here and ready and self.rank(owner.platform) < self.rank(image.platform)
+        is_other_ready_image = owner.status is ImageStatus.READY and owner.image_id != image.image_id
+        return is_in_index and is_other_ready_image and self.rank(owner.platform) < self.rank(image.platform)
 
     def rank(self, platform: Platform | None) -> int:
         """Return 0 for the host's own platform. Platforms that cannot run here share the last rank."""
         return self._ranks.get(platform.normalized, len(self._ranks)) if platform is not None else len(self._ranks)
 
     async def _until_not_removing(self, image_id: ImageID) -> None:
-        """There is no deadline, because the images reactor completes every removal, and the caller can be cancelled."""
+        """Wait for a removal to end. The images reactor completes every removal, so there is no deadline."""
 
         def settled(state: ImageState) -> bool:
             return state.status is not ImageStatus.REMOVING

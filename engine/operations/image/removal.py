@@ -18,16 +18,16 @@ from engine.aggregates.values.ids import ChainID, Digest
 from engine.concurrency.bulkhead import Bulkhead
 from engine.concurrency.keyed_tasks import RETRY_S_MAX, KeyedTasks, log_failure
 from engine.operations.context import EngineContext, follow_states
-from engine.operations.image.content.discards import Discards
+from engine.operations.image.content.discards import Discarder
 from engine.operations.image.content.holds import Holds
 from engine.operations.image.content.leases import release, used
 from engine.operations.image.content.transfers import NAME
 
-LEASES_LOOKED_AT_S = 600.0
+LEASE_CHECK_INTERVAL_S = 600.0
 
 
 class ImageReactor:
-    """Run inside the root nursery, after reconciliation."""
+    """Completes the removals of images that the log requests. It runs after reconciliation."""
 
     def __init__(self, context: EngineContext, holds: Holds) -> None:
         self._context = context
@@ -37,20 +37,19 @@ class ImageReactor:
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Complete all open removals, then follow the log from `after`."""
-        living = self._context.views.images
-        await follow_states(self._context, IMAGE, living, self._dispatch, after, task_status)
+        images = self._context.views.images
+        await follow_states(self._context, IMAGE, images, self._dispatch, after, task_status)
 
-    def _dispatch(self, works: KeyedTasks, state: ImageState, correlation: str) -> None:
+    def _dispatch(self, tasks: KeyedTasks, state: ImageState, correlation: str) -> None:
         if state.status is ImageStatus.REMOVING:
-            works.begin(
+            tasks.begin(
                 ("remove", state.image_id),
                 partial(self._remove, state, correlation),
                 lambda: self._context.application.state(IMAGE, state.image_id).status is ImageStatus.REMOVING,
             )
 
     async def _remove(self, state: ImageState, correlation: str) -> None:
-        """Removals run one after the other: if two images share a layer, the second removal must know that the first
-        image is gone."""
+        """Remove one image at a time: of two that share a layer, the second must know that the first is gone."""
         async with self._holds.lock:
             layers, blobs = await self._discard(state)
             report = ReportImageRemoved(image_id=state.image_id, layers=layers, blobs=blobs)
@@ -59,48 +58,46 @@ class ImageReactor:
     async def _discard(self, state: ImageState) -> tuple[tuple[ChainID, ...], tuple[Digest, ...]]:
         """Discard the content, and return it: layers, topmost first as in moby, and blobs."""
         blobs, layers = used(self._context, without=state.image_id)
-        gone_layers = tuple(
+        unused_layers = tuple(
             chain_id
             for chain_id in reversed(state.chain)
             if chain_id not in layers and not self._holds.spare_layer(chain_id)
         )
-        gone_blobs = tuple(
+        unused_blobs = tuple(
             digest for digest in sorted(state.blobs) if digest not in blobs and not self._holds.spare_blob(digest)
         )
-        for chain_id in gone_layers:
+        for chain_id in unused_layers:
             await self._layers.discard_layer(chain_id)
-        for digest in gone_blobs:
+        for digest in unused_blobs:
             await self._blobs.discard(digest)
-        return gone_layers, gone_blobs
+        return unused_layers, unused_blobs
 
 
 class Collector:
-    """Discards content that nothing in the log uses: what crashes and failed transfers left, after its lease has
-    ended."""
+    """Discards content that nothing in the log uses: what crashes and failed transfers left, once its lease ends."""
 
-    def __init__(self, context: EngineContext, holds: Holds, discards: Discards) -> None:
+    def __init__(self, context: EngineContext, holds: Holds, discarder: Discarder) -> None:
         self._context = context
         self._layers = context.drivers.layers
         self._holds = holds
-        self._discards = discards
+        self._discarder = discarder
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Release expired leases, and discard their content and what must be checked again (holds.py), until
-        cancelled."""
+        """Release expired leases, and collect whenever the holds ask for it, until cancelled."""
         task_status.started()
         await Bulkhead("collector of images").keep_up(self._collect_forever)
 
     async def _collect_forever(self) -> None:
         while True:
-            await self._tried(partial(self.expire, self._context.clock.now_ns()), "leases are not released")
-            with trio.move_on_after(LEASES_LOOKED_AT_S) as waiting:
+            await self._attempt(partial(self.expire, self._context.clock.now_ns()), "leases are not released")
+            with trio.move_on_after(LEASE_CHECK_INTERVAL_S) as timeout:
                 await self._holds.wait_until_collection_is_due()
-            if not waiting.cancelled_caught:
-                await self._tried(partial(self.collect, "the end of a transfer"), "what nothing needs stays")
+            if not timeout.cancelled_caught:
+                await self._attempt(partial(self.collect, "the end of a transfer"), "what nothing needs stays")
 
-    async def _tried(self, verb: Callable[[], Awaitable[object]], trouble: str) -> None:
+    async def _attempt(self, operation: Callable[[], Awaitable[object]], warning: str) -> None:
         """Execute the operation. After a DriverError, look for the remaining content again."""
-        if not await log_failure(verb, trouble):
+        if not await log_failure(operation, warning):
             await trio.sleep(RETRY_S_MAX)
             self._holds.request_collection()
 
@@ -108,20 +105,20 @@ class Collector:
         if await self._release("nobody tried again", until_ns=now_ns):
             await self.collect("a lease has expired")
 
-    async def give_up(self) -> int:
+    async def prune(self) -> int:
         """For a prune: release all leases, and collect."""
         await self._release("given up by a prune")
         return await self.collect("a prune")
 
     async def collect(self, occasion: str) -> int:
-        """Discard unused content. Return the number of discarded blobs and layers. occasion: shown to users."""
+        """Discard unused content, and return the number of blobs and layers. `occasion` is recorded for users."""
         async with self._holds.lock:
             inventory = await self._layers.inventory()
             blobs, layers = used(self._context)
             # A pull fetched a part, and later the whole blob was received in another way.
-            whole = [digest for digest in inventory.partial if digest in inventory.blobs]
-            await self._discards.discard_partial([each for each in whole if not self._holds.spare_blob(each)])
-            return await self._discards.discard(
+            complete = [digest for digest in inventory.partial if digest in inventory.blobs]
+            await self._discarder.discard_partial([digest for digest in complete if not self._holds.spare_blob(digest)])
+            return await self._discarder.discard(
                 f"nothing used it: found by {occasion}",
                 [
                     digest

@@ -1,4 +1,4 @@
-"""Writes images to an archive: selects them, and protects them from removal in the meantime (IMG-14).
+"""Writes images to an archive (`docker save`), and protects them from removal in the meantime.
 
 If a name refers to an index and several of its images are present, the index is saved, else the single image.
 """
@@ -21,18 +21,18 @@ from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Holds
 
 
-class _Chosen:
+class _Selection:
     """The images for an archive, with the names by which they were requested."""
 
     def __init__(self) -> None:
         self.states: dict[ImageID, ImageState] = {}
         self._names: dict[ImageID, list[str]] = {}
-        self._asked: set[ImageID] = set()
+        self._requested: set[ImageID] = set()
         self._indexes: dict[Digest, tuple[Descriptor, list[str]]] = {}
 
     def add(self, state: ImageState, reference: str) -> None:
         self.states.setdefault(state.image_id, state)
-        self._asked.add(state.image_id)
+        self._requested.add(state.image_id)
         names = self._names.setdefault(state.image_id, [])
         if reference and reference not in names:
             names.append(reference)
@@ -46,7 +46,7 @@ class _Chosen:
 
     def images(self) -> tuple[SavedImage, ...]:
         return tuple(
-            _saved(state, self._names.get(image_id, ()), part=image_id not in self._asked)
+            _saved(state, self._names.get(image_id, ()), part=image_id not in self._requested)
             for image_id, state in self.states.items()
         )
 
@@ -62,7 +62,9 @@ class _Chosen:
         )
 
 
-class Saves:
+class ImageSaver:
+    """Selects images by name, and streams their archive."""
+
     def __init__(self, context: EngineContext, holds: Holds) -> None:
         self._context = context
         self._archives = context.drivers.archives
@@ -71,21 +73,29 @@ class Saves:
     async def save(
         self, names: Sequence[str], cause: Cause, platforms: Sequence[Platform] = ()
     ) -> AsyncIterator[bytes]:
-        """Yield the archive in chunks, and record an event for each image at the end. platforms: only these images of
-        an index. Raises Rejected(NOT_FOUND) before the first chunk."""
-        chosen = _Chosen()
+        """Yield the archive in chunks, and record an event for each image at the end.
+
+        Args:
+            names: References or ids.
+            cause: For the events.
+            platforms: Save only these images of an index; empty for all.
+
+        Raises:
+            Rejected: An image is not found; raised before the first chunk.
+        """
+        selection = _Selection()
         for name in self._checked(names):
-            self._choose(name, platforms, chosen)
+            self._select(name, platforms, selection)
         async with self._holds.hold() as hold:
-            for state in chosen.states.values():
+            for state in selection.states.values():
                 await hold.add(state.blobs, state.chain)
-            async for chunk in self._archives.save(chosen.images(), chosen.indexes()):
+            async for chunk in self._archives.save(selection.images(), selection.indexes()):
                 yield chunk
-            notes = [NoteImage(image_id=state.image_id, action="save") for state in chosen.states.values()]
+            notes = [NoteImage(image_id=state.image_id, action="save") for state in selection.states.values()]
             # The archive is complete, so an image that was removed in the meantime, or a full disk, must not cause an
             # error.
-            noting = partial(self._context.application.execute, *notes, cause=cause)
-            await log_failure(noting, "cannot record that images were saved")
+            record = partial(self._context.application.execute, *notes, cause=cause)
+            await log_failure(record, "cannot record that images were saved")
 
     @staticmethod
     def _checked(names: Sequence[str]) -> Sequence[str]:
@@ -93,37 +103,40 @@ class Saves:
             raise Rejected(Reason.INVALID, "no images were named")
         return names
 
-    def _choose(self, name: str, platforms: Sequence[Platform], chosen: _Chosen) -> None:
-        """A name without a tag selects all its tags."""
+    def _select(self, name: str, platforms: Sequence[Platform], selection: _Selection) -> None:
+        """Add the images of a name to the selection. A name without a tag selects all its tags."""
         images = self._context.views.images
-        meant = self._meant(name)
-        if not meant:
-            found = [images.for_platform(name, one) for one in platforms] or [images.find(name)]
-            for state in found:
-                chosen.add(state, "")
-        for state, reference in meant:
+        tagged = self._matching_tags(name)
+        if not tagged:
+            states = [images.for_platform(name, platform) for platform in platforms] or [images.find(name)]
+            for state in states:
+                selection.add(state, "")
+        for state, reference in tagged:
             index = state.tagged_indexes.get(reference)
             parts = [part for part in images.of_index(index) if part.status is ImageStatus.READY] if index else []
             if platforms:
-                wanted = {one.image_id: one for one in (images.for_platform(reference, each) for each in platforms)}
-                parts = [part for part in parts if part.image_id in wanted]
-                state = state if state.image_id in wanted else next(iter(wanted.values()))
-            chosen.add(state, reference)
+                by_id = {
+                    image.image_id: image
+                    for image in (images.for_platform(reference, platform) for platform in platforms)
+                }
+                parts = [part for part in parts if part.image_id in by_id]
+                state = state if state.image_id in by_id else next(iter(by_id.values()))
+            selection.add(state, reference)
             if index is not None and (len(parts) > 1 or state.indexes[index].attestations):
-                chosen.add_index(state.indexes[index].index, reference, parts)
+                selection.add_index(state.indexes[index].index, reference, parts)
 
-    def _meant(self, name: str) -> list[tuple[ImageState, str]]:
+    def _matching_tags(self, name: str) -> list[tuple[ImageState, str]]:
         try:
-            wanted = parse(name)
+            requested = parse(name)
         except Rejected:
             return []
-        if wanted.digest:
+        if requested.digest:
             return []
         return [
             (state, text)
             for state in self._context.views.images
             for text in sorted(state.references)
-            if (reference := parse(text)).repository == wanted.repository and wanted.tag in ("", reference.tag)
+            if (reference := parse(text)).repository == requested.repository and requested.tag in ("", reference.tag)
         ]
 
 

@@ -13,8 +13,7 @@ from engine.operations.image.content.layers import Emit, progress_of
 
 @asynccontextmanager
 async def fetched(registry: Registry, url: str, emit: Emit) -> AsyncIterator[AsyncIterator[bytes]]:
-    """Yield the content after the server has responded, so that an error comes before the first message. Raises
-    DriverError."""
+    """Yield the content of a URL once the server has responded, so that a DriverError precedes the first message."""
     async with registry.download(url) as content:
         await emit(messages.status(f"Downloading from {url}"))
         async with progress_of("", "Importing", emit) as progress:

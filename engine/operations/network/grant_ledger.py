@@ -1,6 +1,8 @@
-"""Keeps a ledger of grants (aggregates/network/grants.py) true, in a node's log or in the cluster's.
+"""Keeps the ledger of grants (aggregates/network/grants.py) accurate, in a node's log or in the cluster's.
 
-The port calls an error `retriable` only if the request has not reached the plugin. Then nothing was granted or
+A grant is something that a plugin holds for the engine: a pool, an address, a network or an endpoint.
+
+The driver calls an error `retriable` only if the request has not reached the plugin. Then nothing was granted or
 released. After any other error but a refusal, as after a crash, the outcome is unknown.
 """
 
@@ -34,32 +36,37 @@ from engine.errors import DriverError, Rejected
 from engine.eventlog.interfaces import EventReader
 
 logger = logging.getLogger("ishmael.plugins")
-ANSWER_S = 2.0
+CANCEL_GRACE_S = 2.0
 """How long a cancelled request still waits for its answer, which would be lost otherwise."""
 RELEASE_ATTEMPTS = 3
 """For a plugin that takes the request and gives no valid answer. It may fail on this very request every time."""
 
 
 class Execute(Protocol):
+    """Commits commands to the log that has the ledger."""
+
     async def __call__(self, correlation: str, /, *commands: Command) -> object:
         """Commit one transaction. Raises DriverError."""
         ...
 
 
 class GrantLedger:
-    """Methods wait while the log cannot be written, and raise the DriverError of a plugin."""
+    """Records grants around the calls to plugins, and releases them.
+
+    Methods wait while the log cannot be written, and raise the DriverError of a plugin.
+    """
 
     def __init__(self, plugins: NetworkPlugins, log: EventReader, execute: Execute) -> None:
         self.plugins = plugins
         self._log = log
         self._execute = execute
-        self._ipam_turns = Turns()
+        self._ipam_locks = Turns()
 
     def of(self, network_id: str) -> GrantsState:
         return self._log.state(GRANTS, network_id)
 
     def held_by(self, network_id: str, owner: str) -> list[Grant]:
-        return [each for each in self.of(network_id).held if each.owner == owner]
+        return [grant for grant in self.of(network_id).held if grant.owner == owner]
 
     async def record(self, network_id: str, grant: Grant, pool_id: str = "") -> None:
         await self._write(RecordGrant(network_id=network_id, grant=grant, pool_id=pool_id))
@@ -76,50 +83,56 @@ class GrantLedger:
             raise
 
     @contextlib.asynccontextmanager
-    async def asking(self, network_id: str, asked: Grant) -> AsyncIterator[Callable[[Grant, str], None]]:
-        """Surround a call whose grant the plugin names. Yield a function that takes the grant and the id of a pool.
-        If the block then raises Rejected, the grant is recorded as withdrawn."""
-        async with self._ipam_turn(asked), _cancelled_late():
+    async def asking(self, network_id: str, request: Grant) -> AsyncIterator[Callable[[Grant, str], None]]:
+        """Surround a call whose grant the plugin names.
+
+        Yields:
+            A function that takes the grant and the id of a pool. If the block then raises Rejected, the grant is
+                recorded as withdrawn.
+        """
+        async with self._ipam_lock(request), _delay_cancellation():
             await self._settle(network_id)
-            await self._write(BeginRequest(network_id=network_id, grant=asked))
-            given: list[RecordGrant] = []
+            await self._write(BeginRequest(network_id=network_id, grant=request))
+            records: list[RecordGrant] = []
             try:
-                yield lambda it, pool_id: given.append(RecordGrant(network_id=network_id, grant=it, pool_id=pool_id))
+                yield lambda grant, pool_id: records.append(
+                    RecordGrant(network_id=network_id, grant=grant, pool_id=pool_id)
+                )
             except DriverError as error:
                 if _had_no_effect(error):
-                    await self._write(ReportRequestEnded(network_id=network_id, grant=asked, error=error.message))
+                    await self._write(ReportRequestEnded(network_id=network_id, grant=request, error=error.message))
                 raise
-            except Rejected as unfit:
-                withdrawals = (WithdrawGrant(network_id=network_id, grant=each.grant) for each in given)
-                ended = ReportRequestEnded(network_id=network_id, grant=asked, error=unfit.message)
-                await self._write(*given, *withdrawals, ended)
+            except Rejected as rejection:
+                withdrawals = (WithdrawGrant(network_id=network_id, grant=record.grant) for record in records)
+                ended = ReportRequestEnded(network_id=network_id, grant=request, error=rejection.message)
+                await self._write(*records, *withdrawals, ended)
                 raise
-            await self._write(*given, ReportRequestEnded(network_id=network_id, grant=asked))
+            await self._write(*records, ReportRequestEnded(network_id=network_id, grant=request))
 
     async def settle(self, network_id: str) -> None:
         """Give an outcome to a request whose answer was lost, if there is one."""
-        if (asked := self.of(network_id).asked) is not None:
-            async with self._ipam_turn(asked):
+        if (request := self.of(network_id).asked) is not None:
+            async with self._ipam_lock(request):
                 await self._settle(network_id)
 
     async def _settle(self, network_id: str) -> None:
-        asked = self.of(network_id).asked
-        if asked is None:
+        request = self.of(network_id).asked
+        if request is None:
             return
-        if asked.address:
-            was_refused = asked in self.of(network_id).held or self._has_other_owner(network_id, asked)
+        if request.address:
+            was_refused = request in self.of(network_id).held or self._has_other_owner(network_id, request)
             if not was_refused:
-                await self._call_release(network_id, asked)
-            await self._write(ReportRequestEnded(network_id=network_id, grant=asked, error="no valid answer"))
+                await self._call_release(network_id, request)
+            await self._write(ReportRequestEnded(network_id=network_id, grant=request, error="no valid answer"))
         else:
-            words = "plugin %s may keep one %s for nobody: its answer for network %.12s (%s) was lost"
-            logger.warning(words, asked.plugin, asked.kind.value, network_id, asked.subnet or "any subnet")
-            await self._write(ReportAnswerLost(network_id=network_id, grant=asked))
+            warning = "plugin %s may keep one %s for nobody: its answer for network %.12s (%s) was lost"
+            logger.warning(warning, request.plugin, request.kind.value, network_id, request.subnet or "any subnet")
+            await self._write(ReportAnswerLost(network_id=network_id, grant=request))
 
     async def release(self, network_id: str, grants: Sequence[Grant]) -> None:
         """Release grants, newest first. No other task may release the same ones."""
         for grant in reversed(grants):
-            async with self._ipam_turn(grant) if grant.subnet else contextlib.nullcontext():
+            async with self._ipam_lock(grant) if grant.subnet else contextlib.nullcontext():
                 # If this repeats a release that a crash has interrupted, the address may have a new owner.
                 has_moved = self._has_other_owner(network_id, grant)
                 error = "" if has_moved else await self._call_release(network_id, grant)
@@ -127,9 +140,9 @@ class GrantLedger:
             if error:
                 logger.warning("plugin %s has not confirmed the end of a %s: %s", grant.plugin, grant.kind.value, error)
 
-    def _ipam_turn(self, grant: Grant) -> contextlib.AbstractAsyncContextManager[None]:
-        """An IPAM plugin gets one call at a time: a release must not hit an address that it has just given anew."""
-        return self._ipam_turns.turn(bare_name(grant.plugin))
+    def _ipam_lock(self, grant: Grant) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return the lock of an IPAM plugin: a release must not hit an address that the plugin has just given anew."""
+        return self._ipam_locks.turn(bare_name(grant.plugin))
 
     def _has_other_owner(self, network_id: str, grant: Grant) -> bool:
         """Whether another grant has the same address from the same pool. Networks may share a pool."""
@@ -152,10 +165,10 @@ class GrantLedger:
             except DriverError as error:
                 if error.retriable:
                     raise
-                words = error.message
+                message = error.message
             else:
                 return ""
-        return words
+        return message
 
     async def _write(self, *commands: GrantCommand) -> None:
         correlation = f"grants:{commands[0].grant.owner or commands[0].network_id}"
@@ -163,15 +176,16 @@ class GrantLedger:
 
 
 @contextlib.asynccontextmanager
-async def _cancelled_late() -> AsyncIterator[None]:
-    """A cancellation reaches the block only after ANSWER_S."""
-    scope, failure = trio.CancelScope(shield=True), None
+async def _delay_cancellation() -> AsyncIterator[None]:
+    """Delay a cancellation of the block by CANCEL_GRACE_S."""
+    scope = trio.CancelScope(shield=True)
+    failure = None
 
     async def watch() -> None:
         try:
             await trio.sleep_forever()
         finally:
-            scope.deadline = trio.current_time() + ANSWER_S
+            scope.deadline = trio.current_time() + CANCEL_GRACE_S
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch, name="cancellation")

@@ -21,37 +21,37 @@ NAME = "network plugins"
 
 
 class Grants(GrantLedger):
-    """One per engine. Methods raise DriverError."""
+    """The ledger of this node's own networks. Methods raise DriverError."""
 
     def __init__(self, context: EngineContext) -> None:
         super().__init__(context.drivers.network_plugins(), context.application, partial(context.report, NAME))
         self._context = context
-        self._turns = Turns()
+        self._locks = Turns()
         self.ipams = IpamPlugins(self, context.application.live(GRANTS), self._describe, is_global=False)
 
-    def turn(self, network_id: str, endpoint_id: str = "") -> contextlib.AbstractAsyncContextManager[None]:
+    def lock(self, network_id: str, endpoint_id: str = "") -> contextlib.AbstractAsyncContextManager[None]:
         """Return the lock under which the grants of a network itself, or of an endpoint, are taken and released."""
-        return self._turns.turn((network_id, endpoint_id))
+        return self._locks.turn((network_id, endpoint_id))
 
     async def release_due(self, network_id: str) -> None:
         """Release what is due of a network: of its endpoints first."""
         await self.settle(network_id)
         for owner in sorted(self._ended(network_id), key=lambda endpoint_id: not endpoint_id):
-            async with self.turn(network_id, owner):
+            async with self.lock(network_id, owner):
                 if owner in self._ended(network_id):  # A node may have made its copy of a cluster's network again.
                     await self.release(network_id, self.held_by(network_id, owner))
 
     def _ended(self, network_id: str) -> set[str]:
         """Return the owners of grants that the log no longer has: ids of endpoints, and "" for the network."""
-        owners = {each.owner for each in self.of(network_id).held}
+        owners = {grant.owner for grant in self.of(network_id).held}
         network = self._context.views.networks.get(network_id)
         if network is None or network.status not in (NetworkStatus.CREATING, NetworkStatus.READY):
             return owners
-        return owners - {"", *(each.endpoint_id for each in network.endpoints.values())}
+        return owners - {"", *(endpoint.endpoint_id for endpoint in network.endpoints.values())}
 
     def _describe(self, network_id: str) -> Described | None:
         network = self._context.views.networks.get(network_id)
         if network is None or not network.settings.ipam_plugin:
             return None
         settings = network.settings.opened(self._context.vault.decrypt_if_possible)
-        return settings, {each.endpoint_id: each.mac_address for each in network.endpoints.values()}
+        return settings, {endpoint.endpoint_id: endpoint.mac_address for endpoint in network.endpoints.values()}

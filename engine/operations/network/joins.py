@@ -53,19 +53,28 @@ def joins(
     name: str = "",
     carrier: str = "",
 ) -> tuple[Join, ...]:
-    """Return one join per endpoint on a bridge, in the order of the endpoints. The default route is selected by
-    priority, then by name (NET-22), and never uses an internal network. carrier: the endpoint id with the published
-    ports; during a start it is the one with the default route."""
+    """Return one join for each endpoint that has an interface, in the order of the endpoints.
+
+    The default route is selected by priority, then by name, and never uses an internal network.
+
+    Args:
+        endpoints: The container's endpoints.
+        attachments: Its requests, which have the endpoints' options.
+        ports: Its published ports.
+        networks: All networks.
+        name: The container's name, for error messages.
+        carrier: The id of the endpoint with the published ports; "" for the one with the default route.
+    """
     requests = {attachment.network_id or attachment.name: attachment for attachment in attachments}
-    found: list[tuple[Endpoint, NetworkState]] = []
+    joined: list[tuple[Endpoint, NetworkState]] = []
     for endpoint in endpoints:
         network = networks.get(endpoint.network_id)
         if network is not None and network.settings.driver_record.has_interfaces:
-            found.append((endpoint, network))
-    gateway = _gateway(found, requests)
-    second = _second_gateways(found, requests, gateway)
-    wished = [_config(network, requests) for _, network in found]
-    named = _interfaces(found, [endpoint_options.interface_name(each.driver_opts) for each in wished])
+            joined.append((endpoint, network))
+    gateway = _gateway(joined, requests)
+    second_gateways = _second_gateways(joined, requests, gateway)
+    configs = [_config(network, requests) for _, network in joined]
+    interfaces = _interfaces(joined, [endpoint_options.interface_name(config.driver_opts) for config in configs])
     return tuple(
         Join(
             network=spec_of(network),
@@ -76,11 +85,11 @@ def joins(
             sysctls=endpoint_options.sysctls(config.driver_opts),
             link_local=(config.ipam_config.link_local_ips or ()) if config.ipam_config else (),
             default_route=endpoint.endpoint_id == gateway,
-            second_gateway=second.get(endpoint.endpoint_id, ""),
+            second_gateway=second_gateways.get(endpoint.endpoint_id, ""),
             ports=ports if endpoint.endpoint_id == (carrier or gateway) else (),
             other_ports=() if endpoint.endpoint_id == (carrier or gateway) else ports,
         )
-        for (endpoint, network), config, interface in zip(found, wished, named, strict=True)
+        for (endpoint, network), config, interface in zip(joined, configs, interfaces, strict=True)
     )
 
 
@@ -88,22 +97,21 @@ def _config(network: NetworkState, requests: Mapping[str, NetworkAttachment]) ->
     return (requests.get(network.network_id) or requests.get(network.settings.name) or DEFAULT_ATTACHMENT).config
 
 
-def _interfaces(joined: Sequence[tuple[Endpoint, NetworkState]], asked: Sequence[str]) -> list[str]:
-    """Return a name for each endpoint's interface: the requested one, else the network's prefix with the lowest free
-    number."""
-    taken = {name for name in asked if name}
-    found: list[str] = []
-    for (endpoint, network), name in zip(joined, asked, strict=True):
+def _interfaces(joined: Sequence[tuple[Endpoint, NetworkState]], requested: Sequence[str]) -> list[str]:
+    """Return each endpoint's interface name: the requested one, else a prefix with the lowest free number."""
+    used = {name for name in requested if name}
+    names: list[str] = []
+    for (endpoint, network), name in zip(joined, requested, strict=True):
         prefix = network.settings.options.get(endpoint_options.PREFIX, "") or endpoint_options.DEFAULT_PREFIX
         if endpoint.link is not None:
             prefix = endpoint.link.prefix or prefix
         number = 0
         while not name:
-            name = "" if f"{prefix}{number}" in taken else f"{prefix}{number}"
+            name = "" if f"{prefix}{number}" in used else f"{prefix}{number}"
             number += 1
-        taken.add(name)
-        found.append(name)
-    return found
+        used.add(name)
+        names.append(name)
+    return names
 
 
 def started(
@@ -132,25 +140,24 @@ def carrier_of(planned: Iterable[Join]) -> str:
     return next((join.endpoint.endpoint_id for join in planned if join.ports), "")
 
 
-def _gateway(found: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, NetworkAttachment]) -> str:
+def _gateway(joined: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, NetworkAttachment]) -> str:
     """Return the endpoint id with the default route, or "" if every network is internal."""
-    outward = [network for endpoint, network in found if endpoint.link is None or endpoint.has_gateway]
+    outward = [network for endpoint, network in joined if endpoint.link is None or endpoint.has_gateway]
     pairs = [(requests.get(network.network_id) or DEFAULT_ATTACHMENT, network) for network in outward]
     network = carrier(pairs)
-    return next((endpoint.endpoint_id for endpoint, each in found if each is network), "")
+    return next((endpoint.endpoint_id for endpoint, candidate in joined if candidate is network), "")
 
 
 def _second_gateways(
-    found: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, NetworkAttachment], first: str
+    joined: list[tuple[Endpoint, NetworkState]], requests: Mapping[str, NetworkAttachment], first: str
 ) -> dict[str, str]:
-    """If the endpoint with the default route lacks an address family, return the gateway of the next best endpoint that
-    has it, by that endpoint's id."""
+    """Return a gateway, by endpoint id, for an address family that the endpoint with the default route lacks."""
     for family in (
-        {endpoint.endpoint_id: endpoint.ipv4_gateway for endpoint, _ in found if endpoint.ipv4_address},
-        {endpoint.endpoint_id: endpoint.ipv6_gateway for endpoint, _ in found if endpoint.ipv6_address},
+        {endpoint.endpoint_id: endpoint.ipv4_gateway for endpoint, _ in joined if endpoint.ipv4_address},
+        {endpoint.endpoint_id: endpoint.ipv6_gateway for endpoint, _ in joined if endpoint.ipv6_address},
     ):
         if family and first not in family:
-            best = _gateway([each for each in found if family.get(each[0].endpoint_id)], requests)
+            best = _gateway([pair for pair in joined if family.get(pair[0].endpoint_id)], requests)
             return {key: address for key, address in family.items() if key == best}
     return {}
 
@@ -162,8 +169,10 @@ def gateways_of(planned: Iterable[Join]) -> frozenset[str]:
 
 def needs_gateway(planned: Sequence[Join]) -> bool:
     """Whether a plugin leaves it to the engine to give the container a way out. Source: moby needDefaultGW."""
-    asked = any(it.endpoint.link and it.endpoint.link.gateway_service and not it.network.internal for it in planned)
-    return asked and not any(join.default_route for join in planned)
+    is_requested = any(
+        join.endpoint.link and join.endpoint.link.gateway_service and not join.network.internal for join in planned
+    )
+    return is_requested and not any(join.default_route for join in planned)
 
 
 def name_records(network: NetworkState, owners: Mapping[ContainerID, ContainerState]) -> tuple[NameRecord, ...]:

@@ -1,4 +1,4 @@
-"""A node's copies of the cluster's networks, and its gateway bridge (NET-32): ordinary networks of its own log."""
+"""A node's copies of the swarm's networks, and its gateway bridge: ordinary networks of its own log."""
 
 from __future__ import annotations
 
@@ -36,37 +36,40 @@ GATEWAY = CreateNetworkBody(
 
 
 class LocalNetworks:
-    """Methods raise Rejected and DriverError."""
+    """Creates and removes these networks. Methods raise Rejected and DriverError."""
 
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._networks = context.views.networks
 
     async def ensure_gateway(self, *, of_swarm: bool = True) -> None:
-        """As with Docker, a user may create this network beforehand to choose its subnet. of_swarm: it ends with
-        the node's membership."""
+        """Create the gateway network unless it exists: as with Docker, a user may create it to choose its subnet.
+
+        With `of_swarm`, it is removed when the node leaves its swarm.
+        """
         if self._networks.named(GATEWAY_NETWORK) is None:
             await self._create(
-                NetworkID(self._context.entropy.hex_id()), await self._planned(GATEWAY), predefined=of_swarm
+                NetworkID(self._context.entropy.hex_id()), await self._plan_settings(GATEWAY), predefined=of_swarm
             )
 
     async def ensure(self, network: SwarmNetworkState) -> None:
-        """Does nothing while the copy of a removed network with the same name still has containers."""
-        settings, namesake = network.settings, self._networks.named(network.name)
+        """Create the local copy of a network. Does nothing while that of a removed namesake still has containers."""
+        settings = network.settings
+        namesake = self._networks.named(network.name)
         if namesake is not None and namesake.settings.of_swarm:
-            await self._context.pump.until(NETWORK, namesake.network_id, lambda now: now.settled)
+            await self._context.pump.until(NETWORK, namesake.network_id, lambda state: state.settled)
             return
         if not network.vni:
-            settings = replace(await self._planned(_request(settings)), of_swarm=True)
+            settings = replace(await self._plan_settings(_request(settings)), of_swarm=True)
         await self._create(network.id, settings)
 
-    async def remove_unused(self, kept: Collection[str]) -> None:
+    async def remove_unused(self, needed_ids: Collection[str]) -> None:
         for network in self._networks:
-            if network.settings.of_swarm and network.network_id not in kept and not network.endpoints:
+            if network.settings.of_swarm and network.network_id not in needed_ids and not network.endpoints:
                 await self._remove(RemoveNetwork(network_id=network.network_id, at=self._context.clock.now_ns()))
 
     async def remove_gateway(self) -> None:
-        """One that a user has created stays."""
+        """Remove the gateway network, unless a user has created it."""
         if gateway := self._networks.named(GATEWAY_NETWORK):
             await self._remove(RetireNetwork(network_id=gateway.network_id, at=self._context.clock.now_ns()))
 
@@ -74,18 +77,20 @@ class LocalNetworks:
         with contextlib.suppress(Rejected):  # It has just got a container, or is being removed already.
             await self._context.report("agent", "networks", command)
         await self._context.pump.until(
-            NETWORK, command.network_id, lambda now: now.status is not NetworkStatus.REMOVING
+            NETWORK, command.network_id, lambda state: state.status is not NetworkStatus.REMOVING
         )
 
-    async def _planned(self, body: CreateNetworkBody) -> NetworkSettings:
-        context, port = self._context, self._context.drivers.networks
-        routes = await port.host_subnets()
-        planning = NetworkPlanner(
+    async def _plan_settings(self, body: CreateNetworkBody) -> NetworkSettings:
+        context = self._context
+        routes = await context.drivers.networks.host_subnets()
+        planner = NetworkPlanner(
             self._networks, context.config, host_routes=routes, host_id=context.engine_id, decrypt=context.vault.decrypt
         )
-        whole = planning.configured(body)
-        available = await network_drivers(context.drivers, whole.driver, whole.ipam_driver, whole.options or {})
-        return planning.settings(body, available)
+        configured = planner.configured(body)
+        available = await network_drivers(
+            context.drivers, configured.driver, configured.ipam_driver, configured.options or {}
+        )
+        return planner.settings(body, available)
 
     async def _create(self, network_id: NetworkID, settings: NetworkSettings, *, predefined: bool = False) -> None:
         settings = await encrypt_settings(self._context.vault, self._context.entropy, settings)
@@ -95,7 +100,7 @@ class LocalNetworks:
         await self._context.report(
             "agent", "networks", ReserveName(kind=NameKind.NETWORK, name=settings.name, owner=network_id), create
         )
-        state = await self._context.pump.until(NETWORK, network_id, lambda now: now.settled)
+        state = await self._context.pump.until(NETWORK, network_id, lambda current: current.settled)
         if state.error:
             raise DriverError("create network", state.error)
 

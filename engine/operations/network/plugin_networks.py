@@ -1,8 +1,8 @@
-"""Networks and endpoints whose driver or addresses come from plugins (NET-39): the order of calls and events.
+"""Networks and endpoints whose driver or addresses come from plugins: the order of calls and events.
 
-The plugins' answers enter the log before the kernel is changed. From there on, the ports Networks and Sandboxes treat
-them like any other. An attempt that a crash has interrupted is undone and made anew, because the protocol does not say
-that calls may be repeated.
+The plugins' answers enter the log before the kernel is changed. From there on, the network drivers treat them like any
+other. An attempt that a crash has interrupted is undone and made anew, because the protocol does not say that calls may
+be repeated.
 """
 
 from __future__ import annotations
@@ -42,24 +42,28 @@ _ADDRESS_SPACES = {DEFAULT_IPAM: "LocalDefault", NULL_IPAM: "null"}
 
 
 class PluginNetworks:
-    """One per engine. Methods raise DriverError or Rejected; what they have taken until then is in the ledger."""
+    """Calls network and IPAM plugins for this node.
+
+    Methods raise DriverError or Rejected; what they were granted until then is in the ledger.
+    """
 
     def __init__(self, context: EngineContext) -> None:
-        self._context, self._plugins = context, context.drivers.network_plugins()
+        self._context = context
+        self._plugins = context.drivers.network_plugins()
         self.grants = Grants(context)
-        self._making_gateway = trio.Lock()
+        self._gateway_lock = trio.Lock()
 
     def _network(self, network_id: str) -> NetworkState:
         return self._context.application.state(NETWORK, network_id)
 
-    def _opened(self, network: NetworkState) -> NetworkState:
+    def _decrypted(self, network: NetworkState) -> NetworkState:
         return replace(network, settings=network.settings.opened(self._context.vault.decrypt))
 
     @contextlib.asynccontextmanager
     async def _changing(self, endpoint: Endpoint) -> AsyncIterator[None]:
         """Take grants for an endpoint. If it is released meanwhile, the reactor may have looked for them too early."""
         try:
-            async with self.grants.turn(endpoint.network_id, endpoint.endpoint_id):
+            async with self.grants.lock(endpoint.network_id, endpoint.endpoint_id):
                 yield
         finally:
             await log_failure(partial(self.grants.release_due, endpoint.network_id), "cannot reach a network's plugin")
@@ -76,36 +80,39 @@ class PluginNetworks:
 
     # -- networks ------------------------------------------------------------------------------------------------------
 
-    async def create(self, key: NetworkID, correlation: str) -> None:
+    async def create(self, network_id: NetworkID, correlation: str) -> None:
         """Get the pools of a network, and announce it to its driver."""
-        network = self._network(key)
+        network = self._network(network_id)
         settings, grants = network.settings, self.grants
-        await self.catch_up(key)
+        await self.catch_up(network_id)
         ipam = await grants.ipams.caught_up(settings.ipam_plugin) if settings.ipam_plugin else None
-        async with grants.turn(key):
+        async with grants.lock(network_id):
             # Pools that the log has are kept: a bridge may have their addresses already.
-            await grants.release(key, [it for it in grants.held_by(key, "") if not (it.subnet and network.assigned)])
+            await grants.release(
+                network_id,
+                [grant for grant in grants.held_by(network_id, "") if not (grant.subnet and network.assigned)],
+            )
             if ipam is not None and not network.assigned:
                 pools = await self._pools(ipam, network)
-                await self._context.report(NAME, correlation, AssignPools(network_id=key, pools=pools))
+                await self._context.report(NAME, correlation, AssignPools(network_id=network_id, pools=pools))
             if settings.driver_record.is_plugin:
-                network = self._opened(self._network(key))
+                network = self._decrypted(self._network(network_id))
                 space = ipam.address_space if ipam is not None else _ADDRESS_SPACES[settings.node_ipam]
                 space = GLOBAL_SPACE if settings.driver_record.spans_nodes else space
-                async with grants.taking(key, Grant(plugin=settings.driver, kind=GrantKind.NETWORK)):
+                async with grants.taking(network_id, Grant(plugin=settings.driver, kind=GrantKind.NETWORK)):
                     await self._plugins.create_network(spec_of(network), network.settings.pools, space)
 
     async def _pools(self, ipam: IpamDriver, network: NetworkState) -> tuple[Pool, ...]:
-        key, routes = network.network_id, await self._context.drivers.networks.host_subnets()
+        network_id, routes = network.network_id, await self._context.drivers.networks.host_subnets()
 
-        def taken() -> tuple[str, ...]:
-            return taken_subnets(each for each in self._context.views.networks if each.network_id != key)
+        def used_subnets() -> tuple[str, ...]:
+            return taken_subnets(other for other in self._context.views.networks if other.network_id != network_id)
 
-        pools = await IpamRequests(self.grants, ipam, key, self._opened(network).settings).pools(
-            lambda: (*taken(), *routes)
+        pools = await IpamRequests(self.grants, ipam, network_id, self._decrypted(network).settings).pools(
+            lambda: (*used_subnets(), *routes)
         )
         for pool in pools if network.settings.driver_record.publishes_ports else ():  # The host routes to it.
-            claim_subnet(pool.subnet, taken())
+            claim_subnet(pool.subnet, used_subnets())
         return pools
 
     # -- endpoints -----------------------------------------------------------------------------------------------------
@@ -113,14 +120,14 @@ class PluginNetworks:
     async def attach(self, state: ContainerState, endpoint: Endpoint, netns_fd: int, correlation: str) -> None:
         """Complete an allocated endpoint in the log. `Sandboxes.leave` must follow some time, also after an error."""
         network, sandboxes = self._network(endpoint.network_id), self._context.drivers.sandboxes
-        key, settings, config = network.network_id, network.settings, _config(state, endpoint)
-        await self.catch_up(key)  # The container's last run may have had the address that it wants.
+        network_id, settings, config = network.network_id, network.settings, _config(state, endpoint)
+        await self.catch_up(network_id)  # The container's last run may have had the address that it wants.
         async with self._changing(endpoint):
-            if interrupted := self.grants.held_by(key, endpoint.endpoint_id):
+            if interrupted := self.grants.held_by(network_id, endpoint.endpoint_id):
                 sandboxes.hold(state.container_id, endpoint.endpoint_id, netns_fd)
-                left = joins((endpoint,), (), (), self._context.views.networks)
-                await sandboxes.leave(state.container_id, left, sandbox_gone=False)
-                await self.grants.release(key, interrupted)
+                stale_joins = joins((endpoint,), (), (), self._context.views.networks)
+                await sandboxes.leave(state.container_id, stale_joins, sandbox_gone=False)
+                await self.grants.release(network_id, interrupted)
             if settings.driver_record.is_plugin:
                 endpoint = replace(endpoint, mac_address=config.mac_address and parse_mac_address(config.mac_address))
             if settings.node_ipam != DEFAULT_IPAM:
@@ -134,30 +141,33 @@ class PluginNetworks:
                     endpoint = await self._plugins.create_endpoint(driver, endpoint, options)
                 async with self._taking(driver, GrantKind.JOIN, endpoint):
                     endpoint = await self._plugins.join(driver, endpoint, sandbox_key, options)
-            await self._context.report(NAME, correlation, AssignEndpoint(network_id=key, endpoint=endpoint))
+            await self._context.report(NAME, correlation, AssignEndpoint(network_id=network_id, endpoint=endpoint))
 
     async def _with_addresses(self, network: NetworkState, state: ContainerState, endpoint: Endpoint) -> Endpoint:
-        settings, wanted = network.settings, _config(state, endpoint).ipam_config or EndpointIPAMConfig()
-        options, ipam = {}, await self.grants.ipams.caught_up(settings.ipam_plugin)
-        requests = IpamRequests(self.grants, ipam, network.network_id, self._opened(network).settings)
+        settings, requested = network.settings, _config(state, endpoint).ipam_config or EndpointIPAMConfig()
+        options = {}
+        ipam = await self.grants.ipams.caught_up(settings.ipam_plugin)
+        requests = IpamRequests(self.grants, ipam, network.network_id, self._decrypted(network).settings)
         if ipam.needs_mac:
             options[MAC_OPTION] = endpoint.mac_address or mac_address("", self._context.entropy.token(4))
             endpoint = replace(endpoint, mac_address=options[MAC_OPTION])
-        for six in (False, True) if wants_ipv6(_config(state, endpoint).driver_opts, state.host.sysctls) else (False,):
-            address = wanted.ipv6_address if six else wanted.ipv4_address
+        for is_ipv6 in (
+            (False, True) if wants_ipv6(_config(state, endpoint).driver_opts, state.host.sysctls) else (False,)
+        ):
+            address = requested.ipv6_address if is_ipv6 else requested.ipv4_address
             pools = [
-                pool for pool in settings.pools if overlap(pool.subnet, address or ("::/0" if six else "0.0.0.0/0"))
+                pool for pool in settings.pools if overlap(pool.subnet, address or ("::/0" if is_ipv6 else "0.0.0.0/0"))
             ]
             if address and not pools:
                 raise Rejected(Reason.INVALID, f"no configured subnet contains IP address {address}")
             if pools:
-                given = await requests.address(endpoint.endpoint_id, pools, address, options)
-                endpoint = addressed(endpoint, settings, *given)
+                granted = await requests.address(endpoint.endpoint_id, pools, address, options)
+                endpoint = addressed(endpoint, settings, *granted)
         return endpoint
 
     async def gateway(self) -> NetworkState:
         """Return the gateway network, which is created if need be."""
-        async with self._making_gateway:
+        async with self._gateway_lock:
             await LocalNetworks(self._context).ensure_gateway(of_swarm=False)
         return self._context.views.networks.find(GATEWAY_NETWORK)
 

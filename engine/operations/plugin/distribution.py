@@ -25,7 +25,7 @@ Emit = Callable[[object], Awaitable[None]]
 
 
 class Remote:
-    """One reference, for one user. Methods raise Rejected or DriverError."""
+    """Pulls and pushes one plugin reference with one user's credentials. Methods raise Rejected or DriverError."""
 
     def __init__(self, drivers: Drivers, reference: Reference, credentials: Credentials | None) -> None:
         self._registry, self._files = drivers.registry, drivers.plugin_files
@@ -33,8 +33,8 @@ class Remote:
 
     async def describe(self, platform: Platform) -> tuple[Release, Digest]:
         """Return the release without a tree, and the digest of its manifest."""
-        found = await self._registry.manifest(self._reference, self._credentials)
-        manifest = manifests.parse_manifest(found.body, found.descriptor.media_type)
+        remote = await self._registry.manifest(self._reference, self._credentials)
+        manifest = manifests.parse_manifest(remote.body, remote.descriptor.media_type)
         if isinstance(manifest, manifests.ImageIndex):
             chosen = replace(self._reference, tag="", digest=manifests.choose(manifest, platform).descriptor.digest)
             manifest = manifests.parse_manifest((await self._registry.manifest(chosen, self._credentials)).body)
@@ -42,12 +42,13 @@ class Remote:
             raise Rejected(Reason.INVALID, f"did not find plugin config for specified reference {self._reference}")
         body = b""
         async for chunk in self._blob(manifest.config):
-            if len(body := body + chunk) > CONFIG_BYTES_MAX:
+            body += chunk
+            if len(body) > CONFIG_BYTES_MAX:
                 break
         config = parse_config(body)
         if _descriptor("", body).digest != manifest.config.digest:
             raise Rejected(Reason.INVALID, f"plugin config verification failed for digest {manifest.config.digest}")
-        return Release(reference=str(self._reference), config=config, layers=manifest.layers), found.descriptor.digest
+        return Release(reference=str(self._reference), config=config, layers=manifest.layers), remote.descriptor.digest
 
     async def download(self, release: Release, emit: Emit) -> None:
         """Make the release's tree."""
@@ -73,17 +74,20 @@ class Remote:
                     reference, layer, partial(self._files.blob, release.tree, layer), credentials
                 )
             await emit(progress.update(_short(layer), "Pushed"))
-        described = _descriptor(CONFIG_MEDIA_TYPE, config)
-        await self._registry.push_blob(reference, described, config_from, credentials)
-        parts = {"config": manifests.descriptor(described), "layers": list(map(manifests.descriptor, release.layers))}
-        body = msgspec.json.encode({"schemaVersion": 2, "mediaType": DOCKER_MANIFEST, **parts})
+        config_blob = _descriptor(CONFIG_MEDIA_TYPE, config)
+        await self._registry.push_blob(reference, config_blob, config_from, credentials)
+        fields = {
+            "config": manifests.descriptor(config_blob),
+            "layers": list(map(manifests.descriptor, release.layers)),
+        }
+        body = msgspec.json.encode({"schemaVersion": 2, "mediaType": DOCKER_MANIFEST, **fields})
         pushed = _descriptor(DOCKER_MANIFEST, body)
         await self._registry.push_manifest(reference, pushed, body, credentials)
         await emit(progress.status(f"{reference.tag}: digest: {pushed.digest} size: {pushed.size}"))
         await emit(progress.aux({"Tag": reference.tag, "Digest": pushed.digest, "Size": pushed.size}))
 
-    def _blob(self, wanted: Descriptor) -> AsyncIterator[bytes]:
-        return self._registry.blob(self._reference, wanted.digest, self._credentials)
+    def _blob(self, descriptor: Descriptor) -> AsyncIterator[bytes]:
+        return self._registry.blob(self._reference, descriptor.digest, self._credentials)
 
 
 def _descriptor(media_type: str, body: bytes) -> Descriptor:

@@ -1,8 +1,4 @@
-"""Managed plugins: the verbs of `docker plugin`, and enabled plugins across restarts of the engine (PLG-04 to PLG-07).
-
-Owns: names, who uses a plugin, and the order of files, process and event. Verbs raise Rejected or DriverError.
-process.py and distribution.py are imported when there is a plugin.
-"""
+"""Managed plugins: the commands of `docker plugin`, and enabled plugins across restarts of the engine."""
 
 from __future__ import annotations
 
@@ -40,7 +36,11 @@ _UNSUPPORTED = frozenset({"secretprovider"})
 
 
 class PluginManager:
-    """`recover` comes before the engine's recovery, which would take the processes for strays."""
+    """Installs, enables and removes plugins, and keeps the enabled ones running.
+
+    Methods raise Rejected or DriverError. `recover` must precede the engine's recovery, which would take the plugins'
+    processes for strays.
+    """
 
     def __init__(self, context: EngineContext, platform: Platform) -> None:
         self._context, self._platform, self._config = context, platform, context.config
@@ -48,7 +48,7 @@ class PluginManager:
         self._unfinished: set[str] = set()
         """Trees that no event names yet."""
         self._changing = trio.Lock()
-        self.collects = trio.Event()
+        self.metrics_plugin_enabled = trio.Event()
         """Set when the first metrics plugin is enabled."""
         self._nursery: trio.Nursery
 
@@ -57,7 +57,7 @@ class PluginManager:
     @property
     def running(self) -> tuple[str, ...]:
         """The ids of the plugins' processes."""
-        return tuple(each.process_id for each in self._processes.values() if each.process_id)
+        return tuple(process.process_id for process in self._processes.values() if process.process_id)
 
     def ended(self, exited: Exit) -> None:
         for process in self._processes.values():
@@ -108,7 +108,10 @@ class PluginManager:
 
     async def stop_if_unneeded(self) -> None:
         """At the engine's end: plugins outlive it only for the sake of containers."""
-        if not any(it.alive or it.starting or it.status is Status.RESTARTING for it in self._context.views.containers):
+        if not any(
+            state.alive or state.starting or state.status is Status.RESTARTING
+            for state in self._context.views.containers
+        ):
             await self.stop_all()
 
     # -- reading -------------------------------------------------------------------------------------------------------
@@ -117,25 +120,25 @@ class PluginManager:
         log = self._context.application
         return [log.state(PLUGIN, key) for key in log.live(PLUGIN)]
 
-    def find(self, word: str) -> p.PluginState:
+    def find(self, name_or_id: str) -> p.PluginState:
         """Find by name, or by the beginning of the id."""
         name = ""
         with contextlib.suppress(Rejected):
-            name = plugin_name(word)
+            name = plugin_name(name_or_id)
         named = [state for state in self.all() if state.name == name]
-        found = named or [state for state in self.all() if word and state.plugin_id.startswith(word)]
-        if len(found) > 1:
-            raise Rejected(Reason.INVALID, f'multiple plugins found for "{word}"')
-        if not found:
-            raise Rejected(Reason.NOT_FOUND, f'plugin "{word}" not found')
-        return found[0]
+        matches = named or [state for state in self.all() if name_or_id and state.plugin_id.startswith(name_or_id)]
+        if len(matches) > 1:
+            raise Rejected(Reason.INVALID, f'multiple plugins found for "{name_or_id}"')
+        if not matches:
+            raise Rejected(Reason.NOT_FOUND, f'plugin "{name_or_id}" not found')
+        return matches[0]
 
     def configured(self, state: p.PluginState) -> values.PluginConfig:
         """Return a plugin's configuration with its settings."""
         return values.with_settings(state.release.config, self._settings(state))
 
     def _settings(self, state: p.PluginState) -> dict[str, str]:
-        """They are lost with their key, which `docker info` reports."""
+        """Return a plugin's settings; none if their key is lost, which `docker info` reports."""
         with contextlib.suppress(DriverError):
             if state.settings is not None:
                 return msgspec.json.decode(self._context.vault.decrypt(state.settings), type=dict[str, str])
@@ -148,22 +151,22 @@ class PluginManager:
         return list(values.privileges(release.config))
 
     async def pull(self, request: PluginPull, emit: Emit, cause: Cause) -> None:
-        self._installation(request.name, p.Release(), upgrade=request.upgrade)
+        self._install_command(request.name, p.Release(), upgrade=request.upgrade)
         async with self._downloaded(request, emit) as release, self._change():
-            await self._execute(self._installation(request.name, release, upgrade=request.upgrade), cause)
+            await self._execute(self._install_command(request.name, release, upgrade=request.upgrade), cause)
 
     async def pull_for_task(
         self, request: PluginPull, service_id: str, task_id: str, variables: Mapping[str, str], cause: Cause
     ) -> None:
         """Like `pull`, with any variables. The old release runs until the new one is here."""
-        async with self._downloaded(request, _unheard) as pulled:
+        async with self._downloaded(request, _ignore_progress) as pulled:
             config = values.with_settable(pulled.config, variables)
             release = replace(pulled, config=config, service_id=service_id, task_id=task_id)
             if request.upgrade and self.find(request.name).enabled:
                 await self.disable(request.name, cause, force=True)
             async with self._change():
-                install = self._installation(request.name, release, upgrade=request.upgrade)
-                setting = await self._setting(install.plugin_id, variables)
+                install = self._install_command(request.name, release, upgrade=request.upgrade)
+                setting = await self._set_command(install.plugin_id, variables)
                 await self._context.application.execute(install, setting, cause=cause)
 
     @contextlib.asynccontextmanager
@@ -178,29 +181,29 @@ class PluginManager:
         await emit(progress.status(f"Digest: {digest}"))
 
     async def create(self, name: str, archive: AsyncIterator[bytes], cause: Cause) -> None:
-        self._installation(name, p.Release())
+        self._install_command(name, p.Release())
         async with self._new_tree() as tree:
             body, layer, diff_id = await self._context.drivers.plugin_files.receive(tree, archive)
             config = replace(values.parse_config(body), rootfs=values.RootFS(diff_ids=(diff_id,)))
             async with self._change():
                 await self._execute(
-                    self._installation(name, p.Release(tree=tree, config=config, layers=(layer,))), cause
+                    self._install_command(name, p.Release(tree=tree, config=config, layers=(layer,))), cause
                 )
 
-    async def push(self, word: str, credentials: Credentials | None, emit: Emit) -> None:
-        state = self.find(word)
+    async def push(self, name_or_id: str, credentials: Credentials | None, emit: Emit) -> None:
+        state = self.find(name_or_id)
         await self._remote(parse(state.name), credentials).upload(state.release, emit)
 
-    def _installation(self, word: str, release: p.Release, *, upgrade: bool = False) -> p.InstallPlugin:
+    def _install_command(self, name_or_id: str, release: p.Release, *, upgrade: bool = False) -> p.InstallPlugin:
         """Return the command if it is allowed now. Also called before a transfer, to refuse it early."""
         if upgrade:
-            state = self.find(word)
+            state = self.find(name_or_id)
             if not release.service_id:  # An upgrade by hand does not take a plugin from its service.
                 release = replace(release, service_id=state.release.service_id, task_id=state.release.task_id)
             command = p.InstallPlugin(plugin_id=state.plugin_id, name=state.name, release=release)
             p.decide(state, command)
             return command
-        name = plugin_name(word)
+        name = plugin_name(name_or_id)
         if any(state.name == name for state in self.all()):
             raise Rejected(Reason.CONFLICT, f"plugin {name} already exists")
         return p.InstallPlugin(plugin_id=self._context.entropy.hex_id(), name=name, release=release)
@@ -221,7 +224,7 @@ class PluginManager:
                     await self._try_to_sweep()
 
     async def _try_to_sweep(self) -> None:
-        """Leftovers are never a reason to end the engine, least of all at each start. The next sweep tries again."""
+        """Sweep, and only log a failure: leftovers are no reason to end the engine. The next sweep tries again."""
         try:
             await log_failure(self._sweep, "cannot remove the files of plugins")
         except Exception:
@@ -229,28 +232,28 @@ class PluginManager:
 
     async def _sweep(self) -> None:
         """Remove files and keys that belong to no plugin."""
-        kept = {name for state in self.all() for name in (state.plugin_id, state.release.tree)}
+        in_use = {name for state in self.all() for name in (state.plugin_id, state.release.tree)}
         vault = self._context.vault
-        unused = [owner for owner in vault.owners() if owner.startswith("plugin:") and owner[7:] not in kept]
-        await self._context.drivers.plugin_files.keep_only(kept | self._unfinished)
+        unused = [owner for owner in vault.owners() if owner.startswith("plugin:") and owner[7:] not in in_use]
+        await self._context.drivers.plugin_files.keep_only(in_use | self._unfinished)
         if unused:
             await vault.erase(*unused)
 
     # -- changing ------------------------------------------------------------------------------------------------------
 
-    async def set(self, word: str, assignments: Sequence[str], cause: Cause) -> None:
+    async def set(self, name_or_id: str, assignments: Sequence[str], cause: Cause) -> None:
         async with self._change():
-            state = self.find(word)
+            state = self.find(name_or_id)
             settings = self._settings(state) | values.parse_settings(state.release.config, assignments)
-            await self._execute(await self._setting(state.plugin_id, settings), cause)
+            await self._execute(await self._set_command(state.plugin_id, settings), cause)
 
-    async def _setting(self, plugin_id: str, settings: Mapping[str, str]) -> p.SetPlugin:
-        sealed = await self._context.vault.encrypt(PLUGIN.stream(plugin_id), msgspec.json.encode(settings))
-        return p.SetPlugin(plugin_id=plugin_id, settings=sealed)
+    async def _set_command(self, plugin_id: str, settings: Mapping[str, str]) -> p.SetPlugin:
+        encrypted = await self._context.vault.encrypt(PLUGIN.stream(plugin_id), msgspec.json.encode(settings))
+        return p.SetPlugin(plugin_id=plugin_id, settings=encrypted)
 
-    async def enable(self, word: str, listen_s: float, cause: Cause) -> None:
+    async def enable(self, name_or_id: str, listen_s: float, cause: Cause) -> None:
         async with self._change():
-            state = self.find(word)
+            state = self.find(name_or_id)
             command = p.EnablePlugin(plugin_id=state.plugin_id)
             p.decide(state, command)
             if (kinds := state.release.config.kinds) and kinds <= _UNSUPPORTED:
@@ -265,30 +268,36 @@ class PluginManager:
             self._register(state)
             run_forever(self._nursery, f"plugin {state.name}", process.keep)
 
-    async def disable(self, word: str, cause: Cause, *, force: bool) -> None:
+    async def disable(self, name_or_id: str, cause: Cause, *, force: bool) -> None:
         async with self._change():
-            state = self.find(word)
+            state = self.find(name_or_id)
             self._check_unused(state, force=force)
             await self._execute(p.DisablePlugin(plugin_id=state.plugin_id), cause)
             await self._stop(state)
 
-    async def remove(self, word: str, cause: Cause, *, force: bool) -> None:
-        if force and self.find(word).enabled:
-            await self.disable(word, cause, force=True)
+    async def remove(self, name_or_id: str, cause: Cause, *, force: bool) -> None:
+        if force and self.find(name_or_id).enabled:
+            await self.disable(name_or_id, cause, force=True)
         async with self._change():
-            state = self.find(word)
+            state = self.find(name_or_id)
             self._check_unused(state, force=force)
             await self._execute(p.RemovePlugin(plugin_id=state.plugin_id), cause)
             await self._sweep()
 
     def _check_unused(self, state: p.PluginState, *, force: bool) -> None:
-        """An authorization plugin is in use even with force. Otherwise a client could turn its own authorization
-        off."""
-        views, used = self._context.views, {*self._config.authorization_plugins}
+        """Raise Rejected if the plugin is in use.
+
+        An authorization plugin is in use even with `force`, or a client could turn its own authorization off.
+        """
+        views = self._context.views
+        used = set(self._config.authorization_plugins)
         if not force:
             used |= {self._config.log_driver, *(volume.driver for volume in views.volumes)}
-            used |= {name for each in views.networks for name in (each.settings.driver, each.settings.ipam_plugin)}
-            used |= {each.host.log_config.type for each in views.containers if each.alive or each.starting}
+            used |= {
+                name for network in views.networks for name in (network.settings.driver, network.settings.ipam_plugin)
+            }
+            running = (container for container in views.containers if container.alive or container.starting)
+            used |= {container.host.log_config.type for container in running}
             if self._has_mounts(state):
                 used.add(state.name)
         if used.intersection(_names(state)):
@@ -296,8 +305,8 @@ class PluginManager:
 
     def _has_mounts(self, state: p.PluginState) -> bool:
         """Whether a running container has one of the plugin's cluster volumes."""
-        running = (each for each in self._context.views.containers if each.alive or each.starting)
-        return any(f"/{state.plugin_id}/" in path for each in running for path in host_paths(each.host))
+        running = (container for container in self._context.views.containers if container.alive or container.starting)
+        return any(f"/{state.plugin_id}/" in path for container in running for path in host_paths(container.host))
 
     @contextlib.asynccontextmanager
     async def _change(self) -> AsyncIterator[None]:
@@ -321,7 +330,7 @@ class PluginManager:
         for name in _names(state):
             self._context.drivers.plugins.register(name, self._processes[state.plugin_id].plugin)
         if METRICS in state.release.config.kinds:
-            self.collects.set()
+            self.metrics_plugin_enabled.set()
 
     async def _stop(self, state: p.PluginState) -> None:
         try:
@@ -333,7 +342,7 @@ class PluginManager:
                 self._context.drivers.plugins.register(name, None)
 
 
-async def _unheard(_message: object) -> None:
+async def _ignore_progress(_message: object) -> None:
     """Take the progress of a pull that has no client."""
 
 

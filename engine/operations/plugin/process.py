@@ -28,18 +28,25 @@ from engine.operations.container.oci_process import ProcessInput, process_spec
 from engine.operations.context import EngineContext
 
 logger = logging.getLogger("ishmael.plugins")
-LISTEN_S, STOP_S, LOOK_AGAIN_S = 30.0, 10.0, 0.02
+LISTEN_S = 30.0
+STOP_S = 10.0
+POLL_S = 0.02
 RESTART_S_MIN, RESTART_S_MAX = 0.1, 60.0
-_PREFIX = 32
+_ID_PREFIX_LENGTH = 32
 _OUTPUT = {"max-size": "5m", "max-file": "2"}
 _PROPAGATIONS = frozenset({"private", "rprivate", "shared", "rshared", "slave", "rslave"})
 
 
 class PluginProcess:
-    """config: with the settings applied. `ended` must be set when the process with `process_id` exits."""
+    """Starts, restarts and stops the process of one plugin, whose `config` has its settings applied.
+
+    Attributes:
+        process_id: The runtime's id of the current process; "" before the first.
+        ended: The owner must set it when that process exits.
+    """
 
     def __init__(self, context: EngineContext, state: PluginState, config: PluginConfig) -> None:
-        self._context, self._ports, self._state, self._config = context, context.drivers, state, config
+        self._context, self._drivers, self._state, self._config = context, context.drivers, state, config
         folders = self._folders = context.drivers.plugin_files.folders(state.plugin_id, state.release.tree)
         propagated = ((config.propagated_mount, folders.propagated),) if config.propagated_mount else ()
         self.plugin = Plugin(
@@ -56,23 +63,23 @@ class PluginProcess:
 
     def adopt(self, inventory: Inventory) -> None:
         """Take over the process that an earlier engine started, if it runs."""
-        for each in inventory.running:
-            if each.container_id.startswith(self._state.plugin_id[:_PREFIX]):
-                self.process_id, self.ended = each.container_id, trio.Event()
+        for process in inventory.running:
+            if process.container_id.startswith(self._state.plugin_id[:_ID_PREFIX_LENGTH]):
+                self.process_id, self.ended = process.container_id, trio.Event()
 
     async def start(self, listen_s: float = LISTEN_S) -> None:
         """Start the process unless it runs, and wait until it listens. Raises Rejected or DriverError."""
         if METRICS in self.plugin.kinds:
-            self._ports.plugin_files.metrics_listener()
+            self._drivers.plugin_files.metrics_listener()
         async with self._launching:
             if self.ended.is_set() and not self._stopped:
                 with trio.CancelScope(shield=True):
                     await self._launch()
         with trio.move_on_after(listen_s):
             while not self.ended.is_set():
-                if await self._ports.plugin_files.listens(self.plugin):
+                if await self._drivers.plugin_files.listens(self.plugin):
                     return
-                await trio.sleep(LOOK_AGAIN_S)
+                await trio.sleep(POLL_S)
         how = "has ended" if self.ended.is_set() else f"does not listen on {self._config.interface.socket}"
         raise DriverError("enable plugin", f"plugin {self._state.name} {how}; its output is in {self._folders.output}")
 
@@ -88,7 +95,7 @@ class PluginProcess:
         delay_s = RESTART_S_MIN
         while True:
             began = trio.current_time()
-            await self._tell_collector("StartMetrics")
+            await self._call_collector("StartMetrics")
             await self.ended.wait()
             delay_s = RESTART_S_MIN if trio.current_time() - began > RESTART_S_MAX else min(2 * delay_s, RESTART_S_MAX)
             await trio.sleep(delay_s)
@@ -97,44 +104,46 @@ class PluginProcess:
             logger.warning("plugin %s has ended, and is started again", self._state.name)
             await self.try_to_start()
 
-    async def _tell_collector(self, method: str) -> None:
+    async def _call_collector(self, method: str) -> None:
         """Call a method if this is a metrics plugin that runs (PLG-10). A failure is logged."""
         if METRICS in self.plugin.kinds and not self.ended.is_set():
-            call = partial(self._ports.plugins.call, self.plugin.name, f"MetricsCollector.{method}", None, Answer)
+            call = partial(self._drivers.plugins.call, self.plugin.name, f"MetricsCollector.{method}", None, Answer)
             with trio.move_on_after(STOP_S):
                 await log_failure(call, f"plugin {self.plugin.name}")
 
     async def stop(self) -> None:
         """SIGTERM, then SIGKILL. Raises DriverError."""
         self._stopped = True
-        if self.plugin.name in self._ports.plugins.active(METRICS):
-            await self._tell_collector("StopMetrics")
+        if self.plugin.name in self._drivers.plugins.active(METRICS):
+            await self._call_collector("StopMetrics")
         async with self._launching:
             for number in (signal.SIGTERM, signal.SIGKILL):
                 if not self.ended.is_set():
-                    await self._ports.runtime.signal(self.process_id, number)
+                    await self._drivers.runtime.signal(self.process_id, number)
                     with trio.move_on_after(STOP_S):
                         await self.ended.wait()
-            await self._ports.plugin_files.release(self._folders)
+            await self._drivers.plugin_files.release(self._folders)
 
     async def _launch(self) -> None:
-        process_id = self._state.plugin_id[:_PREFIX] + self._context.entropy.hex_id()[_PREFIX:]
-        given = await self._input(process_id)
-        await self._ports.plugin_files.prepare(self._folders, propagates=bool(self._config.propagated_mount))
-        foreign = self._context.config.runtimes.get(self._context.config.default_runtime)
+        process_id = self._state.plugin_id[:_ID_PREFIX_LENGTH] + self._context.entropy.hex_id()[_ID_PREFIX_LENGTH:]
+        process = await self._input(process_id)
+        await self._drivers.plugin_files.prepare(self._folders, propagates=bool(self._config.propagated_mount))
+        external_runtime = self._context.config.runtimes.get(self._context.config.default_runtime)
         subject = LogSubject(config=_OUTPUT, container_id=process_id, name=self._state.name)
         launch = Launch(
             container_id=process_id,
             run=1,
-            spec=await process_spec(self._context, given),
-            rootfs=given.rootfs,
+            spec=await process_spec(self._context, process),
+            rootfs=process.rootfs,
             stdio=Stdio(),
             log=LogSpec(driver="json-file", path=self._folders.output, subject=subject),
-            runtime=shlex.join((foreign.path, *foreign.runtime_args)) if foreign else "native",
+            runtime=shlex.join((external_runtime.path, *external_runtime.runtime_args))
+            if external_runtime
+            else "native",
         )
         self.process_id, self.ended = process_id, trio.Event()
         try:
-            await self._ports.runtime.start(launch)
+            await self._drivers.runtime.start(launch)
         except BaseException:
             self.ended.set()
             raise
@@ -153,7 +162,9 @@ class PluginProcess:
             security_opt=("seccomp=unconfined", "apparmor=unconfined"),  # as in moby: volume plugins mount
             device_cgroup_rules=("a *:* rwm",) if linux.allow_all_devices else None,
         )
-        found = [await self._ports.devices.find(each.path, each.path, "rwm") for each in linux.devices if each.path]
+        device_nodes = [
+            await self._drivers.devices.find(device.path, device.path, "rwm") for device in linux.devices if device.path
+        ]
         return ProcessInput(
             owner_id=process_id,
             config=ContainerConfig(entrypoint=config.entrypoint, cmd=config.args.value, working_dir=config.work_dir),
@@ -163,7 +174,7 @@ class PluginProcess:
             files={},
             shared=oci.Shared(host_network=config.network.type == "host"),
             mounts=tuple(map(_mount_point, self._mounts())),
-            devices=tuple(node for nodes in found for node in nodes),
+            devices=tuple(node for nodes in device_nodes for node in nodes),
         )
 
     def _mounts(self) -> list[Mount]:
@@ -176,12 +187,15 @@ class PluginProcess:
             binds.append((folders.propagated, config.propagated_mount, "rshared"))
         if config.network.type:
             binds += [(path, path, "ro") for path in ("/etc/hosts", "/etc/resolv.conf")]
-        own = [Mount(source=source, destination=place, options=("rbind", how)) for source, place, how in binds]
-        return [*config.mounts, *own]
+        engine_mounts = [
+            Mount(source=source, destination=destination, options=("rbind", mode))
+            for source, destination, mode in binds
+        ]
+        return [*config.mounts, *engine_mounts]
 
 
 def _mount_point(mount: Mount) -> MountPoint:
-    """Raises Rejected."""
+    """Convert a mount of a plugin's configuration. Raises Rejected if it is invalid or not supported."""
     if not mount.destination.startswith("/"):
         raise Rejected(Reason.INVALID, f"the destination of a mount must be an absolute path: {mount.destination}")
     if mount.type == "tmpfs":
@@ -196,5 +210,5 @@ def _mount_point(mount: Mount) -> MountPoint:
         destination=mount.destination,
         rw="ro" not in mount.options,
         non_recursive="rbind" not in mount.options,
-        propagation=next((each for each in mount.options if each in _PROPAGATIONS), ""),
+        propagation=next((option for option in mount.options if option in _PROPAGATIONS), ""),
     )

@@ -16,7 +16,8 @@ ANSWER_TIMEOUT_S = 4.0
 """How long a share, a plugin or another process may take to answer a probe."""
 DROPPED_RECENTLY_S = 10.0
 EXPIRES_SOON_NS = 14 * 86_400 * 10**9
-_LOW_SHARE, _LOW_BYTES_MAX = 0.02, 1 << 30
+_LOW_SHARE = 0.02
+_LOW_BYTES_MAX = 1 << 30
 _FREE_DESCRIPTORS_MIN = 32
 _NAMES_MAX = 5
 
@@ -38,7 +39,7 @@ def listed(names: Collection[str]) -> str:
 
 
 def damage(context: EngineContext, log_damage: Callable[[], str]) -> Iterator[Condition]:
-    """log_damage: returns why the engine is read-only, or ""."""
+    """Report a damaged log or key store, and a failed commit. `log_damage` returns the log's damage, or ""."""
     remedy = "Restore a backup with `ishmaeld restore`."
     for subject, cause in (("log", log_damage()), ("keys", context.vault.damage)):
         if cause:
@@ -49,7 +50,7 @@ def damage(context: EngineContext, log_damage: Callable[[], str]) -> Iterator[Co
 
 
 def network(unrepaired: Callable[[], Iterable[Outcome]]) -> Iterator[Condition]:
-    """unrepaired: returns the differences that the engine could not repair."""
+    """Report the differences in the host's network that the engine could not repair."""
     for outcome in unrepaired():
         difference = outcome.difference
         reason = (outcome.error or "").partition("\n")[0].rstrip(".")
@@ -83,7 +84,7 @@ def dropped_output(context: EngineContext) -> Iterator[Condition]:
 def certificates(
     context: EngineContext, validities: Callable[[], Mapping[str, tuple[int, int]]]
 ) -> Iterator[Condition]:
-    """validities: returns the start and the end (ns) of the certificates in use, by the path of their file."""
+    """Report certificates that expire soon. `validities` returns their start and end (ns) by file path."""
     now = context.clock.now_ns()
     for path, (starts_at, expires_at) in validities().items():
         if is_near_expiry(starts_at, expires_at, now):
@@ -99,7 +100,8 @@ def certificates(
 
 
 async def disk(context: EngineContext) -> list[Condition]:
-    usage, root = await context.drivers.build_trees.disk(), context.config.data_root
+    usage = await context.drivers.build_trees.disk()
+    root = context.config.data_root
     if usage.free < low_space_bytes(usage.total):
         cause = f"the disk of {root} is nearly full: {usage.free >> 20} MiB are free"
     elif usage.is_out_of_inodes:
@@ -182,7 +184,8 @@ async def plugins(context: EngineContext) -> list[Condition]:
 
 
 def _plugins_in_use(context: EngineContext) -> set[str]:
-    views, built_in = context.views, context.host_profile.rules
+    views = context.views
+    built_in = context.host_profile.rules
     names = set(context.config.authorization_plugins)
     names |= {state.local_options.get(PLUGIN, "") for state in views.volumes}
     names |= {state.host.log_config.type for state in views.containers if state.alive} - set(built_in.log_drivers)

@@ -70,7 +70,8 @@ class ConditionMonitor:
 
     async def _repeat(self, name: str, probe: Probe) -> None:
         bulkhead = Bulkhead(f"probe of {name}")
-        cause, remedy = f"the probe of {name} has failed or does not return", "See the engine's log."
+        cause = f"the probe of {name} has failed or does not return"
+        remedy = "See the engine's log."
         failure = Condition(kind="probe", subject=name, severity=Severity.WARNING, cause=cause, remedy=remedy)
         while True:
             result: tuple[Condition, ...] = (failure,)

@@ -19,8 +19,9 @@ _GUIDE = "See docs/swarm-in-trouble.md."
 
 
 def swarm_conditions(context: EngineContext, swarm: SwarmService) -> Iterator[Condition]:
-    """Yield nothing on a node that is in no swarm."""
-    status, now = swarm.status, context.clock.now_ns()
+    """Yield the conditions of the swarm; none on a node that is in no swarm."""
+    status = swarm.status
+    now = context.clock.now_ns()
     if not status.node_id:
         return
     if status.error:
@@ -61,7 +62,7 @@ def _nodes(views: ClusterViews) -> Iterator[Condition]:
 
 
 def _of_other_nodes(views: ClusterViews, own_id: str) -> Iterator[Condition]:
-    """They are warnings here, because this manager itself works."""
+    """Yield the conditions that other nodes report. They are only warnings here, because this manager itself works."""
     for node in views.nodes:
         for condition in node.conditions if node.id != own_id else ():
             yield Condition(

@@ -1,4 +1,4 @@
-"""Saves the processes of a container, and reports the outcome (CTR-45)."""
+"""Saves the processes of a container to a checkpoint, and reports the outcome."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from engine.operations.context import EngineContext
 from engine.reactors.container import plan as effects
 
 
-async def save(context: EngineContext, effect: effects.Save, correlation: str) -> None:
-    of, problem = effect.container_id, ""
+async def save(context: EngineContext, effect: effects.SaveCheckpoint, correlation: str) -> None:
+    container_id = effect.container_id
+    problem = ""
     try:
         if context.drivers.checkpoints is None:
             problem = "the engine has left experimental mode"
         else:
-            await context.drivers.checkpoints.save(of, effect.run, effect.checkpoint, exits=effect.exits)
+            await context.drivers.checkpoints.save(container_id, effect.run, effect.checkpoint, exits=effect.exits)
     except DriverError as error:
         problem = error.message
-    report = c.ReportCheckpointed(container_id=of, checkpoint=effect.checkpoint, error=problem)
+    report = c.ReportCheckpointed(container_id=container_id, checkpoint=effect.checkpoint, error=problem)
     await context.report_with_retry("lifecycle", correlation, report)

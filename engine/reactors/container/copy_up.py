@@ -23,19 +23,21 @@ NAME = "lifecycle"
 
 
 class CopyUpHandler:
+    """Performs the `CopyUp` effect."""
+
     def __init__(self, context: EngineContext, mounts: VolumeMounts) -> None:
         self._context = context
         self._rootfs = context.drivers.rootfs
         self._volumes = context.drivers.volumes
         self._mounts = mounts
 
-    async def fill(self, effect: effects.Fill, correlation: str) -> None:
+    async def copy_up(self, effect: effects.CopyUp, correlation: str) -> None:
         """Fill the volumes, and report the outcome. Never raises, because a client waits for the outcome."""
         state = self._context.container(effect.container_id)
         error = ""
         try:
             async with self._mounts.mounted(state):
-                await self._fill(state)
+                await self._copy(state)
         except DriverError as failure:
             error = failure.message
         except Exception as failure:
@@ -44,7 +46,7 @@ class CopyUpHandler:
         outcome = ReportVolumesFilled(container_id=state.container_id, at=self._context.clock.now_ns(), error=error)
         await self._context.report_with_retry(NAME, correlation, outcome)
 
-    async def _fill(self, state: ContainerState) -> None:
+    async def _copy(self, state: ContainerState) -> None:
         rootfs = await self._rootfs.prepare(
             state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
         )

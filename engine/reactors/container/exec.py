@@ -32,17 +32,17 @@ from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Stdio
 from engine.errors import DriverError, Rejected
-from engine.operations.container.oci_process import Processes
+from engine.operations.container.oci_process import ProcessSpecs
 from engine.operations.context import EngineContext, follow_log
 
 logger = logging.getLogger("ishmael.execs")
 NAME = "execs"
 SWEEP_INTERVAL_S = KEPT_NS / 1e9
 NOT_EXECUTABLE = 126
-BRIEF_S = 0.005
+EXIT_WAIT_S = 0.005
 """How long the report of a start waits for the exit, so that both need only one commit: most commands end within
 milliseconds. Only for execs with an attached client, which does not wait for the report."""
-EXPECTED_MAX = 16
+PREPARED_MAX = 16
 """The maximal number of prepared starts."""
 
 
@@ -54,8 +54,7 @@ class ExecSecret(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def overdue(execs: Iterable[ExecState], containers: Container[ContainerID], now_ns: int) -> list[ExecID]:
-    """Return the execs to remove: those that ended long enough ago, and those that do not run and whose container is
-    removed."""
+    """Return the execs to remove: those that ended long ago, and those of removed containers that do not run."""
     horizon = now_ns - KEPT_NS
     return [
         state.exec_id
@@ -65,7 +64,7 @@ def overdue(execs: Iterable[ExecState], containers: Container[ContainerID], now_
     ]
 
 
-class _Expected(msgspec.Struct, frozen=True):
+class _PreparedLaunch(msgspec.Struct, frozen=True):
     """A launch that was prepared in advance. It can be used if exec and container have not changed since."""
 
     state: ExecState
@@ -73,108 +72,110 @@ class _Expected(msgspec.Struct, frozen=True):
     launch: ExecLaunch
 
 
-class _Beginning:
+class _PendingStart:
     """A start in progress, and its exit if it comes before the report."""
 
     def __init__(self) -> None:
-        self.over = trio.Event()
+        self.has_exited = trio.Event()
         self.exited: Exit | None = None
 
 
 class ExecReactor:
-    """Run inside the root nursery, after reconciliation. `ended` must be called with the exits of execs."""
+    """Starts the execs that the log requests, and removes old ones.
 
-    def __init__(self, context: EngineContext, processes: Processes) -> None:
+    It runs after reconciliation. `ended` must be called with the exits of execs.
+    """
+
+    def __init__(self, context: EngineContext, processes: ProcessSpecs) -> None:
         self._context = context
         self._runtime = context.drivers.runtime
         self._processes = processes
-        self._beginning: dict[ExecID, _Beginning] = {}
-        self._expected: dict[ExecID, _Expected] = {}
+        self._pending: dict[ExecID, _PendingStart] = {}
+        self._prepared: dict[ExecID, _PreparedLaunch] = {}
 
     def ended(self, exited: Exit) -> None:
-        """Handle the exit of a process. The caller reports it to the log, unless it is reported together with the
-        start."""
-        beginning = self._beginning.get(ExecID(exited.exec_id))
-        if beginning is not None:
-            beginning.exited = exited
-            beginning.over.set()
+        """Handle the exit of a process. The caller reports it, unless it is reported together with the start."""
+        pending = self._pending.get(ExecID(exited.exec_id))
+        if pending is not None:
+            pending.exited = exited
+            pending.has_exited.set()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Start requested execs from now on, and remove old ones."""
         async with trio.open_nursery() as nursery:
-            works = KeyedTasks(nursery)
+            tasks = KeyedTasks(nursery)
             run_forever(nursery, "exec sweep", self._sweep_forever)
             task_status.started()
-            await follow_log(self._context, NAME, after, "exec", handle=partial(self._follow, works))
+            await follow_log(self._context, NAME, after, "exec", handle=partial(self._follow, tasks))
 
-    def _follow(self, works: KeyedTasks, recorded: Recorded) -> None:
+    def _follow(self, tasks: KeyedTasks, recorded: Recorded) -> None:
         state = self._context.application.state(EXEC, recorded.key)
         if state.status is ExecStatus.STARTING:
-            works.begin(("start", state.exec_id), partial(self._start, state, recorded.cause.correlation))
+            tasks.begin(("start", state.exec_id), partial(self._start, state, recorded.cause.correlation))
         elif state.status is ExecStatus.CREATED and state.spec.has_output:
-            works.begin(("expect", state.exec_id), partial(self._expect, state.attached()))
+            tasks.begin(("expect", state.exec_id), partial(self._prepare, state.attached()))
 
     @asynccontextmanager
     async def prepared(self, state: ExecState) -> AsyncIterator[None]:
-        """Prepare the exec, whose start with an attachment follows inside the block, with this state."""
-        await self._expect(state)
+        """Prepare an exec that will be started, with a client attached, inside the block."""
+        await self._prepare(state)
         try:
             yield
         finally:
-            self._expected.pop(state.exec_id, None)
+            self._prepared.pop(state.exec_id, None)
 
-    async def _expect(self, state: ExecState) -> None:
+    async def _prepare(self, state: ExecState) -> None:
         """Determine what the start of an exec needs, and let the runtime prepare it. Failures are ignored."""
-        if self._expected_launch(state) is not None:
+        if self._prepared_launch(state) is not None:
             return
         with contextlib.suppress(DriverError, Rejected):  # the start itself reports the error
             container = self._context.container(state.container_id)
-            launch = await self._launch(state, container)
-            self._expected[state.exec_id] = _Expected(state, container, launch)
-            if len(self._expected) > EXPECTED_MAX:
-                del self._expected[next(iter(self._expected))]
+            launch = await self._build_launch(state, container)
+            self._prepared[state.exec_id] = _PreparedLaunch(state, container, launch)
+            if len(self._prepared) > PREPARED_MAX:
+                del self._prepared[next(iter(self._prepared))]
             self._runtime.prepare_exec(launch)
 
-    def _expected_launch(self, state: ExecState) -> ExecLaunch | None:
-        expected = self._expected.get(state.exec_id)
-        if expected is None:
+    def _prepared_launch(self, state: ExecState) -> ExecLaunch | None:
+        prepared = self._prepared.get(state.exec_id)
+        if prepared is None:
             return None
-        same = expected.state == state and expected.container is self._context.container(state.container_id)
-        return expected.launch if same else None
+        is_unchanged = prepared.state == state and prepared.container is self._context.container(state.container_id)
+        return prepared.launch if is_unchanged else None
 
     async def _start(self, state: ExecState, correlation: str) -> None:
-        beginning = self._beginning[state.exec_id] = _Beginning()
+        pending = self._pending[state.exec_id] = _PendingStart()
         try:
-            launch = self._expected_launch(state)
+            launch = self._prepared_launch(state)
             if launch is None:
-                launch = await self._launch(state, self._context.container(state.container_id))
+                launch = await self._build_launch(state, self._context.container(state.container_id))
             pid = await self._runtime.execute(launch)
-            outcome = await self._begun(state, beginning, pid)
+            outcome = await self._start_reports(state, pending, pid)
         except DriverError as error:
-            outcome = self._failed(state, error.message, error.exit_code)
+            outcome = self._failure_reports(state, error.message, error.exit_code)
         except Exception as error:
             # A client waits for the outcome, and repeating could run the command twice, so a bug counts as a failure.
             logger.exception("exec %s failed unexpectedly", state.exec_id)
-            outcome = self._failed(state, f"internal error: {error!r}", 0)
+            outcome = self._failure_reports(state, f"internal error: {error!r}", 0)
         finally:
-            del self._beginning[state.exec_id]
+            del self._pending[state.exec_id]
         await self._context.report_with_retry(NAME, correlation, *outcome)
 
-    async def _begun(self, state: ExecState, beginning: _Beginning, pid: int) -> tuple[Command, ...]:
+    async def _start_reports(self, state: ExecState, pending: _PendingStart, pid: int) -> tuple[Command, ...]:
         """Return the commands for the start, and for the exit if it follows immediately."""
         started = ReportExecStarted(exec_id=state.exec_id, at=self._context.clock.now_ns(), pid=pid)
         if not state.detach:
-            with trio.move_on_after(BRIEF_S):
-                await beginning.over.wait()
-        exited = beginning.exited
+            with trio.move_on_after(EXIT_WAIT_S):
+                await pending.has_exited.wait()
+        exited = pending.exited
         return (started,) if exited is None else (started, *self._context.exec_exited(exited))
 
-    def _failed(self, state: ExecState, error: str, exit_code: int) -> tuple[Command, ...]:
-        now, code = self._context.clock.now_ns(), exit_code or NOT_EXECUTABLE
-        report = ReportExecExited(exec_id=state.exec_id, at=now, exit_code=code, error=error)
+    def _failure_reports(self, state: ExecState, error: str, exit_code: int) -> tuple[Command, ...]:
+        now = self._context.clock.now_ns()
+        report = ReportExecExited(exec_id=state.exec_id, at=now, exit_code=exit_code or NOT_EXECUTABLE, error=error)
         return self._context.end_of_exec(report, state.container_id)
 
-    async def _launch(self, state: ExecState, container: ContainerState) -> ExecLaunch:
+    async def _build_launch(self, state: ExecState, container: ContainerState) -> ExecLaunch:
         if container.status is not Status.RUNNING:
             raise DriverError("exec", f"container {container.container_id} is not running")
         assert state.secret is not None, "a created exec has its command line"
@@ -202,13 +203,17 @@ class ExecReactor:
             await log_failure(partial(self._sweep, ended), "execs that have ended are not removed")
 
     async def _sweep(self, ended: Container[ExecID]) -> None:
-        """ended: the execs that had ended at the last sweep. If the clock is set forward, other execs seem old,
-        although no client has queried their exit codes yet."""
-        living = {container.container_id for container in self._context.views.containers}
+        """Remove overdue execs.
+
+        Args:
+            ended: The execs that had ended at the last sweep. If the clock is set forward, other execs seem old,
+                although no client has queried their exit codes yet.
+        """
+        existing = {container.container_id for container in self._context.views.containers}
         execs = [
             state
             for state in self._context.views.execs
-            if state.status is not ExecStatus.EXITED or state.exec_id in ended or state.container_id not in living
+            if state.status is not ExecStatus.EXITED or state.exec_id in ended or state.container_id not in existing
         ]
-        for exec_id in overdue(execs, living, self._context.clock.now_ns()):
+        for exec_id in overdue(execs, existing, self._context.clock.now_ns()):
             await self._context.report(NAME, "sweep", RemoveExec(exec_id=exec_id))

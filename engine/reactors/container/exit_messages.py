@@ -21,27 +21,28 @@ Message = tuple[int, str]
 
 
 def exit_message(state: ContainerState, exited: Exit) -> Message | None:
-    """state: just before the exit. Return None for a requested or successful exit."""
-    asked = state.stop is not None or state.manually_stopped or state.kill_signal or state.status is Status.REMOVING
+    """Return the message for an exit, given the state just before it; None for a requested or successful exit."""
+    was_requested = (
+        state.stop is not None or state.manually_stopped or state.kill_signal or state.status is Status.REMOVING
+    )
     name = f"container {state.name} ({short(state.container_id)})"
     if exited.lost:
         return logging.WARNING, f"{name} ended with the supervisor; its exit code is not known"
-    if asked or exited.exit_code == 0:
+    if was_requested or exited.exit_code == 0:
         return None
     how = f"by signal {exited.signal}" if exited.signal else f"with exit code {exited.exit_code}"
     if exited.oom_killed:
         how += " after it ran out of memory"
     if state.restart_count < LOOP_FROM:
-        serves = state.host.restart_policy.name not in ("", "no") or exited.oom_killed
-        return logging.WARNING if serves else logging.INFO, f"{name} ended unexpectedly {how}"
+        is_notable = state.host.restart_policy.name not in ("", "no") or exited.oom_killed
+        return logging.WARNING if is_notable else logging.INFO, f"{name} ended unexpectedly {how}"
     if _is_round(state.restart_count):
         return logging.WARNING, f"{name} keeps ending {how}: restarted {state.restart_count} times in a row"
     return None
 
 
 def out_of_memory_message(state: ContainerState, count: int) -> Message | None:
-    """Return the message for a killed process in a container that may continue: for the first one, and then as for
-    restarts."""
+    """Return the message for the `count`th process killed in a container: for the first, and then as for restarts."""
     if count > 1 and not _is_round(count):
         return None
     limit = f" of {state.host.memory} bytes" if state.host.memory else ""

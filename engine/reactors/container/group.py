@@ -9,7 +9,7 @@ import trio
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.runtime import Exit
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.container.oci_process import Processes
+from engine.operations.container.oci_process import ProcessSpecs
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext
 from engine.reactors.container.exec import ExecReactor
@@ -22,7 +22,14 @@ from engine.reactors.container.stop import StopHandler
 
 
 class ContainerReactorGroup:
-    """Run after reconciliation."""
+    """Builds and runs the reactors of containers. It runs after reconciliation.
+
+    Args:
+        context: The engine's shared components.
+        network: The networking of containers.
+        mounts: The mounts of volumes.
+        handle_step_exit: See `StopHandler`.
+    """
 
     def __init__(
         self,
@@ -31,24 +38,22 @@ class ContainerReactorGroup:
         mounts: VolumeMounts,
         handle_step_exit: Callable[[Exit], bool],
     ) -> None:
-        """handle_step_exit: handles the exit of a build step's process, which belongs to no container.
-        Returns whether it was one."""
-        processes = Processes(context, network.legacy_links)
+        processes = ProcessSpecs(context, network.legacy_links)
         self.health = HealthReactor(context, processes)
         self.execs = ExecReactor(context, processes)
         self._names = network.names
-        self._starts = StartHandler(context, network, processes)
-        self.log_plugins = self._starts.log_plugins
-        freezes = PauseHandler(context)
-        ends = StopHandler(context, network, freezes, self._exec_ended, handle_step_exit)
-        self._lifecycle = ContainerReactor(context, network, mounts, self._starts, freezes, ends)
+        self._start_handler = StartHandler(context, network, processes)
+        self.log_plugins = self._start_handler.log_plugins
+        pause_handler = PauseHandler(context)
+        stop_handler = StopHandler(context, network, pause_handler, self._exec_ended, handle_step_exit)
+        self._lifecycle = ContainerReactor(context, network, mounts, self._start_handler, pause_handler, stop_handler)
         self.removal_delay = self._lifecycle.removal_delay
         self.booted = self._lifecycle.booted
         self._keys = KeyReactor(context)
 
     def configure(self, config: DaemonConfig) -> None:
         """Apply a reloaded configuration to starts from now on."""
-        self._starts.configure(config)
+        self._start_handler.configure(config)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all containers require now, then follow the log from `after`."""

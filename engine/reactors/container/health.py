@@ -1,8 +1,7 @@
-"""Health checks (CTR-23): runs probes in running containers, and evaluates their results.
+"""Health checks: runs probes in running containers, and evaluates their results.
 
-Owns: the schedule of probes, running them, and the resulting status. A probe that changes nothing is not an event: it
-is kept in memory among the last five, for `inspect`. A change of the status or of the failing streak is reported to the
-log, so that the health survives a restart of the engine.
+A probe that changes nothing is not an event: it is kept in memory among the last five, for `inspect`. A change of the
+status or of the failing streak is reported to the log, so that the health survives a restart of the engine.
 
 The interval may be a millisecond, so both kinds of reports have a rate limit. Beyond it, the streak is counted in
 memory and reported later, and a change of the status waits, and with it the next probe.
@@ -38,7 +37,7 @@ from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Stdio
 from engine.errors import DriverError
 from engine.gocompat.duration import format_duration
 from engine.operations.attached_output import run_attached
-from engine.operations.container.oci_process import Processes
+from engine.operations.container.oci_process import ProcessSpecs
 from engine.operations.context import EngineContext, follow_log
 
 NAME = "health"
@@ -84,7 +83,7 @@ class _RateLimit:
         self._available_at = max(self._available_at, full_since) + self._period_s
 
 
-class _Probing:
+class _ProbeHistory:
     """What is known of the probes of one run, including what is not in the log."""
 
     def __init__(self, health: Health) -> None:
@@ -105,6 +104,7 @@ class _Probing:
 
 
 def schedule(config: HealthConfig) -> Schedule:
+    """Return the timing of a health check, with Docker's defaults."""
     return Schedule(
         interval_s=(config.interval or 30 * NS) / NS,
         timeout_s=(config.timeout or 30 * NS) / NS,
@@ -114,9 +114,9 @@ def schedule(config: HealthConfig) -> Schedule:
     )
 
 
-def _in_start_period(began: float, plan: Schedule) -> bool:
-    """began: the start of the run, on trio's clock."""
-    return trio.current_time() - began < plan.start_period_s
+def _in_start_period(started_at: float, timing: Schedule) -> bool:
+    """Return whether a run is in its start period. `started_at` is on trio's clock."""
+    return trio.current_time() - started_at < timing.start_period_s
 
 
 def probe_command(state: ContainerState) -> tuple[str, ...]:
@@ -124,8 +124,8 @@ def probe_command(state: ContainerState) -> tuple[str, ...]:
     config = state.config.healthcheck
     test = config.test or () if config is not None else ()
     match test:
-        case ("CMD", *words) if words:
-            return tuple(words)
+        case ("CMD", *command) if command:
+            return tuple(command)
         case ("CMD-SHELL", line, *_):
             shell = state.config.shell or ("/bin/sh", "-c")
             return (*shell, line)
@@ -134,8 +134,10 @@ def probe_command(state: ContainerState) -> tuple[str, ...]:
 
 
 def judge(health: Health, result: HealthResult, *, in_start_period: bool, retries: int) -> tuple[HealthStatus, int]:
-    """Return (status, failing streak) after a result. A failure in the start period does not count, and a success ends
-    it."""
+    """Return the status and the failing streak after a result.
+
+    A failure in the start period does not count, and a success ends that period.
+    """
     if result.exit_code == 0:
         return HealthStatus.HEALTHY, 0
     if in_start_period and health.status is HealthStatus.STARTING:
@@ -145,10 +147,14 @@ def judge(health: Health, result: HealthResult, *, in_start_period: bool, retrie
 
 
 class HealthReactor:
-    """Run inside the root nursery. `ended` must be called with the exits of probes (their exec ids begin with
-    PROBE)."""
+    """Probes every running container that has a health check. `ended` must be called with the exits of probes.
 
-    def __init__(self, context: EngineContext, processes: Processes) -> None:
+    Attributes:
+        probes: The number of probes since the engine's start.
+        failed_probes: How many of them failed.
+    """
+
+    def __init__(self, context: EngineContext, processes: ProcessSpecs) -> None:
         self._context = context
         self._runtime = context.drivers.runtime
         self._streams = context.drivers.streams
@@ -156,88 +162,92 @@ class HealthReactor:
         self.probes = self.failed_probes = 0
         self.start_observers: list[Callable[[float], None]] = []
         """Get the seconds that the start of each probe took."""
-        self._codes: dict[str, int] = {}
-        self._waiting: dict[str, trio.Event] = {}
-        self._recent: dict[ContainerID, _Probing] = {}
+        self._exit_codes: dict[str, int] = {}
+        self._exits: dict[str, trio.Event] = {}
+        self._histories: dict[ContainerID, _ProbeHistory] = {}
 
     def recent(self, state: ContainerState) -> Health:
         """Return the health of the current run, with the results and the streak that are not in the log."""
-        probing = self._recent.get(state.container_id)
-        return state.health if probing is None else probing.current(state.health)
+        history = self._histories.get(state.container_id)
+        return state.health if history is None else history.current(state.health)
 
     def ended(self, exited: Exit) -> None:
         """Handle the exit of a probe's process."""
-        if (event := self._waiting.get(exited.exec_id)) is not None:
-            self._codes[exited.exec_id] = exited.exit_code
+        if (event := self._exits.get(exited.exec_id)) is not None:
+            self._exit_codes[exited.exec_id] = exited.exit_code
             event.set()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
-            works = KeyedTasks(nursery)
+            tasks = KeyedTasks(nursery)
             for state in self._context.views.containers:
                 with Bulkhead(NAME).contain():
-                    self._watch(works, state)
+                    self._watch(tasks, state)
             task_status.started()
 
             def handle(recorded: Recorded) -> None:
-                self._watch(works, self._context.container(recorded.key))
+                self._watch(tasks, self._context.container(recorded.key))
 
             runs = (ContainerStarted.NAME, ContainerExited.NAME)
             await follow_log(self._context, NAME, after, *runs, handle=handle)
 
-    def _watch(self, works: KeyedTasks, state: ContainerState) -> None:
+    def _watch(self, tasks: KeyedTasks, state: ContainerState) -> None:
         if not state.alive:
-            self._recent.pop(state.container_id, None)
+            self._histories.pop(state.container_id, None)
         elif probe_command(state):
             container_id, run = state.container_id, state.run
 
-            def wanted() -> bool:
-                now = self._context.container(container_id)
-                return now.alive and now.run == run
+            def is_running() -> bool:
+                current = self._context.container(container_id)
+                return current.alive and current.run == run
 
-            works.begin((container_id, run), partial(self._follow, container_id, run), wanted)
+            tasks.begin((container_id, run), partial(self._follow, container_id, run), is_running)
 
     async def _follow(self, container_id: ContainerID, run: int) -> None:
         """Probe one run of a container until it ends."""
         # The run's age is computed once. Then trio's clock is used, because the host's clock may be changed.
         age_s = max(0, self._context.clock.now_ns() - self._context.container(container_id).started_at) / NS
-        began = trio.current_time() - age_s
-        probing = _Probing(self._context.container(container_id).health)
+        started_at = trio.current_time() - age_s
+        history = _ProbeHistory(self._context.container(container_id).health)
         async with trio.open_nursery() as nursery:
 
-            async def until_over() -> None:
-                await self._context.pump.until(CONTAINER, container_id, lambda now: now.run != run or not now.alive)
+            async def cancel_at_exit() -> None:
+                await self._context.pump.until(
+                    CONTAINER, container_id, lambda current: current.run != run or not current.alive
+                )
                 nursery.cancel_scope.cancel()
 
-            nursery.start_soon(until_over, name="health end")
+            nursery.start_soon(cancel_at_exit, name="health end")
             while True:
                 state = self._context.container(container_id)
-                await trio.sleep(self._pause_s(state, began))
+                await trio.sleep(self._interval_s(state, started_at))
                 state = self._context.container(container_id)
                 if state.status is Status.RUNNING:
-                    await self._probe(state, probing, began)
+                    await self._probe(state, history, started_at)
 
-    def _pause_s(self, state: ContainerState, began: float) -> float:
+    def _interval_s(self, state: ContainerState, started_at: float) -> float:
         assert state.config.healthcheck is not None, "only containers with a health check are followed"
-        plan = schedule(state.config.healthcheck)
-        young = _in_start_period(began, plan) and state.health.status is HealthStatus.STARTING
-        return plan.start_interval_s if young else plan.interval_s
+        timing = schedule(state.config.healthcheck)
+        is_starting = _in_start_period(started_at, timing) and state.health.status is HealthStatus.STARTING
+        return timing.start_interval_s if is_starting else timing.interval_s
 
-    async def _probe(self, state: ContainerState, probing: _Probing, began: float) -> None:
+    async def _probe(self, state: ContainerState, history: _ProbeHistory, started_at: float) -> None:
         assert state.config.healthcheck is not None, "only containers with a health check are followed"
-        plan = schedule(state.config.healthcheck)
-        result = await self._run_probe(state, plan.timeout_s)
+        timing = schedule(state.config.healthcheck)
+        result = await self._run_probe(state, timing.timeout_s)
         self.probes += 1
         self.failed_probes += result.exit_code != 0
         state = self._context.container(state.container_id)
-        health = probing.current(state.health)
-        status, streak = judge(health, result, in_start_period=_in_start_period(began, plan), retries=plan.retries)
-        self._recent[state.container_id] = probing
-        probing.results.append(result)
+        health = history.current(state.health)
+        status, streak = judge(
+            health, result, in_start_period=_in_start_period(started_at, timing), retries=timing.retries
+        )
+        self._histories[state.container_id] = history
+        history.results.append(result)
         if status is not state.health.status:
-            await probing.status_reports.take()
-        elif streak == state.health.failing_streak or not probing.streak_reports.try_take():
-            probing.defer(state.health, streak)
+            await history.status_reports.take()
+        elif streak == state.health.failing_streak or not history.streak_reports.try_take():
+            history.defer(state.health, streak)
             return
         report = ReportHealth(
             container_id=state.container_id,
@@ -251,30 +261,31 @@ class HealthReactor:
 
     async def _encrypted(self, container_id: ContainerID, result: HealthResult) -> HealthResult:
         """Return a result that may enter the log. Probes print connection strings and whole pages."""
-        sealed = None
+        encrypted = None
         if result.output:
             with suppress(DriverError):  # on a full disk, the status matters more than the output
-                sealed = await self._context.vault.encrypt(CONTAINER.stream(container_id), result.output.encode())
-        return replace(result, output="", encrypted_output=sealed)
+                encrypted = await self._context.vault.encrypt(CONTAINER.stream(container_id), result.output.encode())
+        return replace(result, output="", encrypted_output=encrypted)
 
     async def _run_probe(self, state: ContainerState, timeout_s: float) -> HealthResult:
         started_at = self._context.clock.now_ns()
         exec_id = self._context.entropy.hex_id()
         output = bytearray()
-        self._waiting[exec_id] = trio.Event()
+        self._exits[exec_id] = trio.Event()
         try:
             with trio.move_on_after(timeout_s) as limit:
                 code = await self._execute(state, exec_id, output)
             if limit.cancelled_caught:
                 await self._kill(state.container_id, exec_id)
                 code = TIMED_OUT
-                words = f"Health check exceeded timeout ({format_duration(round(timeout_s * NS))})".encode()
-                output[:0] = words + (b": " if output else b"")
+                message = f"Health check exceeded timeout ({format_duration(round(timeout_s * NS))})".encode()
+                output[:0] = message + (b": " if output else b"")
         except DriverError as error:
-            code, output[:] = error.exit_code or TIMED_OUT, error.message.encode()
+            code = error.exit_code or TIMED_OUT
+            output[:] = error.message.encode()
         finally:
-            self._waiting.pop(exec_id)
-            self._codes.pop(exec_id, None)
+            self._exits.pop(exec_id)
+            self._exit_codes.pop(exec_id, None)
         return HealthResult(
             started_at=started_at,
             finished_at=self._context.clock.now_ns(),
@@ -290,12 +301,12 @@ class HealthReactor:
         )
 
         async def run() -> int:
-            began = trio.current_time()
+            started_at = trio.current_time()
             await self._runtime.execute(launch)
             for observe in self.start_observers:
-                observe(trio.current_time() - began)
-            await self._waiting[exec_id].wait()
-            return self._codes[exec_id]
+                observe(trio.current_time() - started_at)
+            await self._exits[exec_id].wait()
+            return self._exit_codes[exec_id]
 
         async def read(stream: trio.socket.SocketType) -> None:
             """Read to the end, and keep what fits, so that a full socket never blocks the probe."""
@@ -307,4 +318,4 @@ class HealthReactor:
     async def _kill(self, container_id: ContainerID, exec_id: str) -> None:
         with trio.CancelScope(shield=True), trio.move_on_after(KILL_WAIT_S):
             await self._runtime.signal(container_id, SIGKILL, exec_id=exec_id)
-            await self._waiting[exec_id].wait()
+            await self._exits[exec_id].wait()

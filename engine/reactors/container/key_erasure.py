@@ -26,32 +26,34 @@ from engine.errors import DriverError
 from engine.operations.context import EngineContext, follow_log
 
 logger = logging.getLogger("ishmael.keys")
-GATHER_S = 1.0
+BATCH_S = 1.0
 RETRY_S = 60.0
 
 
 class KeyReactor:
-    """Run inside the root nursery."""
+    """Follows removals in the log, and erases the keys of the removed objects."""
 
     def __init__(self, context: EngineContext) -> None:
         self._context = context
-        self._doomed: set[str] = set()
-        self._more = Notifier()
+        self._unused_owners: set[str] = set()
+        self._scheduled = Notifier()
         self._volume_owners: dict[str, str] = {}
         """The owner of the key of each volume that has one."""
         self._network_owners: dict[str, str] = {}
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Erase the remaining keys of an earlier engine, then follow the log from `after`."""
-        living = {f"container:{state.container_id}" for state in self._context.views.containers}
+        in_use = {f"container:{state.container_id}" for state in self._context.views.containers}
         self._volume_owners = {
             state.name: state.secrets.owner for state in self._context.views.volumes if state.secrets
         }
         self._network_owners = {
             state.network_id: owner for state in self._context.views.networks if (owner := _key_owner(state))
         }
-        living |= {*self._volume_owners.values(), *self._network_owners.values()}
-        self._doomed |= {owner for owner in self._context.vault.owners() if not owner.startswith("plugin:")} - living
+        in_use |= {*self._volume_owners.values(), *self._network_owners.values()}
+        self._unused_owners |= {
+            owner for owner in self._context.vault.owners() if not owner.startswith("plugin:")
+        } - in_use
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "key erasures", self._erase_forever)
             task_status.started()
@@ -62,7 +64,7 @@ class KeyReactor:
     def _handle(self, recorded: Recorded) -> None:
         match recorded.event:
             case ContainerRemoved():
-                self._doom(recorded.stream)
+                self._schedule_erasure(recorded.stream)
             case VolumeCreated(secrets=secrets) if secrets is not None:
                 self._volume_owners[recorded.key] = secrets.owner
             case VolumeRemoved() if recorded.key in self._volume_owners:
@@ -73,31 +75,31 @@ class KeyReactor:
                     or volume.secrets is None
                     or volume.secrets.owner != self._volume_owners[recorded.key]
                 ):
-                    self._doom(self._volume_owners.pop(recorded.key))
+                    self._schedule_erasure(self._volume_owners.pop(recorded.key))
             case NetworkCreateRequested(settings=settings) if settings.secrets is not None:
                 self._network_owners[recorded.key] = settings.secrets.owner
             case NetworkCreateFailed() | NetworkRemoved() if recorded.key in self._network_owners:
                 # As above: a node's copy of a swarm's network can return with the same id.
                 if _key_owner(self._context.views.networks.get(recorded.key)) != self._network_owners[recorded.key]:
-                    self._doom(self._network_owners.pop(recorded.key))
+                    self._schedule_erasure(self._network_owners.pop(recorded.key))
 
-    def _doom(self, owner: str) -> None:
-        self._doomed.add(owner)
-        self._more.notify()
+    def _schedule_erasure(self, owner: str) -> None:
+        self._unused_owners.add(owner)
+        self._scheduled.notify()
 
     async def _erase_forever(self) -> None:
         while True:
-            while not self._doomed:
-                await self._more.next.wait()
-            await trio.sleep(GATHER_S)
-            doomed, self._doomed = self._doomed, set()
+            while not self._unused_owners:
+                await self._scheduled.next.wait()
+            await trio.sleep(BATCH_S)
+            owners, self._unused_owners = self._unused_owners, set()
             try:
-                await self._context.vault.erase(*doomed)
+                await self._context.vault.erase(*owners)
             except Exception as error:
-                logger.warning("%d keys could not be erased: %s; again in a minute", len(doomed), error)
+                logger.warning("%d keys could not be erased: %s; again in a minute", len(owners), error)
                 if not isinstance(error, DriverError):
                     logger.exception("an erasure failed unexpectedly")
-                self._doomed |= doomed
+                self._unused_owners |= owners
                 await trio.sleep(RETRY_S)
 
 

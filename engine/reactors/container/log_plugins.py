@@ -1,5 +1,7 @@
-"""Tells a log plugin when a run of a container begins and ends, and reads logs from it (PLG-09). The copier writes the
-output to its pipe."""
+"""Tells a log plugin when a run of a container begins and ends, and reads logs from it.
+
+The supervisor's copier writes the output to the plugin's pipe.
+"""
 
 from __future__ import annotations
 
@@ -35,16 +37,16 @@ class _Capabilities(Answer, frozen=True):
 
 
 class LogPlugins:
-    """`begin` comes before the first start."""
+    """The engine's side of the log plugin protocol. Call `begin` before the first start."""
 
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._decoding = trio.CapacityLimiter(1)
-        self._works: KeyedTasks
+        self._tasks: KeyedTasks
 
     def begin(self, nursery: trio.Nursery) -> None:
         """Take over the runs that an earlier engine has announced."""
-        self._works = KeyedTasks(nursery)
+        self._tasks = KeyedTasks(nursery)
         for state in self._context.views.containers:
             if (state.alive or state.starting) and self.has_plugin(state):
                 self._watch(state)
@@ -56,11 +58,11 @@ class LogPlugins:
             yield log
             return
         drivers = self._context.drivers
-        pipe, seen_as = await self._pipe(state)
+        pipe, path_in_plugin = await self._pipe(state)
         self._watch(state)
         with drivers.plugin_files.opened(pipe):
             try:
-                request = {"File": seen_as, "Info": _info(log.subject)}
+                request = {"File": path_in_plugin, "Info": _info(log.subject)}
                 await drivers.plugins.call(log.driver, "LogDriver.StartLogging", request, Answer)
             except DriverError as error:
                 raise DriverError("start", f"failed to initialize logging driver: {error.message}") from error
@@ -69,27 +71,27 @@ class LogPlugins:
     async def read(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None] | None:
         """Return the batches of a log that its plugin keeps; None if no plugin can be read. Raises DriverError."""
         if self.has_plugin(state):
-            plugins, name = self._context.drivers.plugins, state.host.log_config.type
+            plugins = self._context.drivers.plugins
+            name = state.host.log_config.type
             with suppress(PluginRefused):
                 if (await plugins.call(name, "LogDriver.Capabilities", {}, _Capabilities)).cap.read_logs:
                     return self._batches(state, query)
         return None
 
     async def _batches(self, state: ContainerState, query: LogQuery) -> AsyncGenerator[list[LogEntry], None]:
-        context, decode = self._context, self._context.drivers.logs.plugin_decoder()
+        context = self._context
+        decode = context.drivers.logs.plugin_decoder()
         log = log_spec(with_log_secrets(state, context.vault.decrypt), env=context.env(state), folder="", hostname="")
-        since, until = (fixed_time_of(each) if each else _ZERO_TIME for each in (query.since_ns, query.until_ns))
+        since, until = (fixed_time_of(ns) if ns else _ZERO_TIME for ns in (query.since_ns, query.until_ns))
         config = {"Since": since, "Until": until, "Tail": query.tail, "Follow": query.follow and state.alive}
-        request, wanted = (
-            {"Info": _info(log.subject), "Config": config},
-            {"stdout": query.stdout, "stderr": query.stderr},
-        )
-        async with aclosing(context.drivers.plugins.stream(log.driver, "LogDriver.ReadLogs", request)) as parts:
-            async for part in parts:
-                entries = await trio.to_thread.run_sync(decode, part, limiter=self._decoding)
-                timely = [each for each in entries if not query.until_ns or each.time <= until]
-                yield [each for each in timely if each.time >= since and wanted.get(each.stream)]
-                if len(timely) < len(entries):
+        request = {"Info": _info(log.subject), "Config": config}
+        streams = {"stdout": query.stdout, "stderr": query.stderr}
+        async with aclosing(context.drivers.plugins.stream(log.driver, "LogDriver.ReadLogs", request)) as chunks:
+            async for chunk in chunks:
+                entries = await trio.to_thread.run_sync(decode, chunk, limiter=self._decoding)
+                before_until = [entry for entry in entries if not query.until_ns or entry.time <= until]
+                yield [entry for entry in before_until if entry.time >= since and streams.get(entry.stream)]
+                if len(before_until) < len(entries):
                     return
 
     def has_plugin(self, state: ContainerState) -> bool:
@@ -100,23 +102,26 @@ class LogPlugins:
         return self._context.drivers.plugin_files.pipe(plugin, f"{state.container_id}-{state.run}")
 
     def _watch(self, state: ContainerState) -> None:
-        def is_over(now: ContainerState) -> bool:
-            return now.run != state.run or not (now.alive or now.starting)
+        def is_over(current: ContainerState) -> bool:
+            return current.run != state.run or not (current.alive or current.starting)
 
         async def watch() -> None:
             await self._context.pump.until(CONTAINER, state.container_id, is_over)
             await log_failure(partial(self._stop, state), f"the log plugin of {state.name}")
 
-        self._works.begin((state.container_id, state.run), watch)
+        self._tasks.begin((state.container_id, state.run), watch)
 
     async def _stop(self, state: ContainerState) -> None:
-        drivers, (pipe, seen_as) = self._context.drivers, await self._pipe(state)
+        drivers = self._context.drivers
+        pipe, path_in_plugin = await self._pipe(state)
         if await drivers.plugin_files.remove_pipe(pipe):
-            await drivers.plugins.call(state.host.log_config.type, "LogDriver.StopLogging", {"File": seen_as}, Answer)
+            await drivers.plugins.call(
+                state.host.log_config.type, "LogDriver.StopLogging", {"File": path_in_plugin}, Answer
+            )
 
 
 def _info(subject: LogSubject) -> dict[str, object]:
-    """Source: moby daemon/logger/loginfo.go."""
+    """Return the `Info` of a request. Source: moby daemon/logger/loginfo.go."""
     return {
         "Config": subject.config,
         "ContainerID": subject.container_id,

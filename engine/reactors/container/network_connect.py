@@ -33,6 +33,8 @@ logger = logging.getLogger("ishmael.lifecycle")
 
 
 class NetworkConnections:
+    """Performs the `JoinNetwork` and `LeaveNetwork` effects."""
+
     def __init__(self, context: EngineContext, network: ContainerNetwork) -> None:
         self._context = context
         self._network = network
@@ -43,12 +45,12 @@ class NetworkConnections:
 
     async def join(self, effect: effects.JoinNetwork, correlation: str) -> None:
         """Join the network with the allocated address, and report it. Idempotent."""
-        async with self._network.turn(effect.container_id):
+        async with self._network.lock(effect.container_id):
             await self._join(effect, correlation)
 
     async def leave(self, effect: effects.LeaveNetwork, correlation: str) -> None:
         """Leave the network, release the address, and report it. Idempotent."""
-        async with self._network.turn(effect.container_id):
+        async with self._network.lock(effect.container_id):
             await self._leave(effect, correlation)
 
     async def _join(self, effect: effects.JoinNetwork, correlation: str) -> None:
@@ -57,45 +59,50 @@ class NetworkConnections:
         request = next((request for request in state.connecting if request.network_id == network_id), None)
         if request is None:
             return  # The container has ended or was disconnected in the meantime, which also removed the request.
-        made: list[Join] = []
+        created: list[Join] = []
         try:
             endpoint = self._endpoint(effect)
             if self._network.has_plugins(endpoint):
-                made = [*joins((endpoint,), (), (), self._context.views.networks)]
+                created = [*joins((endpoint,), (), (), self._context.views.networks)]
                 async with self._namespace(state) as netns_fd:
                     await self._network.plugin_networks.attach(state, endpoint, netns_fd, correlation)
                 endpoint = self._endpoint(effect)
-                made = [replace(join, endpoint=endpoint) for join in made]
+                created = [replace(join, endpoint=endpoint) for join in created]
             planned = joins((*state.endpoints, endpoint), (*state.networks, request), (), self._context.views.networks)
-            made = [await self._make(state, join) for join in planned if join.endpoint is endpoint]
+            created = [await self._add_endpoint(state, join) for join in planned if join.endpoint is endpoint]
             await self._legacy_links.update_linking_containers(state)
-            moved = await self._ports.follow(state, planned, correlation)
+            port_reports = await self._ports.follow(state, planned, correlation)
         except (DriverError, Rejected) as error:
-            moved = await self._unmake(state, made, correlation)
+            port_reports = await self._remove_endpoints(state, created, correlation)
             failed = c.ReportConnectFailed(container_id=effect.container_id, network_id=network_id, error=error.message)
-            await self._release(state, network_id, correlation, *moved, failed)
+            await self._release(state, network_id, correlation, *port_reports, failed)
             return
         await self._update_names(state, (*state.endpoints, endpoint), request)
         connected = c.ReportConnected(container_id=effect.container_id, network_id=network_id, endpoint=endpoint)
-        await self._context.report_with_retry(NAME, correlation, connected, *moved)
+        await self._context.report_with_retry(NAME, correlation, connected, *port_reports)
         state = self._context.container(effect.container_id)
         if self._network.has_plugins(endpoint) and endpoint not in state.endpoints:  # It has ended meanwhile.
-            await self._sandboxes.leave(effect.container_id, made, sandbox_gone=False)
+            await self._sandboxes.leave(effect.container_id, created, sandbox_gone=False)
 
     async def _leave(self, effect: effects.LeaveNetwork, correlation: str) -> None:
-        network_id, state = NetworkID(effect.network_id), self._context.container(effect.container_id)
+        network_id = NetworkID(effect.network_id)
+        state = self._context.container(effect.container_id)
         if network_id not in state.disconnecting:
             return
-        leaving = [it for it in joins_of(state, self._context.views.networks) if it.endpoint.network_id == network_id]
-        moved = await self._unmake(state, leaving, correlation)
-        await self._update_names(state, tuple(each for each in state.endpoints if each.network_id != network_id))
-        left = c.ReportDisconnected(container_id=effect.container_id, network_id=network_id)
-        await self._release(state, network_id, correlation, *moved, left)
+        leaving = [
+            join for join in joins_of(state, self._context.views.networks) if join.endpoint.network_id == network_id
+        ]
+        port_reports = await self._remove_endpoints(state, leaving, correlation)
+        await self._update_names(
+            state, tuple(endpoint for endpoint in state.endpoints if endpoint.network_id != network_id)
+        )
+        disconnected = c.ReportDisconnected(container_id=effect.container_id, network_id=network_id)
+        await self._release(state, network_id, correlation, *port_reports, disconnected)
 
     async def _update_names(
         self, state: ContainerState, endpoints: tuple[Endpoint, ...], *new: NetworkAttachment
     ) -> None:
-        """Before the outcome is reported, so that names resolve when the client has its answer."""
+        """Update DNS and /etc. This precedes the report, so that names resolve when the client has its response."""
         if self._was_restarted(state):
             return
         try:
@@ -121,7 +128,7 @@ class NetworkConnections:
             await self._context.report_with_retry(NAME, correlation, *reports, release)
 
     def _was_restarted(self, state: ContainerState) -> bool:
-        """If so, the exit has released the endpoint. Releasing it now would take the next run's address away."""
+        """Return whether a new run has begun. If so, releasing the endpoint now would take that run's address away."""
         return self._context.newest(state.container_id).run != state.run
 
     def _endpoint(self, effect: effects.JoinNetwork) -> Endpoint:
@@ -131,30 +138,34 @@ class NetworkConnections:
             raise DriverError("connect", f"the container holds no address on network {network.settings.name}")
         return endpoint
 
-    async def _make(self, state: ContainerState, planned: Join) -> Join:
-        (mine,) = self._legacy_links.with_open_ports(state, (planned,))
+    async def _add_endpoint(self, state: ContainerState, planned: Join) -> Join:
+        (join,) = self._legacy_links.with_open_ports(state, (planned,))
         earlier = gateways_of(joins_of(state, self._context.views.networks))
-        mine = replace(mine, replaces=earlier, other_ports=() if mine.default_route else state.ports)
-        if not mine.fixed:
-            prefix = mine.interface.rstrip("0123456789")
+        join = replace(join, replaces=earlier, other_ports=() if join.default_route else state.ports)
+        if not join.fixed:
+            prefix = join.interface.rstrip("0123456789")
             interface = await self._sandboxes.free_interface(state.container_id, state.pid, prefix)
-            mine = replace(mine, interface=interface)
+            join = replace(join, interface=interface)
         async with self._namespace(state) as netns_fd:
-            await self._network.join(state, netns_fd, (mine,))
-        return mine
+            await self._network.join(state, netns_fd, (join,))
+        return join
 
-    async def _unmake(self, state: ContainerState, leaving: list[Join], correlation: str) -> tuple[Command, ...]:
-        """Remove endpoints. The one with the next priority takes the default route (NET-22) and the ports. Returns the
-        reports about the ports."""
+    async def _remove_endpoints(
+        self, state: ContainerState, leaving: list[Join], correlation: str
+    ) -> tuple[Command, ...]:
+        """Remove endpoints, and return the reports about moved ports.
+
+        The endpoint with the next priority takes the default route and the published ports.
+        """
         await self._sandboxes.leave(state.container_id, leaving, sandbox_gone=False)
         await self._ports.abandon(state, leaving)
-        state, before = self._context.container(state.container_id), state
-        if state.run != before.run or not any(
-            join.default_routes or join.default_route or join.ports for join in leaving
-        ):
+        run = state.run
+        state = self._context.container(state.container_id)
+        had_routes_or_ports = any(join.default_routes or join.default_route or join.ports for join in leaving)
+        if state.run != run or not had_routes_or_ports:
             return ()
-        left = {join.endpoint.network_id for join in leaving}
-        staying = [endpoint for endpoint in state.endpoints if endpoint.network_id not in left]
+        leaving_ids = {join.endpoint.network_id for join in leaving}
+        staying = [endpoint for endpoint in state.endpoints if endpoint.network_id not in leaving_ids]
         planned = joins(staying, state.networks, (), self._context.views.networks)
         earlier = gateways_of(joins_of(state, self._context.views.networks))
         try:

@@ -15,33 +15,39 @@ from engine.operations.context import EngineContext
 from engine.reactors.container import plan as effects
 
 NAME = "lifecycle"
-Verb = Callable[[str], Awaitable[None]]
+Operation = Callable[[str], Awaitable[None]]
 
 
 class PauseHandler:
+    """Performs the `Freeze` and `Thaw` effects, one at a time for each container."""
+
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._runtime = context.drivers.runtime
-        self._turning: dict[str, trio.Event] = {}
+        self._in_progress: dict[str, trio.Event] = {}
 
-    async def over(self, container_id: str) -> None:
-        """Wait until no freeze or thaw of the container is in progress. One that was meant for an ended run must not
-        affect the next run, because both use the same cgroup."""
-        while (turning := self._turning.get(container_id)) is not None:
-            await turning.wait()
+    async def wait_until_idle(self, container_id: str) -> None:
+        """Wait until no freeze or thaw of the container is in progress.
+
+        One that was meant for an ended run must not affect the next run, because both use the same cgroup.
+        """
+        while (finished := self._in_progress.get(container_id)) is not None:
+            await finished.wait()
 
     async def freeze(self, effect: effects.Freeze, correlation: str) -> None:
-        done = c.ReportPaused(container_id=effect.container_id, at=self._context.clock.now_ns())
-        await self._turn(self._runtime.freeze, self._runtime.thaw, effect, correlation, done)
+        success = c.ReportPaused(container_id=effect.container_id, at=self._context.clock.now_ns())
+        await self._apply(self._runtime.freeze, self._runtime.thaw, effect, correlation, success)
 
     async def thaw(self, effect: effects.Thaw, correlation: str) -> None:
-        done = c.ReportUnpaused(container_id=effect.container_id, at=self._context.clock.now_ns())
-        await self._turn(self._runtime.thaw, self._runtime.freeze, effect, correlation, done)
+        success = c.ReportUnpaused(container_id=effect.container_id, at=self._context.clock.now_ns())
+        await self._apply(self._runtime.thaw, self._runtime.freeze, effect, correlation, success)
 
-    async def let_die(self, container_id: ContainerID, run: int) -> None:
-        """Thaw a killed container, because a frozen process handles no signals (cgroup v1). If it has already ended,
-        its exit follows."""
-        async with self._alone(container_id):
+    async def thaw_killed(self, container_id: ContainerID, run: int) -> None:
+        """Thaw a killed container, because a frozen process handles no signals (cgroup v1).
+
+        It is no error if the container has already ended.
+        """
+        async with self._exclusive(container_id):
             if self._context.container(container_id).run != run:
                 return
             try:
@@ -50,27 +56,32 @@ class PauseHandler:
                 if error.kind is not ErrorKind.CONFLICT:
                     raise
 
-    async def _turn(
-        self, verb: Verb, back: Verb, effect: effects.Freeze | effects.Thaw, correlation: str, done: Command
+    async def _apply(
+        self,
+        operation: Operation,
+        undo: Operation,
+        effect: effects.Freeze | effects.Thaw,
+        correlation: str,
+        success: Command,
     ) -> None:
-        """back: undoes the effect of a failed operation, which may have changed some or all of the processes."""
-        report = done
-        async with self._alone(effect.container_id):
+        """Freeze or thaw, and report the outcome. `undo` follows a failure, which may have changed some processes."""
+        report = success
+        async with self._exclusive(effect.container_id):
             if self._context.container(effect.container_id).run != effect.run:
                 return
             try:
-                await verb(effect.container_id)
+                await operation(effect.container_id)
             except DriverError as error:
                 if error.kind is not ErrorKind.CONFLICT:  # a conflict means that it has ended, and its exit follows
-                    await back(effect.container_id)
+                    await undo(effect.container_id)
                 report = c.ReportFreezeFailed(container_id=effect.container_id, error=error.message)
         await self._context.report(NAME, correlation, report)
 
     @asynccontextmanager
-    async def _alone(self, container_id: str) -> AsyncIterator[None]:
-        await self.over(container_id)
-        self._turning[container_id] = trio.Event()
+    async def _exclusive(self, container_id: str) -> AsyncIterator[None]:
+        await self.wait_until_idle(container_id)
+        self._in_progress[container_id] = trio.Event()
         try:
             yield
         finally:
-            self._turning.pop(container_id).set()
+            self._in_progress.pop(container_id).set()

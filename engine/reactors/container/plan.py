@@ -21,15 +21,17 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True):
     container_id: ContainerID
 
 
-class Fill(Effect, frozen=True, kw_only=True):
+class CopyUp(Effect, frozen=True, kw_only=True):
     """Fill the volumes of a new container from its image."""
 
 
 class Start(Effect, frozen=True, kw_only=True):
+    """Start the process of this run."""
+
     run: int
 
 
-class End(Effect, frozen=True, kw_only=True):
+class Stop(Effect, frozen=True, kw_only=True):
     """Send the signal now, and SIGKILL at the deadline (ns; 0: never)."""
 
     run: int
@@ -45,10 +47,14 @@ class Kill(Effect, frozen=True, kw_only=True):
 
 
 class Freeze(Effect, frozen=True, kw_only=True):
+    """Pause the container's processes."""
+
     run: int
 
 
 class Thaw(Effect, frozen=True, kw_only=True):
+    """Resume the container's processes."""
+
     run: int
 
 
@@ -59,7 +65,7 @@ class Update(Effect, frozen=True, kw_only=True):
     number: int
 
 
-class Save(Effect, frozen=True, kw_only=True):
+class SaveCheckpoint(Effect, frozen=True, kw_only=True):
     """Make a checkpoint. It needs an outcome also if the container has ended."""
 
     run: int
@@ -68,13 +74,15 @@ class Save(Effect, frozen=True, kw_only=True):
 
 
 class JoinNetwork(Effect, frozen=True, kw_only=True):
-    """The request itself stays in the state, because effects are keys and must be hashable."""
+    """Connect a running container. The request itself stays in the state, because effects must be hashable."""
 
     run: int
     network_id: str
 
 
 class LeaveNetwork(Effect, frozen=True, kw_only=True):
+    """Disconnect a running container."""
+
     run: int
     network_id: str
 
@@ -83,7 +91,7 @@ class Remove(Effect, frozen=True, kw_only=True):
     """Delete the remains of a stopped container."""
 
 
-class StartAgain(Effect, frozen=True, kw_only=True):
+class Restart(Effect, frozen=True, kw_only=True):
     """A start by the restart policy, due at a time (ns)."""
 
     run: int
@@ -92,34 +100,42 @@ class StartAgain(Effect, frozen=True, kw_only=True):
 
 def plan(state: ContainerState) -> tuple[Effect, ...]:
     """Return all effects for which the state waits. Every state has a plan; most plans are empty."""
-    of = state.container_id
+    container_id = state.container_id
     effects: list[Effect] = []
     if state.filling:
-        effects.append(Fill(container_id=of))
+        effects.append(CopyUp(container_id=container_id))
     if state.starting:
-        effects.append(Start(container_id=of, run=state.run))
+        effects.append(Start(container_id=container_id, run=state.run))
     if state.status is Status.RESTARTING and state.restart_due_at:
-        effects.append(StartAgain(container_id=of, run=state.run, due_at=state.restart_due_at))
+        effects.append(Restart(container_id=container_id, run=state.run, due_at=state.restart_due_at))
     if pending := state.checkpointing:
-        effects.append(Save(container_id=of, run=pending.run, checkpoint=pending.checkpoint, exits=pending.exits))
+        effects.append(
+            SaveCheckpoint(
+                container_id=container_id, run=pending.run, checkpoint=pending.checkpoint, exits=pending.exits
+            )
+        )
     elif state.status is Status.REMOVING and not state.alive:
-        effects.append(Remove(container_id=of))
+        effects.append(Remove(container_id=container_id))
     if not state.alive:
         return tuple(effects)
     if state.kill_signal:
-        effects.append(Kill(container_id=of, run=state.run, signal=state.kill_signal))
+        effects.append(Kill(container_id=container_id, run=state.run, signal=state.kill_signal))
     if state.stop is not None:
-        effects.append(End(container_id=of, run=state.run, signal=state.stop.signal, deadline=state.stop.deadline))
+        effects.append(
+            Stop(container_id=container_id, run=state.run, signal=state.stop.signal, deadline=state.stop.deadline)
+        )
     if state.status is Status.PAUSING:
-        effects.append(Freeze(container_id=of, run=state.run))
+        effects.append(Freeze(container_id=container_id, run=state.run))
     if state.status is Status.UNPAUSING:
-        effects.append(Thaw(container_id=of, run=state.run))
+        effects.append(Thaw(container_id=container_id, run=state.run))
     if state.updating is not None and state.status is not Status.REMOVING:
-        effects.append(Update(container_id=of, run=state.run, number=state.updates))
+        effects.append(Update(container_id=container_id, run=state.run, number=state.updates))
     effects.extend(
-        JoinNetwork(container_id=of, run=state.run, network_id=request.network_id) for request in state.connecting
+        JoinNetwork(container_id=container_id, run=state.run, network_id=request.network_id)
+        for request in state.connecting
     )
     effects.extend(
-        LeaveNetwork(container_id=of, run=state.run, network_id=network_id) for network_id in state.disconnecting
+        LeaveNetwork(container_id=container_id, run=state.run, network_id=network_id)
+        for network_id in state.disconnecting
     )
     return tuple(effects)

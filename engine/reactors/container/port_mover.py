@@ -28,45 +28,57 @@ NAME = "lifecycle"
 
 
 def may_publish(state: ContainerState) -> bool:
+    """Return whether the container's configuration asks for published ports."""
     return bool(state.host.port_bindings or state.host.publish_all_ports)
 
 
 class PortMover:
+    """Moves published ports between the endpoints of a running container."""
+
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._sandboxes = context.drivers.sandboxes
 
     async def follow(self, state: ContainerState, planned: Sequence[Join], correlation: str) -> tuple[Command, ...]:
-        """Move the ports to the gateway among the planned joins. The caller has the container's turn, and commits the
-        returned reports with its outcome. Raises DriverError and Rejected."""
-        key, networks = state.container_id, self._context.views.networks
-        new = next((join for join in planned if join.default_route), None)
-        if new is None or not may_publish(state):
+        """Move the ports to the planned join that has the default route. The caller holds the container's network lock.
+
+        Returns:
+            Reports, which the caller commits together with its own outcome.
+
+        Raises:
+            DriverError: The ports cannot be published there.
+            Rejected: They cannot be allocated.
+        """
+        container_id = state.container_id
+        networks = self._context.views.networks
+        gateway = next((join for join in planned if join.default_route), None)
+        if gateway is None or not may_publish(state):
             return ()
         before = joins_of(state, networks)
-        is_there = any(join.ports for join in before if join.endpoint == new.endpoint)
-        network = networks.find(new.network.network_id)
-        if is_there or not network.settings.driver_record.publishes_ports:
+        is_in_place = any(join.ports for join in before if join.endpoint == gateway.endpoint)
+        network = networks.find(gateway.network.network_id)
+        if is_in_place or not network.settings.driver_record.publishes_ports:
             return ()
-        unpublished = ReportPortsMoved(container_id=key, run=state.run)
-        os.close(await self._sandboxes.enter(key, state.pid))  # It still runs, so its exit will wait for the turn.
+        unpublished = ReportPortsMoved(container_id=container_id, run=state.run)
+        # Check that it still runs. From then on, its exit waits for the lock.
+        os.close(await self._sandboxes.enter(container_id, state.pid))
         for join in before:
             await self._withdraw(state, join)
         after: tuple[Join, ...] = ()
         try:
-            if reserve := ports_on(state, network, self._held(state), self._context.host_profile.ephemeral):
+            if reserve := ports_on(state, network, self._allocated_ports(state), self._context.host_profile.ephemeral):
                 await self._context.report(NAME, correlation, unpublished, *reserve)
-            ports = self._held(state)
-            others = (replace(join, other_ports=ports) for join in planned if join is not new)
-            after = (*others, replace(new, ports=ports, endpoint_name=state.name))
+            ports = self._allocated_ports(state)
+            others = (replace(join, other_ports=ports) for join in planned if join is not gateway)
+            after = (*others, replace(gateway, ports=ports, endpoint_name=state.name))
             for join in after:
-                await self._sandboxes.publish(key, join)
+                await self._sandboxes.publish(container_id, join)
         except Exception:
             await self._context.report_with_retry(NAME, correlation, unpublished)
             for join in after[:-1]:
                 await self._withdraw(state, join)
             raise
-        return (replace(unpublished, carrier=new.endpoint.endpoint_id, ports=ports),)
+        return (replace(unpublished, carrier=gateway.endpoint.endpoint_id, ports=ports),)
 
     async def abandon(self, state: ContainerState, leaving: Sequence[Join]) -> None:
         """Close the ports at the other endpoints, if the one that carries them leaves. It may get no successor."""
@@ -79,5 +91,5 @@ class PortMover:
         withdraw = partial(self._sandboxes.withdraw, state.container_id, join)
         await retry_until_done(withdraw, f"cannot withdraw the ports of {state.name}")
 
-    def _held(self, state: ContainerState) -> tuple[PublishedPort, ...]:
+    def _allocated_ports(self, state: ContainerState) -> tuple[PublishedPort, ...]:
         return self._context.application.state(PORTS, STREAM_KEY).held.get(state.container_id, ())

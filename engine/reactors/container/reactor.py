@@ -44,75 +44,80 @@ SURVIVORS_S = 12.0
 
 
 class ContainerReactor:
-    """Run inside the root nursery, after reconciliation."""
+    """Passes the effects that containers require to their handlers. It runs after reconciliation."""
 
     def __init__(
         self,
         context: EngineContext,
         network: ContainerNetwork,
         mounts: VolumeMounts,
-        starts: StartHandler,
-        freezes: PauseHandler,
-        ends: StopHandler,
+        start_handler: StartHandler,
+        pause_handler: PauseHandler,
+        stop_handler: StopHandler,
     ) -> None:
         self._context = context
-        self._starts = starts
-        self._freezes = freezes
-        self._ends = ends
-        self._fills = CopyUpHandler(context, mounts)
-        self._updates = UpdateHandler(context)
+        self._start_handler = start_handler
+        self._pause_handler = pause_handler
+        self._stop_handler = stop_handler
+        self._copy_up_handler = CopyUpHandler(context, mounts)
+        self._update_handler = UpdateHandler(context)
         self._connections = NetworkConnections(context, network)
         self._names = network.names
         self.removal_delay = RemovalDelay(context)
-        self._removes = RemoveHandler(context, self.removal_delay)
-        kept = context.config.live_restore
-        self._survivors = [] if kept else [it for it in context.views.containers if it.alive and it.stop is None]
+        self._remove_handler = RemoveHandler(context, self.removal_delay)
+        running = [state for state in context.views.containers if state.alive and state.stop is None]
+        self._survivors = [] if context.config.live_restore else running
         self.booted = trio.Event()
         """Set when the starts that restart policies ask for at the engine's start have their outcomes."""
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all states require now, then follow the log from `after`."""
         async with trio.open_nursery() as nursery:
-            works = KeyedTasks(nursery)
+            tasks = KeyedTasks(nursery)
             for state in self._context.views.containers:
                 with Bulkhead(NAME).contain():
-                    self._dispatch(works, state)
+                    self._dispatch(tasks, state)
             run_forever(nursery, "starts at boot", self._start_at_boot)
-            run_forever(nursery, "container exits", partial(self._ends.follow_exits, works))
-            run_forever(nursery, "shortages of memory", partial(self._ends.follow_ooms, works))
+            run_forever(nursery, "container exits", partial(self._stop_handler.follow_exits, tasks))
+            run_forever(nursery, "shortages of memory", partial(self._stop_handler.follow_ooms, tasks))
             task_status.started()
-            await follow_log(self._context, NAME, after, "container", handle=partial(self._follow, works))
+            await follow_log(self._context, NAME, after, "container", handle=partial(self._follow, tasks))
 
-    def _follow(self, works: KeyedTasks, recorded: Recorded) -> None:
+    def _follow(self, tasks: KeyedTasks, recorded: Recorded) -> None:
         state = self._context.application.state(CONTAINER, recorded.key)
         if isinstance(recorded.event, e.ContainerKillRequested):
-            self._signal(works, state, recorded)
+            self._signal(tasks, state, recorded)
         elif isinstance(recorded.event, e.ContainerRenamed):
             self._names.renamed(state)
         elif isinstance(recorded.event, e.ContainerUnlinked):
-            works.begin(
+            tasks.begin(
                 ("unlinked", recorded.position), partial(self._connections.unlinked, state, recorded.event.alias)
             )
-        self._dispatch(works, state, recorded)
+        self._dispatch(tasks, state, recorded)
 
     async def _start_at_boot(self) -> None:
-        """Apply restart policies at a start of the engine. Containers start after those on which they depend.
-        Containers that the previous engine was about to stop must end first; others do not wait for them."""
+        """Apply restart policies at a start of the engine.
+
+        Containers start after those on which they depend. Those that the previous engine was about to stop must end
+        first; others do not wait for them.
+        """
         async with trio.open_nursery() as nursery:
             await self._stop_survivors()
             for state in self._context.views.containers:
                 if state.shut_down:
                     nursery.start_soon(self._start_when_ended, state.container_id, name=f"end of {state.name}")
-            waiting = [state for state in self._context.views.containers if state.status is Status.RESTARTING]
-            due = [state for state in self._context.views.containers if _is_due(state)]
+            restarting = [state for state in self._context.views.containers if state.status is Status.RESTARTING]
+            due = [state for state in self._context.views.containers if _is_due_at_boot(state)]
             for state in by_dependency(due):
-                await self._start_surely(state.container_id)
-            await self._starts.until_begun([state.container_id for state in (*due, *waiting)])
+                await self._start_with_retry(state.container_id)
+            await self._start_handler.wait_for_starts([state.container_id for state in (*due, *restarting)])
             self.booted.set()
 
     async def _stop_survivors(self) -> None:
-        """SYS-08: without live-restore, no container outlives a killed engine. They end before others start, which may
-        need their namespaces; but a slow one does not hold the others up."""
+        """Stop the containers that outlived a killed engine although live-restore is off.
+
+        They end before others start, which may need their namespaces; but a slow one does not hold the others up.
+        """
         context, config = self._context, self._context.config
         for state in self._survivors:
             if context.container(state.container_id).alive:
@@ -123,62 +128,62 @@ class ContainerReactor:
                 await context.pump.until(CONTAINER, state.container_id, lambda after: not after.shut_down)
 
     async def _start_when_ended(self, container_id: ContainerID) -> None:
-        if _is_due(await self._context.pump.until(CONTAINER, container_id, lambda state: not state.shut_down)):
-            await self._start_surely(container_id)
+        if _is_due_at_boot(await self._context.pump.until(CONTAINER, container_id, lambda state: not state.shut_down)):
+            await self._start_with_retry(container_id)
 
-    async def _start_surely(self, container_id: ContainerID) -> None:
-        """Repeats the start if the log cannot be written at the moment."""
+    async def _start_with_retry(self, container_id: ContainerID) -> None:
+        """Start a container at boot, and retry while the log cannot be written."""
         await retry_until_done(
-            partial(self._starts.start_at_boot, container_id), f"container {container_id} is not started yet"
+            partial(self._start_handler.start_at_boot, container_id), f"container {container_id} is not started yet"
         )
 
-    def _signal(self, works: KeyedTasks, state: ContainerState, recorded: Recorded) -> None:
+    def _signal(self, tasks: KeyedTasks, state: ContainerState, recorded: Recorded) -> None:
         """Send a signal that is not part of the state, or a further one while an equal one is in progress."""
         event = recorded.event
         assert isinstance(event, e.ContainerKillRequested)
-        equal = effects.Kill(container_id=state.container_id, run=state.run, signal=event.signal)
-        if not event.ends or equal in works:
-            works.begin(("signal", recorded.position), partial(self._ends.signal_once, recorded))
+        same_kill = effects.Kill(container_id=state.container_id, run=state.run, signal=event.signal)
+        if not event.ends or same_kill in tasks:
+            tasks.begin(("signal", recorded.position), partial(self._stop_handler.signal_once, recorded))
 
-    def _dispatch(self, works: KeyedTasks, state: ContainerState, recorded: Recorded | None = None) -> None:
+    def _dispatch(self, tasks: KeyedTasks, state: ContainerState, recorded: Recorded | None = None) -> None:
         correlation = recorded.cause.correlation if recorded is not None else "start-up"
         for effect in effects.plan(state):
-            wanted = partial(self._is_wanted, effect)
-            works.begin(effect, partial(self._perform, effect, correlation), wanted)
+            is_planned = partial(self._is_planned, effect)
+            tasks.begin(effect, partial(self._perform, effect, correlation), is_planned)
 
-    def _is_wanted(self, effect: effects.Effect) -> bool:
+    def _is_planned(self, effect: effects.Effect) -> bool:
         return effect in effects.plan(self._context.container(effect.container_id))
 
     async def _perform(self, effect: effects.Effect, correlation: str) -> None:
         match effect:
-            case effects.Fill():
-                await self._fills.fill(effect, correlation)
+            case effects.CopyUp():
+                await self._copy_up_handler.copy_up(effect, correlation)
             case effects.Start():
-                await self._freezes.over(effect.container_id)
-                await self._starts.start(effect, correlation)
-            case effects.StartAgain():
-                await self._starts.start_again(effect)
-            case effects.End():
-                await self._ends.end(effect)
+                await self._pause_handler.wait_until_idle(effect.container_id)
+                await self._start_handler.start(effect, correlation)
+            case effects.Restart():
+                await self._start_handler.restart(effect)
+            case effects.Stop():
+                await self._stop_handler.stop(effect)
             case effects.Kill():
-                await self._ends.kill(effect)
+                await self._stop_handler.kill(effect)
             case effects.Freeze():
-                await self._freezes.freeze(effect, correlation)
+                await self._pause_handler.freeze(effect, correlation)
             case effects.Thaw():
-                await self._freezes.thaw(effect, correlation)
+                await self._pause_handler.thaw(effect, correlation)
             case effects.Update():
-                await self._updates.update(effect, correlation)
-            case effects.Save():
+                await self._update_handler.update(effect, correlation)
+            case effects.SaveCheckpoint():
                 await save(self._context, effect, correlation)
             case effects.JoinNetwork():
                 await self._connections.join(effect, correlation)
             case effects.LeaveNetwork():
                 await self._connections.leave(effect, correlation)
             case effects.Remove():
-                await self._removes.remove(effect, correlation)
+                await self._remove_handler.remove(effect, correlation)
             case _:
                 raise AssertionError(f"no performer for {effect}")
 
 
-def _is_due(state: ContainerState) -> bool:
+def _is_due_at_boot(state: ContainerState) -> bool:
     return state.status is Status.EXITED and restarts_at_boot(state)

@@ -18,6 +18,8 @@ NAME = "lifecycle"
 
 
 class RemoveHandler:
+    """Performs the `Remove` effect."""
+
     def __init__(self, context: EngineContext, delay: RemovalDelay) -> None:
         self._context = context
         self._delay = delay
@@ -25,8 +27,7 @@ class RemoveHandler:
         self._folders = context.drivers.folders
 
     async def remove(self, effect: effects.Remove, correlation: str) -> None:
-        """First execute the effects (each is an idempotent rename), then report the outcome and release everything that
-        the container held."""
+        """Discard the container's files, then report the removal and release everything that it held. Idempotent."""
         await self._delay.wait(self._context.container(effect.container_id))
         state = self._context.container(effect.container_id)
         await self._rootfs.discard_rootfs(effect.container_id)
@@ -39,16 +40,18 @@ class RemoveHandler:
         self._delay.forget(effect.container_id)
 
     async def _remove_volumes(self, state: ContainerState, correlation: str) -> None:
-        """Remove anonymous volumes that no other container uses. This happens before the outcome, because clients
-        expect that the volumes of a removed container are gone, too. After a crash in between, the removal starts again
-        and finds the remaining volumes."""
+        """Remove anonymous volumes that no other container uses.
+
+        This precedes the report, because clients expect the volumes of a removed container to be gone, too. After a
+        crash in between, the removal starts again and finds the remaining volumes.
+        """
         volumes = [self._context.views.volumes.get(name) for name in transactions.volume_names(state.mounts)]
-        mine = frozenset({state.container_id})
-        ending = [volume.name for volume in volumes if volume and volume.anonymous and volume.references <= mine]
-        for name in ending:
+        only_this = frozenset({state.container_id})
+        unshared = [volume.name for volume in volumes if volume and volume.anonymous and volume.references <= only_this]
+        for name in unshared:
             release = ReleaseVolume(name=name, container_id=state.container_id)
             with suppress(Rejected):  # another container uses it now, or it is already being removed
                 remove = RemoveVolume(name=name, at=self._context.clock.now_ns())
                 await self._context.report(NAME, correlation, release, remove)
-        for name in ending:
+        for name in unshared:
             await self._context.pump.until(VOLUME, name, lambda now: now.status is not VolumeStatus.REMOVING)

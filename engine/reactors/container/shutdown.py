@@ -1,4 +1,4 @@
-"""Stops containers with the engine if live-restore is turned off (SYS-13)."""
+"""Stops containers with the engine if live-restore is turned off."""
 
 from __future__ import annotations
 
@@ -19,11 +19,15 @@ MARGIN_S = 5
 
 
 async def stop_containers(context: EngineContext, timeout_s: int, default_s: int) -> None:
-    """Stop every container and wait. This includes containers that are about to start. timeout_s: raised to the longest
-    stop timeout plus five seconds; -1 waits without limit, and so does a container with a stop timeout of -1.
-    default_s: for containers without a stop timeout.
+    """Stop every container, including those that are about to start, and wait.
 
     Source: moby daemon/daemon.go (shutdownTimeout).
+
+    Args:
+        context: The engine's shared components.
+        timeout_s: Raised to the longest stop timeout plus five seconds. -1 waits without limit, and so does a container
+            with a stop timeout of -1.
+        default_s: For containers without a stop timeout.
     """
     running = [s for s in context.views.containers if s.alive or s.starting or s.status is Status.RESTARTING]
     timeouts_s = [_timeout_s(state, default_s) for state in running]

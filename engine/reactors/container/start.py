@@ -16,6 +16,7 @@ import shlex
 import socket
 from collections.abc import Iterable
 from functools import partial
+from typing import NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -41,7 +42,7 @@ from engine.drivers.interfaces.runtime import Launch, RootFilesystem, Stdio
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.container.log_spec import log_spec
 from engine.operations.container.networking.sandbox import ContainerNetwork
-from engine.operations.container.oci_process import Processes, Sandboxing
+from engine.operations.container.oci_process import ProcessSpecs, Sandboxing
 from engine.operations.context import EngineContext
 from engine.operations.network.joins import needs_gateway, started
 from engine.planning import transactions
@@ -51,12 +52,21 @@ from engine.reactors.container.log_plugins import LogPlugins
 logger = logging.getLogger("ishmael.lifecycle")
 NAME = "lifecycle"
 PORT_ATTEMPTS = 5
-TOGETHER_NS = 1_000_000_000
+DUE_SOON_NS = 1_000_000_000
 NETWORK_SYSCTL = "net."
 
 
+class _Allocation(NamedTuple):
+    """What the transaction of a start's intent has allocated. Endpoints are in the order of the networks."""
+
+    endpoints: tuple[Endpoint, ...]
+    published_ports: tuple[PublishedPort, ...]
+
+
 class StartHandler:
-    def __init__(self, context: EngineContext, network: ContainerNetwork, processes: Processes) -> None:
+    """Performs the `Start` and `Restart` effects, and the starts by restart policies when the engine boots."""
+
+    def __init__(self, context: EngineContext, network: ContainerNetwork, processes: ProcessSpecs) -> None:
         self._context = context
         self._runtime = context.drivers.runtime
         self._rootfs = context.drivers.rootfs
@@ -69,40 +79,43 @@ class StartHandler:
         self.configure(context.config)
 
     def configure(self, config: DaemonConfig) -> None:
-        """Use the foreign runtimes of this configuration for starts from now on."""
+        """Use the external runtimes of this configuration for starts from now on."""
         self._runtimes = dict.fromkeys(BUILT_IN_RUNTIMES, "native") | {
             name: shlex.join((runtime.path, *runtime.runtime_args)) for name, runtime in config.runtimes.items()
         }
         """By name: path and arguments, quoted for a shell."""
 
     async def start(self, effect: effects.Start, correlation: str) -> None:
-        """Execute one start, and report its outcome. Never raises: a client waits for the outcome, so a bug counts as a
-        failure."""
+        """Execute one start, and report its outcome.
+
+        This never raises: a client waits for the outcome, so even a bug is reported as a failed start.
+        """
         state = self._context.container(effect.container_id)
         outcome: tuple[Command, ...]
         try:
-            pid, endpoints, ports = await self._perform_on_free_ports(state, correlation)
+            pid = await self._launch_on_free_ports(state, correlation)
         except (DriverError, Rejected) as error:
             if await self._has_already_run(state, error):
                 # The process was started and has ended: the start succeeded, and the exit is reported separately.
-                outcome = (self._started(state, 0, *self._held(state)),)
+                outcome = (self._start_report(state, pid=0),)
             else:
                 port_program = await self._port_program(error)
-                outcome = self._failed(state, error.message, getattr(error, "exit_code", 0), port_program)
+                outcome = self._failure_reports(state, error.message, getattr(error, "exit_code", 0), port_program)
         except Exception as error:
             logger.exception("the start of %s failed unexpectedly", state.container_id)
-            outcome = self._failed(state, f"internal error: {error!r}", 0)
+            outcome = self._failure_reports(state, f"internal error: {error!r}", 0)
         else:
-            outcome = (self._started(state, pid, endpoints, ports),)
+            outcome = (self._start_report(state, pid),)
         await self._context.report_with_retry(NAME, correlation, *outcome)
 
-    def _started(
-        self, state: ContainerState, pid: int, endpoints: tuple[Endpoint, ...], ports: tuple[PublishedPort, ...]
-    ) -> Command:
+    def _start_report(self, state: ContainerState, pid: int) -> Command:
+        endpoints, ports = self._allocation(state)
         now = self._context.clock.now_ns()
         return started(self._with_networks(state), endpoints, ports, self._context.views.networks, pid=pid, at=now)
 
-    def _failed(self, state: ContainerState, error: str, exit_code: int, port_program: str = "") -> tuple[Command, ...]:
+    def _failure_reports(
+        self, state: ContainerState, error: str, exit_code: int, port_program: str = ""
+    ) -> tuple[Command, ...]:
         """Return the failure, and the release of everything that the start held."""
         report = c.ReportStartFailed(
             container_id=state.container_id,
@@ -121,9 +134,11 @@ class StartHandler:
         return await self._context.drivers.process_table.port_program(error.port.host_port, error.port.protocol)
 
     async def _has_already_run(self, state: ContainerState, error: DriverError | Rejected) -> bool:
-        """Whether the process of a failed start has run and ended. If the supervisor was lost during a start, it may
-        have started the process. If the exit is known, the start was successful, and must not be repeated. A process
-        that still lives has no parent and is killed."""
+        """Return whether the process of a failed start has run and ended.
+
+        If the supervisor was lost during a start, it may have started the process. If the exit is known, the start was
+        successful, and must not be repeated. A process that still lives has no parent and is killed.
+        """
         if not (isinstance(error, DriverError) and error.retriable):
             return False
         inventory = await retry_until_done(self._runtime.list, f"the outcome of the start of {state.name} is unknown")
@@ -134,39 +149,44 @@ class StartHandler:
             await self._runtime.forget(state.container_id, state.run)
         return False
 
-    async def start_again(self, effect: effects.StartAgain) -> None:
+    async def restart(self, effect: effects.Restart) -> None:
         """Wait until the start is due, and then request it, unless the state has changed in the meantime."""
         delay_ms = self._context.container(effect.container_id).restart_delay_ms
         # With trio's clock, because the host's clock may be changed in the meantime. Rounded up, as it is a float.
         await trio.sleep((wait_ns(effect.due_at, delay_ms, self._context.clock.now_ns()) + 1) / 1e9)
-        await self._dependencies_begun(self._context.container(effect.container_id))
+        await self._wait_for_dependencies(self._context.container(effect.container_id))
         state = self._context.container(effect.container_id)
         if state.status is Status.RESTARTING and state.run == effect.run:
             await self._request_start(state)
 
     async def start_at_boot(self, container_id: ContainerID) -> None:
-        """Start a stopped container whose policy requires it after a start of the engine (SYS-10). The containers on
-        which it depends must have been started before."""
-        await self._dependencies_begun(self._context.container(container_id))
+        """Start a stopped container whose policy requires it after a start of the engine.
+
+        The starts of the containers on which it depends must have been requested before.
+        """
+        await self._wait_for_dependencies(self._context.container(container_id))
         state = self._context.container(container_id)
         if state.status is Status.EXITED:
             await self._request_start(state)
 
-    async def _dependencies_begun(self, state: ContainerState) -> None:
-        """Wait for the containers on which this one depends, if they are starting: containers that ended together (with
-        the host) start together. If one is due later, the start does not wait for it and fails, as in Docker."""
-        await self.until_begun(dependencies(state))
+    async def _wait_for_dependencies(self, state: ContainerState) -> None:
+        """Wait for the containers on which this one depends, if they are starting.
 
-    async def until_begun(self, containers: Iterable[ContainerID]) -> None:
-        """Wait for the outcome of their starts that are in progress or due within a second."""
+        Containers that ended together (with the host) start together. If one is due later, this start does not wait for
+        it and fails, as in Docker.
+        """
+        await self.wait_for_starts(dependencies(state))
+
+    async def wait_for_starts(self, containers: Iterable[ContainerID]) -> None:
+        """Wait for the outcome of these containers' starts that are in progress or due within a second."""
         now_ns = self._context.clock.now_ns()
 
-        def begun(now: ContainerState) -> bool:
-            soon = wait_ns(now.restart_due_at, now.restart_delay_ms, now_ns) <= TOGETHER_NS
-            return not now.starting and not (now.status is Status.RESTARTING and soon)
+        def has_outcome(state: ContainerState) -> bool:
+            soon = wait_ns(state.restart_due_at, state.restart_delay_ms, now_ns) <= DUE_SOON_NS
+            return not state.starting and not (state.status is Status.RESTARTING and soon)
 
-        for needed in containers:
-            await self._context.pump.until(CONTAINER, needed, begun)
+        for container_id in containers:
+            await self._context.pump.until(CONTAINER, container_id, has_outcome)
 
     async def _request_start(self, state: ContainerState) -> None:
         state = self._context.newest(state.container_id)
@@ -200,17 +220,14 @@ class StartHandler:
             ),
         )
 
-    async def _perform_on_free_ports(
-        self, state: ContainerState, correlation: str
-    ) -> tuple[int, tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
-        """Like `_perform`, but another program may use an ephemeral port that the log has as free. Then other ports are
-        tried."""
+    async def _launch_on_free_ports(self, state: ContainerState, correlation: str) -> int:
+        """Launch and return the pid. If another program has one of the ephemeral ports, others are tried."""
         avoid = self._ephemeral.avoid
         for _ in range(PORT_ATTEMPTS - 1):
             try:
-                return await self._perform(state, correlation)
+                return await self._launch_or_undo(state, correlation)
             except DriverError as error:
-                avoid |= {port.host_port for port in self._held(state)[1]}
+                avoid |= {port.host_port for port in self._allocation(state).published_ports}
                 others = transactions.other_ports(
                     self._with_networks(state),
                     replace(self._ephemeral, avoid=avoid),
@@ -219,50 +236,50 @@ class StartHandler:
                 if error.errno != errno.EADDRINUSE or not others:
                     raise
                 await self._context.report(NAME, correlation, *others)
-        return await self._perform(state, correlation)
+        return await self._launch_or_undo(state, correlation)
 
-    async def _perform(
-        self, state: ContainerState, correlation: str
-    ) -> tuple[int, tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
+    async def _launch_or_undo(self, state: ContainerState, correlation: str) -> int:
+        """Launch, and leave the networks again if that fails. Return the pid."""
         try:
             pid = await self._launch(state, correlation)
         except Exception:
             # This happens before the failure is reported, because the report releases the addresses and ports. An
             # earlier attempt that a crash interrupted may have made more changes than this one.
-            await retry_until_done(partial(self._undo, state), f"cannot release the network of {state.name}")
+            await retry_until_done(partial(self._leave_networks, state), f"cannot release the network of {state.name}")
             raise
         except BaseException:
             with trio.CancelScope(shield=True), contextlib.suppress(DriverError):
-                await self._undo(state)
+                await self._leave_networks(state)
             raise
         self._network.names.watch(state.container_id, pid)
-        return pid, *self._held(state)
+        return pid
 
     async def _launch(self, state: ContainerState, correlation: str) -> int:
         """Start the process with everything that it needs. Return its pid."""
         runtime = self._runtimes.get(state.runtime)
         if runtime is None:  # It may have been a sandbox, such as gVisor, so no other takes its place.
             raise Rejected(Reason.INVALID, f"unknown or invalid runtime name: {state.runtime}")
-        endpoints, ports = self._held(state)
-        planned = self._network.planned(state, endpoints, ports)
+        endpoints, ports = self._allocation(state)
+        joins = self._network.plan_joins(state, endpoints, ports)
         self._network.legacy_links.check(state, endpoints)
         rootfs = await self._rootfs.prepare(
             state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
         )
-        mounts = await self._sources(state, rootfs)
+        mounts = await self._prepare_mounts(state, rootfs)
         owner_pids = self._processes.namespace_owners(state)  # before any of their pids is used
-        sandboxing = await self._open(state, joined=bool(planned))
+        sandboxing = await self._open_netns(state, joined=bool(joins))
         try:
-            plugged = sandboxing.netns_fd >= 0 and any(map(self._network.has_plugins, endpoints))
-            if plugged:
+            has_network_plugin = sandboxing.netns_fd >= 0 and any(map(self._network.has_plugins, endpoints))
+            if has_network_plugin:
                 await self._attach(state, sandboxing.netns_fd, correlation)
-                endpoints, planned = self._held(state)[0], self._planned(state)
-            connect = partial(self._connect, state, sandboxing.netns_fd, endpoints, planned)
-            # Plugins may be slow, and must not hear of a run twice. The pids of donors in a spec must be fresh.
-            overlaps = bool(planned) and not (
-                plugged or self.log_plugins.has_plugin(state) or namespace_owners(state.host)
-            )
-            if not overlaps:
+                endpoints = self._allocation(state).endpoints
+                joins = self._joins(state)
+            connect = partial(self._connect, state, sandboxing.netns_fd, endpoints, joins)
+            # The runtime may prepare the process while the networks are joined. Not with plugins, which may be slow and
+            # must not hear of a run twice; nor with shared namespaces, whose owners' pids must be fresh in the spec.
+            uses_plugins = has_network_plugin or self.log_plugins.has_plugin(state)
+            can_start_early = bool(joins) and not uses_plugins and not namespace_owners(state.host)
+            if not can_start_early:
                 await connect()
             files = await self._network.etc.write(state, endpoints)
             spec = await self._processes.of_container(state, rootfs, mounts, files, sandboxing)
@@ -285,49 +302,48 @@ class StartHandler:
                 and Checkpoint(name=state.restored_from).path(self._network.etc.folder(state)),
             )
             async with self.log_plugins.piped(state, launch.log) as log:
-                return await self._runtime.start(replace(launch, log=log), connect if overlaps else None)
+                return await self._runtime.start(replace(launch, log=log), connect if can_start_early else None)
         finally:
             # From here on, only the process holds the namespace.
             if sandboxing.netns_fd >= 0:
                 os.close(sandboxing.netns_fd)
 
     async def _connect(
-        self, state: ContainerState, netns_fd: int, endpoints: tuple[Endpoint, ...], planned: tuple[Join, ...]
+        self, state: ContainerState, netns_fd: int, endpoints: tuple[Endpoint, ...], joins: tuple[Join, ...]
     ) -> None:
         if netns_fd >= 0:
-            await self._network.connect(state, netns_fd, endpoints, planned)
+            await self._network.connect(state, netns_fd, endpoints, joins)
         await self._network.legacy_links.update_linking_containers(state)
 
     async def _attach(self, state: ContainerState, netns_fd: int, correlation: str) -> None:
         """Have plugins complete the endpoints that the intent allocated."""
-        for endpoint in filter(self._network.has_plugins, self._held(state)[0]):
+        for endpoint in filter(self._network.has_plugins, self._allocation(state).endpoints):
             await self._network.plugin_networks.attach(state, endpoint, netns_fd, correlation)
-        if needs_gateway(self._planned(state)):
+        if needs_gateway(self._joins(state)):
             await self._network.plugin_networks.add_gateway(state, correlation)
 
-    async def _undo(self, state: ContainerState) -> None:
-        """The namespace itself disappears with its last descriptor."""
-        await self._network.disconnect(state.container_id, self._planned(state), sandbox_gone=True)
+    async def _leave_networks(self, state: ContainerState) -> None:
+        """Undo the joins of a failed start. The namespace itself disappears with its last descriptor."""
+        await self._network.disconnect(state.container_id, self._joins(state), sandbox_gone=True)
 
     def _with_networks(self, state: ContainerState) -> ContainerState:
-        """A start works with the state of its intent. Only the networks may grow meanwhile, by `_attach`."""
+        """Return the state of the start's intent with the current networks, to which `_attach` may have added one."""
         return replace(state, networks=self._context.container(state.container_id).networks)
 
-    def _planned(self, state: ContainerState) -> tuple[Join, ...]:
-        return self._network.planned(self._with_networks(state), *self._held(state))
+    def _joins(self, state: ContainerState) -> tuple[Join, ...]:
+        return self._network.plan_joins(self._with_networks(state), *self._allocation(state))
 
-    def _held(self, state: ContainerState) -> tuple[tuple[Endpoint, ...], tuple[PublishedPort, ...]]:
-        """Return what the intent's transaction allocated, in the order of the container's networks."""
-        found: list[Endpoint] = []
+    def _allocation(self, state: ContainerState) -> _Allocation:
+        endpoints: list[Endpoint] = []
         for attachment in self._with_networks(state).networks:
             network = self._context.views.networks.lookup(attachment.network_id or attachment.name)
             endpoint = network.endpoints.get(state.container_id) if network is not None else None
             if endpoint is not None:
-                found.append(endpoint)
+                endpoints.append(endpoint)
         ports = self._context.application.state(PORTS, "host").held.get(state.container_id, ())
-        return tuple(found), ports
+        return _Allocation(tuple(endpoints), ports)
 
-    async def _sources(self, state: ContainerState, rootfs: RootFilesystem) -> tuple[MountPoint, ...]:
+    async def _prepare_mounts(self, state: ContainerState, rootfs: RootFilesystem) -> tuple[MountPoint, ...]:
         """Prepare every mount's source: mount volumes, and create missing bind sources."""
         for point in state.mounts:
             if point.type == "volume":
@@ -341,22 +357,30 @@ class StartHandler:
                     await self._paths.check_propagation(point.source, point.propagation)
         return tuple(replace(point, lowers=self._rootfs.lowers(point.layers)) for point in state.mounts)
 
-    async def _open(self, state: ContainerState, *, joined: bool) -> Sandboxing:
+    async def _open_netns(self, state: ContainerState, *, joined: bool) -> Sandboxing:
         """Return the network namespace: a new one, another container's, or the host's."""
         mode = state.host.network_mode
         if mode == "host":
             return Sandboxing(netns_fd=-1, host=True)
-        donor = self._processes.donor(state, Kind.NETWORK)
-        if donor is not None:
-            return Sandboxing(netns_fd=-1, path=f"/proc/{donor.pid}/ns/net")
-        wanted = {dotted(name): value for name, value in (state.host.sysctls or {}).items()}
-        sysctls = {name: value for name, value in wanted.items() if name.startswith(NETWORK_SYSCTL)}
+        network_owner = self._processes.namespace_owner(state, Kind.NETWORK)
+        if network_owner is not None:
+            return Sandboxing(netns_fd=-1, path=f"/proc/{network_owner.pid}/ns/net")
+        configured = {dotted(name): value for name, value in (state.host.sysctls or {}).items()}
+        sysctls = {name: value for name, value in configured.items() if name.startswith(NETWORK_SYSCTL)}
         remapped = self._processes.is_remapped(state)
-        owner = (self._processes.donor(state, Kind.IPC) or self._processes.donor(state, Kind.PID)) if remapped else None
-        opened = await self._network.sandboxes.create_netns(
-            state.container_id, sysctls, pooled=joined, remapped=remapped, userns_pid=owner.pid if owner else 0
+        userns_owner = (
+            (self._processes.namespace_owner(state, Kind.IPC) or self._processes.namespace_owner(state, Kind.PID))
+            if remapped
+            else None
         )
-        return Sandboxing(netns_fd=opened)
+        netns_fd = await self._network.sandboxes.create_netns(
+            state.container_id,
+            sysctls,
+            pooled=joined,
+            remapped=remapped,
+            userns_pid=userns_owner.pid if userns_owner else 0,
+        )
+        return Sandboxing(netns_fd=netns_fd)
 
 
 def _stdio(state: ContainerState) -> Stdio:

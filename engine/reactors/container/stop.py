@@ -1,7 +1,7 @@
-"""Ends containers: signals, deadlines, and reports of exits.
+"""Stops and kills containers, and records their exits.
 
-Owns: stop and kill, and recording the exits from the supervisor's journal in the log. The supervisor deletes an exit
-only after it is in the log, so no crash can lose one.
+Exits come from the supervisor's journal. The supervisor deletes one only after it is in the log, so no crash can lose
+it.
 """
 
 from __future__ import annotations
@@ -43,21 +43,30 @@ KILL_AGAIN_S = 10.0
 
 
 class StopHandler:
+    """Performs the `Stop` and `Kill` effects, and follows the exits of all processes.
+
+    Args:
+        context: The engine's shared components.
+        network: Releases the networks of a container that has exited.
+        pause_handler: Thaws a killed container.
+        exec_ended: Called with the exit of an exec or a health probe.
+        handle_step_exit: Handles the exit of a build step's process, which belongs to no container. Returns whether it
+            was one.
+    """
+
     def __init__(
         self,
         context: EngineContext,
         network: ContainerNetwork,
-        freezes: PauseHandler,
+        pause_handler: PauseHandler,
         exec_ended: Callable[[Exit], None],
         handle_step_exit: Callable[[Exit], bool] = lambda _: False,
     ) -> None:
-        """handle_step_exit: handles the exit of a build step's process, which belongs to no container.
-        Returns whether it was one."""
         self._context = context
         self._runtime = context.drivers.runtime
         self._streams = context.drivers.streams
         self._network = network
-        self._freezes = freezes
+        self._pause_handler = pause_handler
         self._exec_ended = exec_ended
         self._handle_step_exit = handle_step_exit
 
@@ -67,10 +76,12 @@ class StopHandler:
         assert isinstance(event, e.ContainerKillRequested)
         await self._runtime.signal(recorded.key, event.signal)
 
-    async def end(self, effect: effects.End) -> None:
-        """Send the signal, wait, and then kill. A later stop with an earlier deadline is another effect, and applies
-        because it is due first. As in moby, the kill is a separate event and effect. If the container is already being
-        killed, nothing happens."""
+    async def stop(self, effect: effects.Stop) -> None:
+        """Send the stop signal, and report at the deadline that the container has not ended.
+
+        As in moby, the kill that follows is a separate event and effect. A later stop with an earlier deadline is
+        another effect, and applies because it is due first. If the container is already being killed, nothing happens.
+        """
         state = self._context.container(effect.container_id)
         if state.kill_signal:
             return
@@ -79,7 +90,7 @@ class StopHandler:
         if effect.deadline and state.stop is not None:
             deadline = trio.move_on_after(state.stop.left_ns(self._context.clock.now_ns()) / 1e9)
         with deadline:
-            await self._ended(effect.container_id, effect.run)
+            await self._wait_for_exit(effect.container_id, effect.run)
         if deadline.cancelled_caught:
             now = self._context.clock.now_ns()
             overdue = c.ReportStopOverdue(container_id=effect.container_id, run=effect.run, at=now)
@@ -89,13 +100,13 @@ class StopHandler:
         await self._kill_until_ended(effect.container_id, effect.run, effect.signal)
 
     async def _kill_until_ended(self, container_id: ContainerID, run: int, signal: int) -> None:
-        """Only SIGKILL is repeated. After any other signal the process may continue, so this waits for its end."""
+        """Send the signal, and wait for the exit. Only SIGKILL is repeated: a process may survive any other."""
         while True:
             await self._runtime.signal(container_id, signal)
             if signal == SIGKILL and self._context.container(container_id).status in (Status.PAUSED, Status.REMOVING):
-                await self._freezes.let_die(container_id, run)
+                await self._pause_handler.thaw_killed(container_id, run)
             with trio.move_on_after(KILL_AGAIN_S if signal == SIGKILL else math.inf):
-                await self._ended(container_id, run)
+                await self._wait_for_exit(container_id, run)
                 return
             await self._report_survivors(container_id, run)
 
@@ -109,87 +120,90 @@ class StopHandler:
             await self._context.report(NAME, f"kill:{container_id}:{run}", overdue)
             logger.warning("container %s has outlived SIGKILL: %s", container_id, blocked)
 
-    async def _ended(self, container_id: ContainerID, run: int) -> None:
-        def over(state: ContainerState) -> bool:
+    async def _wait_for_exit(self, container_id: ContainerID, run: int) -> None:
+        def has_ended(state: ContainerState) -> bool:
             return state.run != run or not state.alive
 
-        await self._context.pump.until(CONTAINER, container_id, over)
+        await self._context.pump.until(CONTAINER, container_id, has_ended)
 
-    async def follow_exits(self, works: KeyedTasks) -> None:
+    async def follow_exits(self, tasks: KeyedTasks) -> None:
         """Record every exit of the supervisor in the log, each in its own task."""
         async for exited in self._runtime.exits():
             if self._handle_step_exit(exited):
                 continue
             key = ("exit", exited.container_id, exited.run, exited.exec_id)
-            work = self._exec_exited if exited.exec_id else self._exited
+            record_exit = self._record_exec_exit if exited.exec_id else self._record_exit
             # Always repeated: an exit that cannot be reported now (a full disk, a firewall error) must be reported
             # later.
-            works.begin(key, partial(work, exited), lambda: True)
+            tasks.begin(key, partial(record_exit, exited), lambda: True)
 
-    async def follow_ooms(self, works: KeyedTasks) -> None:
+    async def follow_ooms(self, tasks: KeyedTasks) -> None:
         """Report every container that runs out of memory, whether or not it continues."""
         async for oom in self._runtime.ooms():
-            works.begin(("oom", oom.container_id, oom.run, oom.count), partial(self._ran_out_of_memory, oom))
+            tasks.begin(("oom", oom.container_id, oom.run, oom.count), partial(self._ran_out_of_memory, oom))
 
     async def _ran_out_of_memory(self, oom: OutOfMemory) -> None:
-        """For the process of a build step, its exit contains this."""
+        """Report an OOM kill in a container. That of a build step is reported with its exit instead."""
         if self._context.container(oom.container_id).status is Status.ABSENT:
             return
-        await self._start_recorded(oom.container_id, oom.run)
+        await self._wait_for_start(oom.container_id, oom.run)
         report = c.ReportOutOfMemory(
             container_id=ContainerID(oom.container_id), run=oom.run, at=self._context.clock.now_ns(), count=oom.count
         )
         await self._context.report_with_retry(NAME, f"oom:{oom.container_id}:{oom.run}", report)
         _log(out_of_memory_message(self._context.container(oom.container_id), oom.count))
 
-    async def _start_recorded(self, container_id: str, run: int) -> None:
+    async def _wait_for_start(self, container_id: str, run: int) -> None:
         """Wait until the start is in the log, because a process may end before that."""
 
-        def known(state: ContainerState) -> bool:
+        def is_recorded(state: ContainerState) -> bool:
             return state.settled_runs >= run or not state.starting
 
-        await self._context.pump.until(CONTAINER, container_id, known)
+        await self._context.pump.until(CONTAINER, container_id, is_recorded)
 
-    async def _exited(self, exited: Exit) -> None:
+    async def _record_exit(self, exited: Exit) -> None:
         """Record the exit and release everything that the container held, in one transaction. Idempotent."""
         container_id = ContainerID(exited.container_id)
-        await self._start_recorded(container_id, exited.run)
+        await self._wait_for_start(container_id, exited.run)
         with trio.move_on_after(DRAIN_S):
             await self._streams.drained(container_id, exited.run)
         if exited.lost:
             # The supervisor died, and the exit status is lost. Its processes may continue without a parent.
             await self._runtime.forget(container_id, exited.run)
-        if self._runs(exited):
-            await self._leave(self._context.container(container_id))
-        if self._runs(exited):
-            await self._report(exited, self._context.newest(container_id))
+        if self._is_current_run(exited):
+            await self._leave_networks(self._context.container(container_id))
+        if self._is_current_run(exited):
+            await self._report_exit(exited, self._context.newest(container_id))
         await self._runtime.forget(container_id, exited.run)
 
-    def _runs(self, exited: Exit) -> bool:
+    def _is_current_run(self, exited: Exit) -> bool:
         state = self._context.container(exited.container_id)
         return state.alive and state.run == exited.run
 
-    async def _leave(self, state: ContainerState) -> None:
+    async def _leave_networks(self, state: ContainerState) -> None:
         if (state.connecting or state.disconnecting) and may_publish(state):
-            async with self._network.turn(state.container_id):  # Its ports may be moving.
+            async with self._network.lock(state.container_id):  # Its ports may be moving.
                 state = self._context.container(state.container_id)
         joins = joins_of(state, self._context.views.networks)
-        gone = not any(self._shares_network(other, state.container_id) for other in self._context.views.containers)
-        await self._network.disconnect(state.container_id, joins, sandbox_gone=gone)
+        is_shared = any(self._shares_network(other, state.container_id) for other in self._context.views.containers)
+        await self._network.disconnect(state.container_id, joins, sandbox_gone=not is_shared)
 
     def _shares_network(self, other: ContainerState, owner: ContainerID) -> bool:
-        """Whether it keeps the owner's network namespace; the addresses in it are released anyway."""
+        """Return whether another container keeps the owner's network namespace alive."""
         if not (other.alive or other.starting):
             return False
-        donor = namespace_owners(other.host).get(Kind.NETWORK)
+        sharing_with = namespace_owners(other.host).get(Kind.NETWORK)
         # The container that shares its namespace may itself share one, and have ended
-        while donor is not None and donor != owner:
-            donor = namespace_owners(self._context.container(donor).host).get(Kind.NETWORK)
-        return donor == owner
+        while sharing_with is not None and sharing_with != owner:
+            sharing_with = namespace_owners(self._context.container(sharing_with).host).get(Kind.NETWORK)
+        return sharing_with == owner
 
-    async def _report(self, exited: Exit, state: ContainerState) -> None:
-        """state: the newest, because a network that was joined while the exit waited for the last output must be
-        released, too."""
+    async def _report_exit(self, exited: Exit, state: ContainerState) -> None:
+        """Report an exit, and release what the run held.
+
+        `state` must be the newest: a network that was joined while the exit waited for the last output is released,
+        too.
+        """
         report = c.ReportExited(
             container_id=state.container_id,
             run=exited.run,
@@ -202,12 +216,12 @@ class StopHandler:
             memory_peak_bytes=self._context.drivers.meter.memory_peak(state.container_id) if exited.oom_killed else 0,
         )
         correlation = f"exit:{state.container_id}:{exited.run}"
-        given_back = transactions.release(state, self._context.views.networks.lookup)
+        releases = transactions.release(state, self._context.views.networks.lookup)
         loss = (ReportSupervisorLost(engine_id=self._context.engine_id, at=exited.finished_at_ns),)
-        await self._context.report(NAME, correlation, *(loss if exited.lost else ()), report, *given_back)
+        await self._context.report(NAME, correlation, *(loss if exited.lost else ()), report, *releases)
         _log(exit_message(state, exited))
 
-    async def _exec_exited(self, exited: Exit) -> None:
+    async def _record_exec_exit(self, exited: Exit) -> None:
         exec_id = ExecID(exited.exec_id)
         self._exec_ended(exited)
         if self._context.views.execs.get(exec_id) is not None:

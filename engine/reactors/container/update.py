@@ -16,6 +16,8 @@ NAME = "lifecycle"
 
 
 class UpdateHandler:
+    """Performs the `Update` effect."""
+
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._runtime = context.drivers.runtime

@@ -31,11 +31,21 @@ _CAUSE = Cause(actor="reactor:defaults", correlation="start-up")
 
 
 async def ensure_default_networks(context: EngineContext, *, host_routes: Sequence[str]) -> dict[str, NetworkID]:
-    """Append missing networks. Return the ids by name. Idempotent. Call it before the networks reactor runs, because it
-    does not wait for it.
+    """Append the default networks that are missing. Idempotent.
 
-    host_routes: destinations that the host already reaches. They may include `docker0` of an earlier engine; then the
-    next pool is used. Raises Rejected if no pool is free, and ConfigError for invalid options.
+    Call it before the network reactor runs; it does not wait for the bridges.
+
+    Args:
+        context: The engine's shared components.
+        host_routes: Destinations that the host already reaches. They may include `docker0` of an earlier engine; then
+            the next pool is used.
+
+    Returns:
+        The ids of the networks by name.
+
+    Raises:
+        Rejected: No pool is free.
+        ConfigError: The options of the default bridge are invalid.
     """
     config = context.config
     ids: dict[str, NetworkID] = {}
@@ -48,11 +58,11 @@ async def ensure_default_networks(context: EngineContext, *, host_routes: Sequen
             await _retire(context, existing)
         return ids
     others = [state for state in context.views.networks if state is not existing and not state.settings.config_only]
-    taken = [*(pool.subnet for state in others for pool in state.settings.pools), *host_routes]
-    before = existing.settings.pools if existing is not None else ()
-    given = await _given_addresses(context)
+    used_subnets = [*(pool.subnet for state in others for pool in state.settings.pools), *host_routes]
+    previous_pools = existing.settings.pools if existing is not None else ()
+    addresses = await _bridge_addresses(context)
     settings = default_bridge.settings(
-        config, taken, host_id=context.engine_id, previous_pools=before, bridge_addresses=given
+        config, used_subnets, host_id=context.engine_id, previous_pools=previous_pools, bridge_addresses=addresses
     )
     if existing is None:
         ids[DEFAULT_NETWORK] = await _create(context, settings)
@@ -63,9 +73,8 @@ async def ensure_default_networks(context: EngineContext, *, host_routes: Sequen
     return ids
 
 
-async def _given_addresses(context: EngineContext) -> tuple[str, ...]:
-    """Return the addresses of the default network's bridge, with prefix lengths, if it exists. The bridge in `--bridge`
-    must exist."""
+async def _bridge_addresses(context: EngineContext) -> tuple[str, ...]:
+    """Return the addresses of the default bridge, with prefix lengths. A bridge named by `--bridge` must exist."""
     bridge = context.config.bridge
     addresses = await context.drivers.networks.addresses_of(bridge or context.config.default_bridge_name)
     if addresses is None and bridge:
@@ -84,18 +93,18 @@ async def _create(context: EngineContext, settings: NetworkSettings) -> NetworkI
 
 
 async def _redefine(context: EngineContext, network: NetworkState, settings: NetworkSettings) -> None:
-    done = await context.application.execute(
+    committed = await context.application.execute(
         RedefineNetwork(network_id=network.network_id, settings=settings), cause=_CAUSE
     )
-    if not done.recorded:
+    if not committed.recorded:
         logger.warning("containers are on the default network: its new configuration waits for a start without them")
 
 
 async def _retire(context: EngineContext, network: NetworkState) -> None:
     if network.status is NetworkStatus.REMOVING:
         return
-    done = await context.application.execute(
+    committed = await context.application.execute(
         RetireNetwork(network_id=network.network_id, at=context.clock.now_ns()), cause=_CAUSE
     )
-    if not done.recorded:
+    if not committed.recorded:
         logger.warning("containers are on the default network: it stays until a start without them")

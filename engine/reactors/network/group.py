@@ -17,19 +17,22 @@ from engine.reactors.network.reactor import NetworkReactor
 
 
 class NetworkReactorGroup:
-    """Run after reconciliation."""
+    """Creates the default networks, and runs `NetworkReactor`. It runs after reconciliation."""
 
     host_routes: tuple[str, ...] = ()
     """Destinations that the host reached when the engine started. Set when this runs."""
 
     def __init__(self, context: EngineContext, network: ContainerNetwork, unrestored: Collection[NetworkID]) -> None:
-        """unrestored: see `NetworkReactor`."""
         self._context = context
         self._reactor = NetworkReactor(context, lambda: network.plugin_networks, unrestored)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Follow the log from `after`. `started` is called when the default networks can be joined. Raises ConfigError
-        or Rejected if they cannot be created, because an engine without them must not start."""
+        """Follow the log from `after`. `started` is called when the default networks can be joined.
+
+        Raises:
+            ConfigError: A default network cannot be created; an engine without them must not start.
+            Rejected: No address pool is free for the default bridge.
+        """
         self.host_routes = tuple(await self._context.drivers.networks.host_subnets())
         defaults = await ensure_default_networks(self._context, host_routes=self.host_routes)
         async with trio.open_nursery() as nursery:

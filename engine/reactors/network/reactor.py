@@ -31,47 +31,54 @@ NAME = "networks"
 
 
 class NetworkReactor:
-    """Run inside the root nursery, after reconciliation."""
+    """Creates and removes the networks that the log requests. It runs after reconciliation.
+
+    Args:
+        context: The engine's shared components.
+        plugin_networks: Called only for networks with plugins.
+        unrestored: Existing networks that recovery could not create again.
+    """
 
     def __init__(
-        self, context: EngineContext, plugged: Callable[[], PluginNetworks], unrestored: Collection[NetworkID] = ()
+        self,
+        context: EngineContext,
+        plugin_networks: Callable[[], PluginNetworks],
+        unrestored: Collection[NetworkID] = (),
     ) -> None:
-        """plugged: called only for networks with plugins. unrestored: existing networks that recovery could not create
-        again."""
         self._context = context
         self._networks = context.drivers.networks
         self._unrestored = frozenset(unrestored)
-        self._plugged = plugged
-        self._turns = Turns()
+        self._plugin_networks = plugin_networks
+        self._locks = Turns()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all networks require now, then follow the log from `after`."""
-        living = self._context.views.networks
-        await follow_states(self._context, NETWORK, living, self._dispatch, after, task_status)
+        networks = self._context.views.networks
+        await follow_states(self._context, NETWORK, networks, self._dispatch, after, task_status)
 
-    def _dispatch(self, works: KeyedTasks, state: NetworkState, correlation: str) -> None:
-        def wanted() -> bool:
-            now = self._context.application.state(NETWORK, state.network_id)
-            return now.status is state.status
+    def _dispatch(self, tasks: KeyedTasks, state: NetworkState, correlation: str) -> None:
+        def is_unchanged() -> bool:
+            current = self._context.application.state(NETWORK, state.network_id)
+            return current.status is state.status
 
         if state.settings.has_plugins and state.settled:
-            self.catch_up(works, state.network_id)
+            self.catch_up(tasks, state.network_id)
         match state.status:
             case NetworkStatus.CREATING:
-                works.begin(("create", state.network_id), partial(self._create, state, correlation), wanted)
+                tasks.begin(("create", state.network_id), partial(self._create, state, correlation), is_unchanged)
             case NetworkStatus.READY if state.network_id in self._unrestored:
-                works.begin(("restore", state.network_id), partial(self._restore, state), wanted)
+                tasks.begin(("restore", state.network_id), partial(self._restore, state), is_unchanged)
             case NetworkStatus.REMOVING:
-                works.begin(("remove", state.network_id), partial(self._remove, state, correlation), wanted)
+                tasks.begin(("remove", state.network_id), partial(self._remove, state, correlation), is_unchanged)
 
-    def catch_up(self, works: KeyedTasks, network_id: str) -> None:
-        """Begin to release what plugins keep for nothing, and try until they listen."""
-        works.begin(("plugins", network_id), partial(self._plugged().catch_up, network_id), lambda: True)
+    def catch_up(self, tasks: KeyedTasks, network_id: str) -> None:
+        """Start a task that releases the plugins' unused grants for a network, and retries until they respond."""
+        tasks.begin(("plugins", network_id), partial(self._plugin_networks().catch_up, network_id), lambda: True)
 
     async def _restore(self, state: NetworkState) -> None:
-        async with self._turns.turn(state.network_id):
-            now = self._context.application.state(NETWORK, state.network_id)
-            if now.status is NetworkStatus.READY:
+        async with self._locks.turn(state.network_id):
+            current = self._context.application.state(NETWORK, state.network_id)
+            if current.status is NetworkStatus.READY:
                 await self._networks.create(spec_of(state))
             self._unrestored -= {state.network_id}
 
@@ -80,32 +87,32 @@ class NetworkReactor:
             if state.before is not None:
                 await self._networks.remove(spec_of(replace(state, settings=state.before)))
             if state.settings.has_plugins:
-                await self._plugged().create(state.network_id, correlation)
+                await self._plugin_networks().create(state.network_id, correlation)
                 state = self._context.application.state(NETWORK, state.network_id)
             await self._networks.create(spec_of(state))
         except (DriverError, Rejected) as error:
-            fault = error.kind if isinstance(error, DriverError) else ErrorKind.FORBIDDEN
+            kind = error.kind if isinstance(error, DriverError) else ErrorKind.FORBIDDEN
             await retry_until_done(partial(self._undo, state), f"cannot remove the bridge of {state.settings.name}")
             await self._context.report(
                 NAME,
                 correlation,
-                ReportNetworkFailed(network_id=state.network_id, error=error.message, fault=fault.value),
+                ReportNetworkFailed(network_id=state.network_id, error=error.message, fault=kind.value),
                 ReleaseName(kind=NameKind.NETWORK, name=state.settings.name, owner=state.network_id),
             )
             return
         await self._context.report(NAME, correlation, ReportNetworkReady(network_id=state.network_id))
 
     async def _undo(self, state: NetworkState) -> None:
-        """The bridge may exist anyway, if an earlier engine died after it had created it."""
+        """Remove the bridge of a failed creation. It may exist if an earlier engine died after it had created it."""
         if state.network_id[:12] in (await self._networks.inventory()).bridges:
             await self._networks.remove(spec_of(state))
 
     async def _remove(self, state: NetworkState, correlation: str) -> None:
-        async with self._turns.turn(state.network_id):  # the removal may be requested while the network is restored
+        async with self._locks.turn(state.network_id):  # the removal may be requested while the network is restored
             await self._networks.remove(spec_of(state))
         if state.settings.has_plugins:  # The client may want the same subnet again at once.
-            trouble = f"the plugins of {state.settings.name} will learn of its removal later"
-            await log_failure(partial(self._plugged().catch_up, state.network_id), trouble)
+            warning = f"the plugins of {state.settings.name} will learn of its removal later"
+            await log_failure(partial(self._plugin_networks().catch_up, state.network_id), warning)
         await self._context.report(
             NAME,
             correlation,

@@ -1,9 +1,8 @@
-"""Drift: compares the log and the machine at every start, on request and when a driver notices a change, and repairs
-the differences. Repairs are events.
+"""Finds differences between the log and the machine, and repairs them. Repairs are events.
 
-Owns: the ledger (what should exist according to the log), repeated checks, and the order of intent (`drift.found`),
-effect and outcome. Does not know: the details of a difference; each part of the machine has its inspector
-(docs/design/drift.md).
+The comparison is made at every start, on request, and when a driver notices a change. This module builds the ledger
+(what should exist according to the log), repeats inspections, and records intent (`drift.found`) and outcome. The
+details of a difference are known to the inspector of that part of the machine (docs/design/drift.md).
 """
 
 from __future__ import annotations
@@ -35,19 +34,19 @@ logger = logging.getLogger("ishmael.drift")
 NAME = "drift"
 REPAIRS_MAX = 3
 """Attempts at one repair. After them it waits for the next start, or for `ishmaeld doctor --repair`."""
-LOOKS_MAX = 4
-BETWEEN_LOOKS_S = 0.25
+INSPECTIONS_MAX = 4
+INSPECTION_INTERVAL_S = 0.25
 """A change in progress is not a difference (a namespace needs some milliseconds to disappear), so a difference must be
 found again after this time."""
-RESTING = frozenset({Status.RUNNING, Status.PAUSED})
+STABLE_STATUSES = frozenset({Status.RUNNING, Status.PAUSED})
 
 
-MADE_ANYWAY = frozenset(
+RECREATED_KINDS = frozenset(
     {"bridge", "bridge address", "firewall element", "firewall rule", "firewall part", "published port"}
 )
 
 
-class Found(msgspec.Struct, frozen=True):
+class _Finding(msgspec.Struct, frozen=True):
     """A difference, and the inspector that can repair it."""
 
     difference: Difference
@@ -55,7 +54,15 @@ class Found(msgspec.Struct, frozen=True):
 
 
 class Drift:
-    """inspectors: in the order in which their differences are repaired."""
+    """Runs the inspectors, and has them repair what they find.
+
+    Args:
+        context: The engine's shared components.
+        legacy_links: Knows the ports that links open.
+        mounts: Knows the volumes in use.
+        inspectors: In the order in which their differences are repaired.
+        steps: Returns the ids of build steps whose processes run or are about to run.
+    """
 
     def __init__(
         self,
@@ -65,13 +72,12 @@ class Drift:
         inspectors: Sequence[Inspector],
         steps: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """steps: returns the ids of build steps whose processes run or are about to run."""
         self._context = context
         self._legacy_links = legacy_links
         self._mounts = mounts
         self._inspectors = tuple(inspectors)
         self._steps = steps
-        self._mending = trio.Lock()
+        self._repair_lock = trio.Lock()
         self._watching = trio.CancelScope()
         self._unrepaired: dict[Difference, str] = {}
         """The differences of the watching inspector whose last repair has failed, with its error."""
@@ -89,7 +95,7 @@ class Drift:
 
     async def stop_watching(self) -> None:
         """Return when no repair is in progress, and none will begin by itself."""
-        async with self._mending:
+        async with self._repair_lock:
             self._watching.cancel()
 
     async def _watch(self, inspector: WatchingInspector) -> None:
@@ -97,115 +103,123 @@ class Drift:
             await inspector.wait_for_change()
             # Look again after a repair: it has followed a ledger that a request may have outdated meanwhile.
             for _ in range(REPAIRS_MAX):
-                if not await self._mend_watched(inspector):
+                if not await self._repair_watched(inspector):
                     break
 
-    async def _mend_watched(self, inspector: Inspector) -> bool:
+    async def _repair_watched(self, inspector: Inspector) -> bool:
         """Return whether anything was repaired. A failure is recorded once, however often it is tried again."""
-        async with self._mending:
-            found, ledger = await self._lasting((inspector,))
-            self._forget_all_but(found)
-            await self._tell([item.difference for item in found], partial=True)
-            outcomes = [await self._mend_one(item, ledger) for item in found]
+        async with self._repair_lock:
+            findings, ledger = await self._find_persistent((inspector,))
+            self._forget_all_but(findings)
+            await self._record_differences([finding.difference for finding in findings], partial=True)
+            outcomes = [await self._repair_one(finding, ledger) for finding in findings]
             return any(outcome.error == "" for outcome in outcomes)
 
-    def _forget_all_but(self, found: Sequence[Found]) -> None:
-        for difference in self._unrepaired.keys() - {item.difference for item in found}:
+    def _forget_all_but(self, findings: Sequence[_Finding]) -> None:
+        for difference in self._unrepaired.keys() - {finding.difference for finding in findings}:
             del self._unrepaired[difference]
 
-    async def look(self) -> tuple[Outcome, ...]:
-        """Return all lasting differences of a running engine. Changes nothing, and records no event."""
-        found, _ = await self._lasting()
-        return tuple(Outcome(difference=each.difference) for each in found)
+    async def inspect(self) -> tuple[Outcome, ...]:
+        """Return all persistent differences of a running engine. Changes nothing, and records no event."""
+        findings, _ = await self._find_persistent()
+        return tuple(Outcome(difference=finding.difference) for finding in findings)
 
-    async def mend(self) -> tuple[Outcome, ...]:
+    async def repair(self) -> tuple[Outcome, ...]:
         """Find and repair the differences."""
-        async with self._mending:
-            found, ledger = await self._lasting()
+        async with self._repair_lock:
+            findings, ledger = await self._find_persistent()
             self._unrepaired.clear()
-            await self._tell([each.difference for each in found])
-            return tuple([await self._mend_one(each, ledger) for each in found])
+            await self._record_differences([finding.difference for finding in findings])
+            return tuple([await self._repair_one(finding, ledger) for finding in findings])
 
     async def before_recovery(self) -> tuple[Difference, ...]:
-        """Return differences that a start repairs anyway, because it creates these objects without a check. After a
-        reboot none of them exist, which is not drift. Only inspectors of drivers know such objects."""
+        """Return the differences that a start repairs anyway, because it creates these objects without a check.
+
+        After a reboot none of them exist, which is not drift. Only the inspectors of drivers know such objects.
+        """
         ledger = self._ledger(recovering=True)
-        found = [each.difference for each in await self._look(ledger, self._context.drivers.inspectors)]
-        if any(each.kind == "firewall table" for each in found):
+        differences = [
+            difference.difference for difference in await self._inspect_once(ledger, self._context.drivers.inspectors)
+        ]
+        if any(difference.kind == "firewall table" for difference in differences):
             return ()
-        return tuple(each for each in found if each.kind in MADE_ANYWAY and _made_anyway(each))
+        return tuple(
+            difference for difference in differences if difference.kind in RECREATED_KINDS and _is_recreated(difference)
+        )
 
     async def recovered(self, before: Sequence[Difference]) -> tuple[Outcome, ...]:
-        """Call at the end of recovery. Record the repair of differences found `before` that no longer exist, and repair
-        the others. No changes are in progress, so one check is sufficient."""
-        async with self._mending:
-            ledger = self._ledger(recovering=True)
-            found = await self._look(ledger)
-            left = {each.difference.key for each in found}
-            gone = [each for each in before if each.key not in left]
-            await self._tell([*gone, *(each.difference for each in found)])
-            mended = [await self._mended(difference) for difference in gone]
-            return (*mended, *[await self._mend_one(each, ledger) for each in found])
+        """Finish recovery: record the repair of the differences found `before` that are gone, and repair the others.
 
-    async def _tell(self, differences: Sequence[Difference], *, partial: bool = False) -> None:
+        No changes are in progress, so one inspection is sufficient.
+        """
+        async with self._repair_lock:
+            ledger = self._ledger(recovering=True)
+            findings = await self._inspect_once(ledger)
+            remaining_keys = {finding.difference.key for finding in findings}
+            repaired = [difference for difference in before if difference.key not in remaining_keys]
+            await self._record_differences([*repaired, *(finding.difference for finding in findings)])
+            outcomes = [await self._record_repair(difference) for difference in repaired]
+            return (*outcomes, *[await self._repair_one(finding, ledger) for finding in findings])
+
+    async def _record_differences(self, differences: Sequence[Difference], *, partial: bool = False) -> None:
         report = ReportDrift(at=self._context.clock.now_ns(), differences=tuple(differences), partial=partial)
         await self._context.report(NAME, "drift", report)
 
-    async def _mend_one(self, found: Found, ledger: Ledger, tries: int = REPAIRS_MAX) -> Outcome:
-        difference = found.difference
+    async def _repair_one(self, finding: _Finding, ledger: Ledger, attempts: int = REPAIRS_MAX) -> Outcome:
+        difference = finding.difference
         try:
-            await found.inspector.repair(difference, ledger)
+            await finding.inspector.repair(difference, ledger)
         except (DriverError, OSError) as error:
-            if tries > 1:
-                return await self._mend_one(found, ledger, tries - 1)
-            words = error.message if isinstance(error, DriverError) else str(error)
+            if attempts > 1:
+                return await self._repair_one(finding, ledger, attempts - 1)
+            message = error.message if isinstance(error, DriverError) else str(error)
             if difference not in self._unrepaired:
-                logger.warning("%s; it cannot be repaired: %s", difference.sentence, words)
-                left = ReportUnmended(at=self._context.clock.now_ns(), difference=difference, error=words)
-                await self._context.report(NAME, "drift", left)
-            if found.inspector is self._context.drivers.watching_inspector:
-                self._unrepaired[difference] = words
-            return Outcome(difference=difference, error=words)
-        return await self._mended(difference)
+                logger.warning("%s; it cannot be repaired: %s", difference.sentence, message)
+                report = ReportUnmended(at=self._context.clock.now_ns(), difference=difference, error=message)
+                await self._context.report(NAME, "drift", report)
+            if finding.inspector is self._context.drivers.watching_inspector:
+                self._unrepaired[difference] = message
+            return Outcome(difference=difference, error=message)
+        return await self._record_repair(difference)
 
-    async def _mended(self, difference: Difference) -> Outcome:
+    async def _record_repair(self, difference: Difference) -> Outcome:
         logger.warning("%s; repaired", difference.sentence)
         self._unrepaired.pop(difference, None)
-        mended = ReportMended(at=self._context.clock.now_ns(), difference=difference)
-        await self._context.report(NAME, "drift", mended)
+        report = ReportMended(at=self._context.clock.now_ns(), difference=difference)
+        await self._context.report(NAME, "drift", report)
         return Outcome(difference=difference, error="")
 
-    async def _lasting(self, only: Sequence[Inspector] | None = None) -> tuple[list[Found], Ledger]:
+    async def _find_persistent(self, only: Sequence[Inspector] | None = None) -> tuple[list[_Finding], Ledger]:
         """Return the differences that several checks have in common, and the ledger of the last check."""
         ledger = self._ledger()
-        found = await self._look(ledger, only)
-        for _ in range(LOOKS_MAX - 1):
-            if not found:
+        findings = await self._inspect_once(ledger, only)
+        for _ in range(INSPECTIONS_MAX - 1):
+            if not findings:
                 break
-            await trio.sleep(BETWEEN_LOOKS_S)
+            await trio.sleep(INSPECTION_INTERVAL_S)
             ledger = self._ledger()
-            again = await self._look(ledger, only)
-            before = {each.difference for each in found}
-            lasting = [each for each in again if each.difference in before]
-            if len(lasting) == len(found):
+            latest = await self._inspect_once(ledger, only)
+            before = {finding.difference for finding in findings}
+            persistent = [finding for finding in latest if finding.difference in before]
+            if len(persistent) == len(findings):
                 break
-            found = lasting
-        return found, ledger
+            findings = persistent
+        return findings, ledger
 
-    async def _look(self, ledger: Ledger, only: Sequence[Inspector] | None = None) -> list[Found]:
-        found: list[Found] = []
+    async def _inspect_once(self, ledger: Ledger, only: Sequence[Inspector] | None = None) -> list[_Finding]:
+        findings: list[_Finding] = []
         for inspector in self._inspectors if only is None else only:
-            found += [Found(each, inspector) for each in await inspector.inspect(ledger)]
-        return found
+            findings += [_Finding(difference, inspector) for difference in await inspector.inspect(ledger)]
+        return findings
 
     def _ledger(self, *, recovering: bool = False) -> Ledger:
         views = self._context.views
         holders = {state.container_id: _holder(state) for state in views.containers}
-        holders |= {ContainerID(step_id): _step(ContainerID(step_id)) for step_id in self._steps()}
+        holders |= {ContainerID(step_id): _step_holder(ContainerID(step_id)) for step_id in self._steps()}
         ready = [state for state in views.networks if state.status is NetworkStatus.READY]
         unsettled = (NetworkStatus.CREATING, NetworkStatus.REMOVING)
         changing = [state for state in views.networks if state.status in unsettled]
-        held = self._context.application.state(PORTS, "host").held
+        ports_by_owner = self._context.application.state(PORTS, "host").held
         return Ledger(
             networks=tuple(spec_of(state) for state in ready),
             changing=tuple(spec_of(state) for state in changing),
@@ -216,9 +230,9 @@ class Drift:
                 for join in self._legacy_links.with_open_ports(state, joins_of(state, views.networks))
             ),
             leased=frozenset(endpoint.endpoint_id for state in views.networks for endpoint in state.endpoints.values()),
-            ports=frozenset(port for ports in held.values() for port in ports),
+            ports=frozenset(port for ports in ports_by_owner.values() for port in ports),
             leases=tuple((state.network_id, owner) for state in views.networks for owner in state.endpoints),
-            port_leases=tuple(ContainerID(owner) for owner in held),
+            port_leases=tuple(ContainerID(owner) for owner in ports_by_owner),
             containers=holders,
             volumes={
                 state.name: state.opened(self._context.vault.decrypt_if_possible).local_options
@@ -235,7 +249,10 @@ class Drift:
             in_use=self._mounts.in_use(),
             layers=frozenset(
                 chain_id
-                for chain in (*(s.chain for s in views.images), *(s.layers for s in views.containers))
+                for chain in (
+                    *(owner_state.chain for owner_state in views.images),
+                    *(owner_state.layers for owner_state in views.containers),
+                )
                 for chain_id in chain
             ),
             leased_layers=frozenset(used(self._context)[1]),
@@ -243,13 +260,15 @@ class Drift:
         )
 
 
-def _made_anyway(difference: Difference) -> bool:
-    """Whether a start repairs the difference anyway: it creates missing objects and writes its rules again. Objects
-    without an owner are removed at the end."""
+def _is_recreated(difference: Difference) -> bool:
+    """Return whether a start repairs the difference anyway, by creating missing objects and writing its rules again.
+
+    Objects without an owner are only removed at its end.
+    """
     return difference.deviation is not Deviation.STRAY or difference.kind == "firewall rule"
 
 
-def _step(step_id: ContainerID) -> ExpectedContainer:
+def _step_holder(step_id: ContainerID) -> ExpectedContainer:
     """Return the entry of a build step's process, which has the same resources as a container and is never at rest."""
     return ExpectedContainer(
         container_id=step_id, run=1, alive=True, starting=True, settled=False, has_been_started=False
@@ -262,6 +281,9 @@ def _holder(state: ContainerState) -> ExpectedContainer:
         run=state.run,
         alive=state.alive or state.starting,
         starting=state.starting,
-        settled=state.status in RESTING and not state.connecting and not state.disconnecting and not state.kill_signal,
+        settled=state.status in STABLE_STATUSES
+        and not state.connecting
+        and not state.disconnecting
+        and not state.kill_signal,
         has_been_started=state.has_been_started,
     )

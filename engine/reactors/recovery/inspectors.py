@@ -1,7 +1,6 @@
 """Inspectors for leases, processes, and files on disk, which need no driver's help.
 
-Owns: one inspector (engine/drivers/interfaces/drift.py) for each. Those for networks and mounts are beside their
-drivers.
+They implement engine/drivers/interfaces/drift.py. Those for networks and mounts are next to their drivers.
 """
 
 from __future__ import annotations
@@ -30,17 +29,16 @@ def _lives(ledger: Ledger, container_id: str) -> bool:
     return holder is not None and holder.alive
 
 
-def _stray(kind: str, subject: str, owner: str = "", words: str = "") -> Difference:
-    return Difference(kind=kind, deviation=Deviation.STRAY, subject=subject, owner=owner, words=words)
+def _stray(kind: str, subject: str, owner: str = "", detail: str = "") -> Difference:
+    return Difference(kind=kind, deviation=Deviation.STRAY, subject=subject, owner=owner, words=detail)
 
 
-def _missing(kind: str, subject: str, owner: str = "", words: str = "") -> Difference:
-    return Difference(kind=kind, deviation=Deviation.MISSING, subject=subject, owner=owner, words=words)
+def _missing(kind: str, subject: str, owner: str = "", detail: str = "") -> Difference:
+    return Difference(kind=kind, deviation=Deviation.MISSING, subject=subject, owner=owner, words=detail)
 
 
 class LeaseInspector:
-    """Finds addresses and drivers of containers that neither run nor start, after an interrupted exit. Compares the log
-    with itself."""
+    """Finds addresses and ports that an interrupted exit has left allocated. It compares the log with itself."""
 
     def __init__(self, context: EngineContext) -> None:
         self._context = context
@@ -65,8 +63,7 @@ class LeaseInspector:
 
 
 class ProcessInspector:
-    """Finds processes of containers that do not run according to the log, or of another run, and cgroups without an
-    owner."""
+    """Finds processes that do not belong to a current run according to the log, and cgroups without an owner."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
@@ -76,18 +73,18 @@ class ProcessInspector:
         return [*self._strays(ledger, inventory), *_lost(ledger, inventory)]
 
     def _strays(self, ledger: Ledger, inventory: Inventory) -> list[Difference]:
-        found = []
-        for it in inventory.running:
-            holder = ledger.containers.get(ContainerID(it.container_id))
-            if holder is None or not holder.alive or (not it.exec_id and it.run != holder.run):
-                found.append(_stray(PROCESS, str(it.pid), it.container_id, it.exec_id))
+        differences = []
+        for process in inventory.running:
+            holder = ledger.containers.get(ContainerID(process.container_id))
+            if holder is None or not holder.alive or (not process.exec_id and process.run != holder.run):
+                differences.append(_stray(PROCESS, str(process.pid), process.container_id, process.exec_id))
         for container_id in inventory.orphans:
             # During recovery this includes containers that are about to start (again): processes that an earlier
             # supervisor left in the cgroup must not run beside the new process. Later, a start in progress has its own
             # cgroup.
             if ledger.recovering or not _lives(ledger, container_id):
-                found.append(_stray(GROUP, container_id))
-        return found
+                differences.append(_stray(GROUP, container_id))
+        return differences
 
     async def repair(self, difference: Difference, ledger: Ledger) -> None:
         if difference.deviation is Deviation.MISSING:
@@ -97,24 +94,29 @@ class ProcessInspector:
             return
         # The process is killed, and forgotten after its exit.
         await self._runtime.signal(difference.owner, SIGKILL, exec_id=difference.words)
-        paused = {str(it.pid) for it in (await self._runtime.list()).running if it.paused}
+        paused = {str(process.pid) for process in (await self._runtime.list()).running if process.paused}
         if difference.subject in paused:
             await self._runtime.thaw(difference.owner)  # a frozen process cannot die (cgroup v1)
 
 
 def _lost(ledger: Ledger, inventory: Inventory) -> list[Difference]:
-    known = {(it.container_id, it.run) for it in inventory.running if not it.exec_id}
-    known |= {(it.container_id, it.run) for it in inventory.exits if not it.exec_id}
+    known_runs = {(process.container_id, process.run) for process in inventory.running if not process.exec_id}
+    known_runs |= {(process.container_id, process.run) for process in inventory.exits if not process.exec_id}
 
-    def gone(holder: ExpectedContainer) -> bool:
-        return holder.settled and (holder.container_id, holder.run) not in known
+    def is_lost(holder: ExpectedContainer) -> bool:
+        return holder.settled and (holder.container_id, holder.run) not in known_runs
 
-    lost = filter(gone, ledger.containers.values())
+    lost = filter(is_lost, ledger.containers.values())
     return [_missing(PROCESS, holder.container_id[:12], holder.container_id) for holder in lost]
 
 
 class StorageInspector:
-    """Finds directories of layers, containers and volumes. collect: discards unused layers and their blobs."""
+    """Finds stray and missing directories of layers, containers and volumes.
+
+    Args:
+        drivers: The storage drivers.
+        collect: Discards unused layers and their blobs.
+    """
 
     def __init__(self, drivers: Drivers, collect: Callable[[], Awaitable[int]]) -> None:
         self._layers = drivers.layers
@@ -124,21 +126,21 @@ class StorageInspector:
         self._collect = collect
 
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
-        there = await self._layers.inventory()
+        stored = await self._layers.inventory()
         folders, volumes = set(await self._folders.list_folders()), set(await self._volumes.list())
-        unknown, gone = sorted(volumes - ledger.volumes.keys()), sorted(ledger.volumes.keys() - volumes)
+        unknown, missing = sorted(volumes - ledger.volumes.keys()), sorted(ledger.volumes.keys() - volumes)
         containers = ledger.containers
-        begun = [owner for owner, holder in containers.items() if holder.has_been_started and holder.alive]
-        known = ledger.layers | ledger.leased_layers
+        started = [owner for owner, holder in containers.items() if holder.has_been_started and holder.alive]
+        used_layers = ledger.layers | ledger.leased_layers
         lost = "what it had written is lost"
         return [
-            *(_stray(RW_LAYER, owner) for owner in there.containers if owner not in containers),
-            *(_missing(RW_LAYER, owner, owner, lost) for owner in begun if owner not in there.containers),
+            *(_stray(RW_LAYER, owner) for owner in stored.containers if owner not in containers),
+            *(_missing(RW_LAYER, owner, owner, lost) for owner in started if owner not in stored.containers),
             *(_stray(FOLDER, owner) for owner in sorted(folders) if owner not in containers),
-            *(_stray(LAYER, chain_id) for chain_id in there.layers if chain_id not in known),
-            *(_missing(LAYER, chain_id) for chain_id in sorted(ledger.layers - set(there.layers))),
-            *(_stray(VOLUME, name, words="it is not in the log") for name in unknown),
-            *(_missing(VOLUME, name, name, "its data is lost") for name in gone),
+            *(_stray(LAYER, chain_id) for chain_id in stored.layers if chain_id not in used_layers),
+            *(_missing(LAYER, chain_id) for chain_id in sorted(ledger.layers - set(stored.layers))),
+            *(_stray(VOLUME, name, detail="it is not in the log") for name in unknown),
+            *(_missing(VOLUME, name, name, "its data is lost") for name in missing),
         ]
 
     async def repair(self, difference: Difference, ledger: Ledger) -> None:

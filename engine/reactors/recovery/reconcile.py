@@ -42,10 +42,12 @@ ATTEMPTS = 3
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """One difference between the log and the runtime.
+    """What recovery has to do about one container. Exits are in the supervisor's journal, and are not findings.
 
-    adopt: the container runs, as in the log. started: it runs, but its start is not in the log yet. lost: it runs
-    according to the log, but its process is unknown. Exits are in the supervisor's journal and are not findings.
+    Attributes:
+        kind: `adopt` if it runs, as in the log; `started` if its start is not in the log yet; `lost` if it runs
+            according to the log, but its process is unknown.
+        pid: 0 if there is no process.
     """
 
     container_id: ContainerID
@@ -55,8 +57,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 def compare(states: Iterable[ContainerState], inventory: Inventory) -> tuple[Finding, ...]:
     """Return what to do about each container. Pure."""
-    running = {(it.container_id, it.run): it for it in inventory.running if not it.exec_id}
-    ended = {(it.container_id, it.run) for it in inventory.exits if not it.exec_id}
+    running = {(process.container_id, process.run): process for process in inventory.running if not process.exec_id}
+    ended = {(process.container_id, process.run) for process in inventory.exits if not process.exec_id}
     findings: list[Finding] = []
     for state in states:
         key = (state.container_id, state.run)
@@ -72,7 +74,7 @@ def compare(states: Iterable[ContainerState], inventory: Inventory) -> tuple[Fin
 
 
 class Reconcile:
-    """Run once, after the ports are ready and before the reactors follow the log."""
+    """The recovery of one start. It runs after the drivers are ready, and before the reactors follow the log."""
 
     def __init__(self, context: EngineContext, network: ContainerNetwork, drift: Drift) -> None:
         self._context = context
@@ -84,19 +86,26 @@ class Reconcile:
         """Networks that the kernel refused to create again. The networks reactor keeps trying."""
 
     async def run(self) -> tuple[Outcome, ...]:
-        """Complete every intent, and repair the remaining differences. Return them with their outcomes. If the
-        supervisor dies in the meantime, everything is repeated, because its processes are then lost. Raises
-        DriverError."""
+        """Complete every intent, and repair the remaining differences.
+
+        If the supervisor dies in the meantime, everything is repeated, because its processes are then lost.
+
+        Returns:
+            The differences with their outcomes.
+
+        Raises:
+            DriverError: The machine cannot be inspected.
+        """
         for _ in range(ATTEMPTS - 1):
             try:
-                return await self._walk()
+                return await self._recover()
             except DriverError as error:
                 if not (error.retriable and error.kind is ErrorKind.UNAVAILABLE):
                     raise
                 logger.warning("recovery is repeated: %s: %s", error.operation, error.message)
-        return await self._walk()
+        return await self._recover()
 
-    async def _walk(self) -> tuple[Outcome, ...]:
+    async def _recover(self) -> tuple[Outcome, ...]:
         inventory = await self._runtime.list()
         before = await self._drift.before_recovery()
         await self._networks.prepare()
@@ -111,23 +120,35 @@ class Reconcile:
         return await self._drift.recovered(before)
 
     async def _fail_starts_of_tasks(self) -> None:
-        """Other interrupted starts are repeated. But the process may have run until the host lost its power, and a
-        task of a swarm runs at most once: its restart policy decides what follows."""
+        """Report the interrupted starts of swarm tasks as failed. Other interrupted starts are repeated.
+
+        The process may have run until the host lost power, and a task runs at most once: its restart policy decides
+        what follows.
+        """
         context = self._context
         for state in context.views.containers:
             if state.starting and TASK_LABEL in (state.config.labels or {}):
-                key, error = state.container_id, "interrupted by a restart of the engine"
-                await self._runtime.forget(key, state.run)
+                container_id = state.container_id
+                error = "interrupted by a restart of the engine"
+                await self._runtime.forget(container_id, state.run)
                 failed = c.ReportStartFailed(
-                    container_id=key, run=state.run, at=context.clock.now_ns(), error=error, exit_code=UNEXECUTABLE
+                    container_id=container_id,
+                    run=state.run,
+                    at=context.clock.now_ns(),
+                    error=error,
+                    exit_code=UNEXECUTABLE,
                 )
                 await context.report(
-                    NAME, f"recovery:{key}", failed, *transactions.release(state, context.views.networks.lookup)
+                    NAME,
+                    f"recovery:{container_id}",
+                    failed,
+                    *transactions.release(state, context.views.networks.lookup),
                 )
 
     async def _report_recovered(self, findings: Iterable[Finding]) -> None:
         kinds = [finding.kind for finding in findings]
-        lost, adopted = kinds.count("lost"), len(kinds) - kinds.count("lost")
+        lost = kinds.count("lost")
+        adopted = len(kinds) - lost
         if not kinds:
             return
         level = logging.WARNING if lost else logging.INFO
@@ -138,7 +159,7 @@ class Reconcile:
         await self._context.report(NAME, "recovery", report)
 
     async def _restore_networks(self) -> None:
-        """First create the bridges, because none exists after a reboot. Idempotent."""
+        """Create the bridges, because none exists after a reboot. Idempotent."""
         for state in self._context.views.networks:
             if state.status is NetworkStatus.READY:
                 try:
@@ -192,36 +213,41 @@ class Reconcile:
             oom_killed=False,
             lost=True,
         )
-        given_back = transactions.release(state, self._context.views.networks.lookup)
-        await self._context.report(NAME, f"recovery:{state.container_id}", report, *given_back)
+        releases = transactions.release(state, self._context.views.networks.lookup)
+        await self._context.report(NAME, f"recovery:{state.container_id}", report, *releases)
 
     async def _settle_execs(self, inventory: Inventory) -> None:
-        """An exec whose process is gone has ended. If the start was interrupted, the exec never ran, unless the
-        supervisor has its process or exit. Then the start is reported, and the exit follows from the journal."""
-        running = {it.exec_id: it.pid for it in inventory.running if it.exec_id}
-        ended = {it.exec_id for it in inventory.exits if it.exec_id}
+        """Give every exec that the previous engine left open its outcome.
+
+        An exec whose process is gone has ended. If the start was interrupted, the exec never ran, unless the supervisor
+        has its process or exit. Then the start is reported, and the exit follows from the journal.
+        """
+        running = {process.exec_id: process.pid for process in inventory.running if process.exec_id}
+        ended = {process.exec_id for process in inventory.exits if process.exec_id}
         now = self._context.clock.now_ns()
         for state in self._context.views.execs:
             correlation = f"recovery:{state.exec_id}"
             container = self._context.views.containers.get(state.container_id)
-            held = state.exec_id in running or state.exec_id in ended
-            if state.status is ExecStatus.STARTING and held:
-                begun = ReportExecStarted(exec_id=state.exec_id, at=now, pid=running.get(state.exec_id, 0))
-                await self._context.report(NAME, correlation, begun)
-            elif state.status is ExecStatus.RUNNING and not held:
-                gone = ReportExecExited(exec_id=state.exec_id, at=now, exit_code=INTERRUPTED_EXIT_CODE)
-                await self._context.report(NAME, correlation, gone)
+            is_known = state.exec_id in running or state.exec_id in ended
+            if state.status is ExecStatus.STARTING and is_known:
+                start_report = ReportExecStarted(exec_id=state.exec_id, at=now, pid=running.get(state.exec_id, 0))
+                await self._context.report(NAME, correlation, start_report)
+            elif state.status is ExecStatus.RUNNING and not is_known:
+                exit_report = ReportExecExited(exec_id=state.exec_id, at=now, exit_code=INTERRUPTED_EXIT_CODE)
+                await self._context.report(NAME, correlation, exit_report)
             elif state.status is ExecStatus.STARTING:
                 await self._end_streams(state)
                 error = "interrupted by a restart of the engine"
-                cut = ReportExecExited(exec_id=state.exec_id, at=now, exit_code=INTERRUPTED_EXIT_CODE, error=error)
-                await self._context.report(NAME, correlation, cut)
+                interruption = ReportExecExited(
+                    exec_id=state.exec_id, at=now, exit_code=INTERRUPTED_EXIT_CODE, error=error
+                )
+                await self._context.report(NAME, correlation, interruption)
             elif container is None and state.status in (ExecStatus.CREATED, ExecStatus.EXITED):
                 await self._context.report(NAME, correlation, RemoveExec(exec_id=state.exec_id))
             elif state.status is ExecStatus.CREATED:
                 await self._end_streams(state)
 
     async def _end_streams(self, state: ExecState) -> None:
-        """A client may be attached to an exec that was not started, and would wait without end."""
+        """Disconnect the client of an exec that was not started, which would otherwise wait forever."""
         with contextlib.suppress(DriverError):  # a lost supervisor has no clients
             await self._runtime.forget(state.container_id, 0, exec_id=state.exec_id)

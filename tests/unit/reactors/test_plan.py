@@ -127,16 +127,16 @@ def test_what_is_settled_asks_for_nothing_and_what_is_not_asks_for_something(sta
 
 
 OUTCOMES: dict[type[Effect], tuple[str, ...]] = {
-    effects.Fill: ("filled", "not filled"),
+    effects.CopyUp: ("filled", "not filled"),
     effects.Start: ("started", "failed"),
-    effects.End: ("exited",),
+    effects.Stop: ("exited",),
     effects.Kill: ("exited",),
     effects.Freeze: ("paused", "freeze failed", "exited"),
     effects.Thaw: ("unpaused", "freeze failed", "exited"),
     effects.Update: ("updated", "not updated", "exited"),
     effects.JoinNetwork: ("connected", "not connected", "exited"),
     effects.LeaveNetwork: ("left", "exited"),
-    effects.Save: ("saved", "not saved"),
+    effects.SaveCheckpoint: ("saved", "not saved"),
     effects.Remove: ("gone",),
 }
 
@@ -148,12 +148,12 @@ def test_every_outcome_of_an_effect_takes_it_from_the_plan(states: list[Containe
         for effect in plan(state):
             for outcome in OUTCOMES.get(type(effect), ()):
                 assert effect not in plan(after(state, report(outcome, state)))
-            if isinstance(effect, effects.StartAgain):
+            if isinstance(effect, effects.Restart):
                 assert effect not in plan(after(state, lives.START))
 
 
 def test_every_effect_has_an_outcome() -> None:
-    assert set(OUTCOMES) | {effects.StartAgain} == set(Effect.__subclasses__())
+    assert set(OUTCOMES) | {effects.Restart} == set(Effect.__subclasses__())
 
 
 @given(walks)

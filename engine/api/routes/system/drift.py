@@ -17,10 +17,10 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.get("/drift")
     async def look() -> Response:
-        return json_response(await drift.look())
+        return json_response(await drift.inspect())
 
     @routes.post("/drift/repair")
     async def repair() -> Response:
-        return json_response(await drift.mend())
+        return json_response(await drift.repair())
 
     return routes

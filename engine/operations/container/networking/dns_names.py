@@ -1,8 +1,4 @@
-"""DNS names on networks: the zones of the resolver, and which container can query which.
-
-Owns: updating a network's zone when its endpoints or their names change, and serving containers on user-defined
-networks.
-"""
+"""DNS names on networks: the zones of the resolver, and which container can query which."""
 
 from __future__ import annotations
 
@@ -23,7 +19,9 @@ from engine.operations.context import EngineContext, follow_log
 from engine.operations.network.joins import name_records
 
 
-class Names:
+class DnsNames:
+    """Updates a network's zone when its endpoints change, and serves containers on user-defined networks."""
+
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._sandboxes = context.drivers.sandboxes
@@ -61,9 +59,8 @@ class Names:
             if before.get(network_id) != records.get(network_id):
                 self._resolver.publish(network_id, records.get(network_id, ()), remote=True)
 
-    def resolving_of(self, endpoints: Sequence[Endpoint]) -> tuple[NetworkID, ...]:
-        """Return the user-defined networks of the endpoints. Without any, the container does not use the engine's
-        resolver."""
+    def resolver_networks(self, endpoints: Sequence[Endpoint]) -> tuple[NetworkID, ...]:
+        """Return the user-defined networks of the endpoints. Without any, the engine's resolver is not used."""
         networks = [self._context.views.networks.get(endpoint.network_id) for endpoint in endpoints]
         return tuple(
             network.network_id
@@ -71,12 +68,14 @@ class Names:
             if network is not None and network.user_defined and network.settings.driver_record.has_interfaces
         )
 
-    def given_upstreams(self, state: ContainerState) -> tuple[str, ...]:
-        """Return the name servers that a user configured, for the container or for all. They may be on the container's
-        networks, which the host may not reach, so they are queried from there. Source: moby libnetwork
-        TransformForIntNS."""
-        given = tuple(filter(None, state.host.dns or ())) or self._dns
-        return tuple(address for address in given if address != RESOLVER_ADDRESS)
+    def configured_upstreams(self, state: ContainerState) -> tuple[str, ...]:
+        """Return the name servers that a user configured, for the container or for all.
+
+        They may be on the container's networks, which the host may not reach, so they are queried from there. Source:
+        moby libnetwork TransformForIntNS.
+        """
+        configured = tuple(filter(None, state.host.dns or ())) or self._dns
+        return tuple(address for address in configured if address != RESOLVER_ADDRESS)
 
     def upstreams(self, endpoints: Sequence[Endpoint]) -> tuple[str, ...]:
         """Return the host's name servers; none for a container that is only on internal networks (NET-26)."""
@@ -87,18 +86,20 @@ class Names:
 
     def private_names(self, state: ContainerState, networks: Sequence[NetworkID]) -> LinkAliases:
         """Return the names that only this container has for others on these networks (NET-24)."""
-        found: dict[NetworkID, dict[str, str]] = {}
+        aliases: dict[NetworkID, dict[str, str]] = {}
         for attachment in state.networks:
             network = self._context.views.networks.lookup(attachment.network_id or attachment.name)
             if network is not None and network.network_id in networks:
                 pairs = (parse_link(link) for link in attachment.config.links or ())
-                found[network.network_id] = {alias.lower(): name.lower() for name, alias in pairs}
-        return found
+                aliases[network.network_id] = {alias.lower(): name.lower() for name, alias in pairs}
+        return aliases
 
     async def serve_running(self, state: ContainerState, earlier: Sequence[Endpoint] = ()) -> None:
-        """Serve a running container according to its current networks. earlier: its endpoints before a change. If it
-        was served then, its programs may still ask."""
-        if not state.pid or not self.resolving_of((*state.endpoints, *earlier)):
+        """Serve a running container according to its current networks.
+
+        `earlier` are its endpoints before a change. If it was served then, its programs may still ask.
+        """
+        if not state.pid or not self.resolver_networks((*state.endpoints, *earlier)):
             return
         netns_fd = await self._sandboxes.enter(state.container_id, state.pid)
         try:
@@ -113,11 +114,12 @@ class Names:
 
     async def serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
         """Serve a namespace with these endpoints. Without a user-defined network there is nothing to serve."""
-        if self.resolving_of(endpoints):
+        if self.resolver_networks(endpoints):
             await self._serve(state, netns_fd, endpoints)
 
     async def _serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
-        networks = self.resolving_of(endpoints)
-        given, names = self.given_upstreams(state), self.private_names(state, networks)
-        upstreams = given or self.upstreams(endpoints)
-        await self._resolver.serve(state.container_id, netns_fd, networks, upstreams, names, inside=bool(given))
+        networks = self.resolver_networks(endpoints)
+        configured = self.configured_upstreams(state)
+        names = self.private_names(state, networks)
+        upstreams = configured or self.upstreams(endpoints)
+        await self._resolver.serve(state.container_id, netns_fd, networks, upstreams, names, inside=bool(configured))

@@ -1,4 +1,4 @@
-"""A container's /etc/hosts, /etc/hostname and /etc/resolv.conf (CTR-40): rendered, written, bind-mounted."""
+"""A container's /etc/hosts, /etc/hostname and /etc/resolv.conf, which are written on the host and bind-mounted."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container import etc_files as render
 from engine.aggregates.values.container.sysctls import has_ipv6
 from engine.aggregates.values.network.endpoints import Endpoint
-from engine.operations.container.networking.dns_names import Names
+from engine.operations.container.networking.dns_names import DnsNames
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.context import EngineContext
 
@@ -24,7 +24,9 @@ class EtcPaths(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EtcFiles:
-    def __init__(self, context: EngineContext, names: Names, legacy_links: LegacyLinks) -> None:
+    """Renders and writes the files."""
+
+    def __init__(self, context: EngineContext, names: DnsNames, legacy_links: LegacyLinks) -> None:
         self._folders = context.drivers.folders
         self._containers = context.views.containers
         self._networks = context.views.networks
@@ -38,36 +40,42 @@ class EtcFiles:
         return self._folders.path(state.container_id)
 
     async def write(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> EtcPaths:
-        """Render and write the files for this start. A container that shares another's network shares its files
-        (NET-20)."""
+        """Render and write the files for this start. A container that shares another's network shares its files."""
         mode = state.host.network_mode
-        own = self._folders.path(state.container_id)
+        folder = self._folders.path(state.container_id)
         if mode.startswith("container:"):
             # The folder also contains the log of the container's own output.
             await self._folders.write(state.container_id, {})
-            donor = self._folders.path(self._containers.network_owner(state))
-            return EtcPaths(hosts=f"{donor}/hosts", hostname=f"{donor}/hostname", resolv_conf=f"{donor}/resolv.conf")
+            shared = self._folders.path(self._containers.network_owner(state))
+            return EtcPaths(hosts=f"{shared}/hosts", hostname=f"{shared}/hostname", resolv_conf=f"{shared}/resolv.conf")
         files = {
             "hostname": render.hostname(state.config.hostname),
             "hosts": self._hosts(state, endpoints),
             "resolv.conf": self._resolv_conf(state, endpoints),
         }
         await self._folders.write(state.container_id, files)
-        return EtcPaths(hosts=f"{own}/hosts", hostname=f"{own}/hostname", resolv_conf=f"{own}/resolv.conf")
+        return EtcPaths(hosts=f"{folder}/hosts", hostname=f"{folder}/hostname", resolv_conf=f"{folder}/resolv.conf")
 
     async def update(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> None:
-        """Change the files of a running container from its endpoints to these. Its own edits stay. Idempotent; raises
-        DriverError and Rejected."""
-        key, conf = state.container_id, self._resolv_conf(state, endpoints)
-        await self._folders.edit(key, "resolv.conf", lambda text: conf if render.is_generated(text) else text)
+        """Change the files of a running container from its current endpoints to these. Its own edits stay. Idempotent.
+
+        Raises:
+            DriverError: A file cannot be edited.
+            Rejected: The container's configuration cannot be rendered.
+        """
+        container_id = state.container_id
+        conf = self._resolv_conf(state, endpoints)
+        await self._folders.edit(container_id, "resolv.conf", lambda text: conf if render.is_generated(text) else text)
         old, new = self._hosts(state, state.endpoints), self._hosts(state, endpoints)
-        await self._folders.edit(key, "hosts", lambda text: render.patched(text, old, new))
+        await self._folders.edit(container_id, "hosts", lambda text: render.patched(text, old, new))
 
     def _hosts(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
         """On the host's network, the host's file is used, unless the user adds names, which may have to override it."""
         if state.host.network_mode == "host" and not state.host.extra_hosts:
             return self._host_profile.read_file("/etc/hosts")
-        addresses = [a for endpoint in endpoints for a in (endpoint.ipv4_address, endpoint.ipv6_address) if a]
+        addresses = [
+            address for endpoint in endpoints for address in (endpoint.ipv4_address, endpoint.ipv6_address) if address
+        ]
         gateways = [endpoint.ipv4_gateway for endpoint in endpoints if endpoint.ipv4_gateway]
         bridge = self._networks.named("bridge")
         if bridge is not None and bridge.settings.pools:
@@ -85,7 +93,8 @@ class EtcFiles:
         )
 
     def _resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
-        on_host, is_served = state.host.network_mode == "host", bool(self._names.resolving_of(endpoints))
+        on_host = state.host.network_mode == "host"
+        is_served = bool(self._names.resolver_networks(endpoints))
         conf = render.override(
             self._host_profile.resolv_conf(reaches_loopback=on_host or is_served),
             dns=tuple(filter(None, state.host.dns or ())) or self._config.dns,

@@ -1,7 +1,7 @@
-"""Legacy links (CTR-44): what a container on the default bridge gets from its linked containers.
+"""Legacy links (`--link`): what a container on the default bridge gets from its linked containers.
 
-Owns: whether the linked containers can be used now, their variables, the lines in /etc/hosts, and the open ports with
-`--icc=false`. The last two are updated when a linked container gets another address while the linking one runs.
+These are their variables, lines in /etc/hosts, and open ports with `--icc=false`. The last two are updated when a
+linked container gets another address while the linking one runs.
 
 Addresses are read from the bridge's leases, not from containers. A lease exists before its start has an outcome, so of
 two concurrent starts the later one sees the address of the earlier one.
@@ -30,6 +30,8 @@ logger = logging.getLogger("ishmael.lifecycle")
 
 
 class LegacyLinks:
+    """Checks a container's links, and computes and updates what they give it."""
+
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._folders = context.drivers.folders
@@ -38,30 +40,31 @@ class LegacyLinks:
         """Whether a container gets the environment of its linked containers, as until Docker 28."""
 
     def check(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> None:
-        """Raises Rejected unless all linked containers run, and are on the default bridge like the container itself."""
+        """Raise Rejected unless all linked containers run, and are on the default bridge like the container itself."""
         if not self._on_bridge(endpoints):
             return
         for link in state.links:
             linked = self._context.container(link.container_id)
             if not linked.alive:
-                words = f"/{self._name(link)} AS /{state.name}/{link.alias}"
-                raise Rejected(Reason.SYSTEM, f"Cannot link to a non running container: {words}")
+                description = f"/{self._name(link)} AS /{state.name}/{link.alias}"
+                raise Rejected(Reason.SYSTEM, f"Cannot link to a non running container: {description}")
             if self._lease(link) is None:
-                words = f"Cannot link to /{linked.name}, as it does not belong to the default network"
-                raise Rejected(Reason.SYSTEM, words)
+                message = f"Cannot link to /{linked.name}, as it does not belong to the default network"
+                raise Rejected(Reason.SYSTEM, message)
 
     def variables(self, state: ContainerState) -> tuple[str, ...]:
-        """Return the variables for the running linked containers. They are secret, so they are computed for every
-        process and not stored. moby refuses an exec if a linked container has ended; here its variables are omitted."""
-        found: list[str] = []
+        """Return the variables for the running linked containers.
+
+        They are secret, so they are computed for every process and not stored. moby refuses an exec if a linked
+        container has ended; here its variables are omitted.
+        """
+        env: list[str] = []
         for link in state.links if self._with_variables else ():
             linked, lease = self._context.container(link.container_id), self._lease(link)
             if linked.alive and lease is not None:
                 exposed = linked.config.exposed_ports or {}
-                found += variables(
-                    f"/{state.name}/{link.alias}", lease.ipv4_address, self._context.env(linked), exposed
-                )
-        return tuple(found)
+                env += variables(f"/{state.name}/{link.alias}", lease.ipv4_address, self._context.env(linked), exposed)
+        return tuple(env)
 
     def hosts_records(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> tuple[tuple[str, str], ...]:
         """Return (address, names) for the container's own /etc/hosts."""
@@ -70,8 +73,7 @@ class LegacyLinks:
         return tuple(record for link in state.links for record in self._hosts_records_of(link))
 
     def with_open_ports(self, state: ContainerState, planned: Sequence[Join]) -> tuple[Join, ...]:
-        """Return the joins of a container, with the exposed ports of its linked containers in the one to the default
-        bridge."""
+        """Return the joins, with the exposed ports of linked containers added to the one to the default bridge."""
         bridge = self._context.views.networks.named("bridge")
         openings = tuple(opening for link in state.links if (opening := self._exposed_ports(link)) is not None)
         return tuple(

@@ -1,7 +1,7 @@
 """The networking of containers: namespaces, their resolver, names, legacy links, and the files in /etc.
 
-Owns the order of these parts: a namespace joins its networks before names are served in it, and serving ends before the
-addresses are released. Starts, exits, `network connect` and recovery use this module.
+This module orders these parts: a namespace joins its networks before names are served in it, and serving ends before
+the addresses are released. Starts, exits, `network connect` and recovery use it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.drivers.interfaces.network import Join
 from engine.drivers.interfaces.swarm import VipUpdate
 from engine.errors import DriverError
-from engine.operations.container.networking.dns_names import Names
+from engine.operations.container.networking.dns_names import DnsNames
 from engine.operations.container.networking.etc_files import EtcFiles
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.context import EngineContext
@@ -32,7 +32,7 @@ REBALANCE_BATCH = 32
 
 
 class ContainerNetwork:
-    """One instance per engine, which all containers share."""
+    """Connects and disconnects the namespaces of containers. An engine has one instance."""
 
     def __init__(self, context: EngineContext) -> None:
         self._context = context
@@ -43,8 +43,8 @@ class ContainerNetwork:
         self._balanced: dict[ContainerID, Mapping[str, tuple[str, ...]]] = {}
         self.vips: Mapping[str, Mapping[str, tuple[str, ...]]] = {}
         """By the id of an overlay network: its virtual addresses with their backends. The cluster's router sets it."""
-        self._turns: WeakValueDictionary[ContainerID, trio.Lock] = WeakValueDictionary()
-        self.names = Names(context)
+        self._locks: WeakValueDictionary[ContainerID, trio.Lock] = WeakValueDictionary()
+        self.names = DnsNames(context)
         self.legacy_links = LegacyLinks(context)
         self.etc = EtcFiles(context, self.names, self.legacy_links)
 
@@ -52,9 +52,9 @@ class ContainerNetwork:
     def plugin_networks(self) -> PluginNetworks:
         return PluginNetworks(self._context)
 
-    def turn(self, container_id: ContainerID) -> trio.Lock:
-        """Changes of one container's networks take turns, because each may move its default route and its ports."""
-        return self._turns.setdefault(container_id, trio.Lock())
+    def lock(self, container_id: ContainerID) -> trio.Lock:
+        """Return the lock for changes of a container's networks, each of which may move its default route and ports."""
+        return self._locks.setdefault(container_id, trio.Lock())
 
     def has_plugins(self, endpoint: Endpoint) -> bool:
         network = self._networks.get(endpoint.network_id)
@@ -67,7 +67,7 @@ class ContainerNetwork:
             if join.network.of_plugin and join.default_route:
                 await self.plugin_networks.publish(state, join)
 
-    def planned(
+    def plan_joins(
         self, state: ContainerState, endpoints: Sequence[Endpoint], ports: tuple[PublishedPort, ...]
     ) -> tuple[Join, ...]:
         """Return the joins for a start with these endpoints, including the ports that legacy links open."""
@@ -127,11 +127,21 @@ class ContainerNetwork:
         return errors
 
     def _vips_of(self, endpoints: Sequence[Endpoint]) -> dict[str, tuple[str, ...]]:
-        return {vip: backends for each in endpoints for vip, backends in self.vips.get(each.network_id, {}).items()}
+        return {
+            vip: backends for endpoint in endpoints for vip, backends in self.vips.get(endpoint.network_id, {}).items()
+        }
 
     async def disconnect(self, container_id: ContainerID, planned: Sequence[Join], *, sandbox_gone: bool) -> None:
-        """Release everything that the joins allocated. sandbox_gone: whether no process keeps the namespace.
-        Idempotent; raises DriverError."""
+        """Release everything that the joins allocated. Idempotent.
+
+        Args:
+            container_id: Whose namespace it is.
+            planned: Its joins.
+            sandbox_gone: Whether no process keeps the namespace alive.
+
+        Raises:
+            DriverError: The kernel refused.
+        """
         self._balanced.pop(container_id, None)
         await self._resolver.stop_serving(container_id)
         await self.sandboxes.leave(container_id, planned, sandbox_gone=sandbox_gone)

@@ -1,7 +1,7 @@
 """Compresses layers that were created here for registries, once, and records the result.
 
-Owns the compressed blob of a layer whose own blob is uncompressed. The log records it with the image, so that it is
-kept as long as a pushed image with that layer exists (docs/decisions/0011-compressed-once.md).
+The log records the compressed blob with the image, so that it is kept as long as a pushed image with that layer exists
+(docs/decisions/0011-compressed-once.md).
 """
 
 from __future__ import annotations
@@ -23,20 +23,25 @@ UNCOMPRESSED = frozenset({DOCKER_LAYER, OCI_LAYER})
 
 
 class Compression:
+    """Provides the compressed blobs of layers."""
+
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._blobs = context.drivers.blobs
         self._archives = context.drivers.archives
-        self._turns = Turns()
-        self._places = trio.CapacityLimiter(4)
+        self._locks = Turns()
+        self._limiter = trio.CapacityLimiter(4)
 
-    async def of(self, layer: ImageLayer, image_id: ImageID, hold: Hold, cause: Cause) -> Descriptor:
-        """Return the blob to push for a layer of an image, and hold it. It is the layer's own if that is compressed. If
-        the image is removed in the meantime, the blob is discarded after the hold."""
+    async def blob_to_push(self, layer: ImageLayer, image_id: ImageID, hold: Hold, cause: Cause) -> Descriptor:
+        """Return the blob to push for a layer of an image, and hold it.
+
+        It is the layer's own blob if that is compressed. If the image is removed in the meantime, the blob is discarded
+        after the hold.
+        """
         if layer.blob.media_type not in UNCOMPRESSED:
             return layer.blob
-        async with self._turns.turn(layer.blob.digest):
-            blob = await self._remembered(layer.blob.digest, hold)
+        async with self._locks.turn(layer.blob.digest):
+            blob = await self._recorded_blob(layer.blob.digest, hold)
             blob = blob or await self._archives.compress_layer(layer.blob.digest, hold.add)
             record = RecordCompressedLayer(image_id=image_id, layer=layer.blob.digest, blob=blob)
             with trio.CancelScope(shield=True), suppress(Rejected):
@@ -47,11 +52,11 @@ class Compression:
         """Return a held layer with a codec, and hold it. Nothing is recorded."""
         if codec_of(blob) == codec.name or not (codec.is_forced or blob.media_type in UNCOMPRESSED):
             return blob
-        async with self._places:
-            known = await self._remembered(blob.digest, hold) if codec == GZIP else None
-            return known or await self._archives.compress_layer(blob.digest, hold.add, codec=codec)
+        async with self._limiter:
+            recorded = await self._recorded_blob(blob.digest, hold) if codec == GZIP else None
+            return recorded or await self._archives.compress_layer(blob.digest, hold.add, codec=codec)
 
-    async def _remembered(self, layer: Digest, hold: Hold) -> Descriptor | None:
+    async def _recorded_blob(self, layer: Digest, hold: Hold) -> Descriptor | None:
         """Return the blob with which any image with this layer was pushed."""
         for state in self._context.views.images:
             blob = state.compressed.get(layer)

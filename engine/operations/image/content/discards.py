@@ -1,7 +1,6 @@
 """Discards unused content: first records it, then renames it into the trash.
 
-Owns the order. The caller has the lock of the holds, and has checked what is in use. If the disk is full, the log may
-have no space: then the content is discarded first and recorded afterwards.
+If the disk is full, the log may have no space: then the content is discarded first and recorded afterwards.
 """
 
 from __future__ import annotations
@@ -18,31 +17,33 @@ from engine.operations.image.content.transfers import NAME
 logger = logging.getLogger("ishmael.images")
 
 
-class Discards:
+class Discarder:
+    """Discards blobs and layers. The caller has the lock of the holds, and has checked that they are unused."""
+
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._blobs = context.drivers.blobs
         self._layers = context.drivers.layers
 
     async def discard(self, why: str, blobs: Sequence[Digest], layers: Sequence[ChainID] = ()) -> int:
-        """Return the number of discarded items. Items that cannot be discarded are left for the next time."""
+        """Discard content, and return the number of items. Those that fail are left for the next time."""
         if not (blobs or layers):
             return 0
         decision = DiscardContent(why=why, blobs=tuple(blobs), layers=tuple(layers))
         is_recorded = await self._record(decision)
-        gone = 0
+        count = 0
         for chain_id in layers:
-            gone += await _tried(self._layers.discard_layer(chain_id))
+            count += await _succeeds(self._layers.discard_layer(chain_id))
         for digest in blobs:
-            gone += await _tried(self._blobs.discard(digest))
+            count += await _succeeds(self._blobs.discard(digest))
         if not is_recorded and not await self._record(decision):
-            logger.warning("%d blobs and layers were discarded, but this is not recorded in the log: %s", gone, why)
-        return gone
+            logger.warning("%d blobs and layers were discarded, but this is not recorded in the log: %s", count, why)
+        return count
 
     async def discard_partial(self, blobs: Sequence[Digest]) -> None:
         """Discard the partial data of complete blobs. Nothing is lost, so this is not recorded."""
         for digest in blobs:
-            await _tried(self._blobs.discard_partial(digest))
+            await _succeeds(self._blobs.discard_partial(digest))
 
     async def _record(self, decision: DiscardContent) -> bool:
         try:
@@ -52,7 +53,7 @@ class Discards:
         return True
 
 
-async def _tried(discarding: Awaitable[None]) -> bool:
+async def _succeeds(discarding: Awaitable[None]) -> bool:
     try:
         await discarding
     except DriverError:

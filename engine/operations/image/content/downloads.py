@@ -1,12 +1,9 @@
 """Downloads blobs, each only once at a time, even if several pulls need it.
 
-Owns the shared downloads, their limit, their attempts and their resumption. A download is cancelled when the last pull
-that needs it has ended (IMG-30). A large blob is fetched in ranges (ranges.py).
+A download is cancelled when the last pull that needs it has ended. A large blob is fetched in ranges (ranges.py).
 
-An interrupted stream continues with Range, also in the next pull after a failure or a crash. If a blob that was
-received in parts has the wrong digest, it is fetched once more as a whole.
-
-Does not know: the purpose of a blob, and how progress is shown.
+An interrupted stream continues with a Range request, also in the next pull after a failure or a crash. If a blob that
+was received in parts has the wrong digest, it is fetched once more as a whole.
 """
 
 from __future__ import annotations
@@ -37,6 +34,8 @@ UNLIMITED = 1 << 30
 
 
 class Phase(enum.Enum):
+    """The progress of a download."""
+
     BEGUN = "begun"
     WAITING = "waiting"
     DOWNLOADING = "downloading"
@@ -47,7 +46,13 @@ class Phase(enum.Enum):
 
 
 class Download:
-    """A download in progress, which watchers read. received: bytes; retry_in_s: before the next attempt."""
+    """A download in progress, which its watchers read.
+
+    Attributes:
+        received: In bytes.
+        retry_in_s: The delay before the next attempt, in the phase RETRYING.
+        watchers: The number of tasks that need the blob.
+    """
 
     def __init__(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> None:
         self.reference = reference
@@ -76,12 +81,12 @@ class Download:
         self.error = error
         self.enter(Phase.FAILED)
 
-    async def left(self, phase: Phase) -> None:
+    async def wait_for_change(self, phase: Phase) -> None:
         """Wait until the phase changes."""
         while self.phase is phase:
             await self._changed.next.wait()
 
-    async def finished(self) -> None:
+    async def wait(self) -> None:
         """Wait for the end. Raises DriverError if the download failed."""
         while not self.ended:
             await self._changed.next.wait()
@@ -90,24 +95,30 @@ class Download:
 
 
 class Downloads:
-    """Run `run` in the root nursery; `fetching` can be used anywhere."""
+    """The engine's shared downloads. `run` must be running before `fetching` is used.
+
+    Args:
+        registry: The source of blobs.
+        blobs: Their destination.
+        parallel: The limit of concurrent downloads; 0 for none.
+        attempts: For each blob.
+        retry_step_s: Added to the delay before each further attempt.
+    """
 
     def __init__(
         self, registry: Registry, blobs: BlobStore, *, parallel: int = 3, attempts: int = 5, retry_step_s: float = 5.0
     ) -> None:
-        """parallel: concurrent downloads, 0 for no limit; retry_step_s: added to the delay before each further
-        attempt."""
         self._registry = registry
         self._blobs = blobs
-        self._places = trio.CapacityLimiter(UNLIMITED)
+        self._limiter = trio.CapacityLimiter(UNLIMITED)
         self.configure(parallel=parallel, attempts=attempts)
         self._retry_step_s = retry_step_s
-        self._under_way: dict[Digest, Download] = {}
+        self._in_progress: dict[Digest, Download] = {}
         self._nursery: trio.Nursery | None = None
 
     def configure(self, *, parallel: int, attempts: int) -> None:
         """Change the limits from now on."""
-        self._places.total_tokens = parallel or UNLIMITED
+        self._limiter.total_tokens = parallel or UNLIMITED
         self._attempts = max(attempts, 1)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -120,9 +131,8 @@ class Downloads:
     async def fetching(
         self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None
     ) -> AsyncIterator[Download]:
-        """Watch the download of a blob, and start it if necessary. It continues while any task is inside such a
-        block."""
-        download = self._under_way.get(descriptor.digest)
+        """Watch the download of a blob, and start it if necessary. It continues while any task is in such a block."""
+        download = self._in_progress.get(descriptor.digest)
         if download is None:
             download = self._begin(Download(reference, descriptor, credentials))
         download.watchers += 1
@@ -136,25 +146,25 @@ class Downloads:
 
     def watchers(self, digest: str) -> int:
         """Return the number of tasks that wait for a blob in progress."""
-        download = self._under_way.get(Digest(digest))
+        download = self._in_progress.get(Digest(digest))
         return 0 if download is None else download.watchers
 
     def _begin(self, download: Download) -> Download:
         assert self._nursery is not None, "downloads are not running"
-        self._under_way[download.descriptor.digest] = download
+        self._in_progress[download.descriptor.digest] = download
         self._nursery.start_soon(self._run, download, name=f"download {download.descriptor.digest}")
         return download
 
     def _forget(self, download: Download) -> None:
-        if self._under_way.get(download.descriptor.digest) is download:
-            del self._under_way[download.descriptor.digest]
+        if self._in_progress.get(download.descriptor.digest) is download:
+            del self._in_progress[download.descriptor.digest]
 
     async def _run(self, download: Download) -> None:
         with download.scope:
             try:
-                if self._places.available_tokens < 1:
+                if self._limiter.available_tokens < 1:
                     download.enter(Phase.WAITING)
-                async with self._places:
+                async with self._limiter:
                     await self._fetch(download)
                 download.enter(Phase.DONE)
             except DriverError as error:
@@ -168,23 +178,24 @@ class Downloads:
 
     async def _fetch(self, download: Download) -> None:
         digest = download.descriptor.digest
-        anew = False
+        from_scratch = False
         while not await self._blobs.has(digest):
-            begun, attempt = await self._blobs.partial(digest), download.attempt
-            download.received = begun
+            start = await self._blobs.partial(digest)
+            attempt = download.attempt
+            download.received = start
             download.enter(Phase.DOWNLOADING)
             try:
-                await self._ingest(download, begun, in_ranges=not anew)
+                await self._ingest(download, start, in_ranges=not from_scratch)
             except DriverError as error:
-                came_in_parts = begun or download.attempt > attempt or download.has_used_ranges
+                came_in_parts = start or download.attempt > attempt or download.has_used_ranges
                 if error.kind is not ErrorKind.INVALID:
-                    await self._again(download, error)
-                elif anew or not came_in_parts:
+                    await self._wait_to_retry(download, error)
+                elif from_scratch or not came_in_parts:
                     raise  # the registry's blob itself is wrong
-                anew = error.kind is ErrorKind.INVALID
+                from_scratch = error.kind is ErrorKind.INVALID
 
-    async def _ingest(self, download: Download, begun: int, *, in_ranges: bool) -> None:
-        """Store the blob's bytes from `begun` on. Raises DriverError."""
+    async def _ingest(self, download: Download, start: int, *, in_ranges: bool) -> None:
+        """Store the blob's bytes from `start` on. Raises DriverError."""
         descriptor = download.descriptor
 
         def progress(done: int, _total: int) -> None:
@@ -194,7 +205,7 @@ class Downloads:
 
         failure: DriverError | None = None
         async with trio.open_nursery() as nursery:
-            stream = self._stream(download, begun, nursery if in_ranges else None)
+            stream = self._stream(download, start, nursery if in_ranges else None)
             try:
                 await self._blobs.ingest(
                     stream, descriptor.digest, size=descriptor.size, progress=progress, resume=True
@@ -205,13 +216,13 @@ class Downloads:
         if failure is not None:
             raise failure
 
-    async def _stream(self, download: Download, begun: int, nursery: trio.Nursery | None) -> AsyncIterator[bytes]:
-        """Yield the blob's bytes from `begun` on as one stream, across interruptions of the connection.
+    async def _stream(self, download: Download, start: int, nursery: trio.Nursery | None) -> AsyncIterator[bytes]:
+        """Yield the blob's bytes from `start` on as one stream, across interruptions of the connection.
 
-        Args:
-            nursery: For the requests of ranges; None to use a single connection.
+        Ranges are requested in `nursery`; without one, a single connection is used.
         """
-        offset, size = begun, download.descriptor.size
+        offset = start
+        size = download.descriptor.size
         if nursery is not None and size - offset >= RANGED_BYTES_MIN:
             fetch = partial(
                 self._registry.blob_range, download.reference, download.descriptor.digest, download.credentials
@@ -222,7 +233,7 @@ class Downloads:
                     offset += len(chunk)
                     yield chunk
         while offset < size:
-            broken = DriverError("pull", "unexpected EOF", retriable=True)
+            interruption = DriverError("pull", "unexpected EOF", retriable=True)
             try:
                 source = self._registry.blob(
                     download.reference, download.descriptor.digest, download.credentials, offset
@@ -232,14 +243,17 @@ class Downloads:
                         offset += len(chunk)
                         yield chunk
             except DriverError as error:
-                broken = error
+                interruption = error
             if offset < size:
-                await self._again(download, broken)
+                await self._wait_to_retry(download, interruption)
                 download.enter(Phase.DOWNLOADING)
 
-    async def _again(self, download: Download, error: DriverError) -> None:
-        """Wait before the next attempt. Raises the error after the last attempt, if it is not retriable, and for
-        a full disk, which only the user can change."""
+    async def _wait_to_retry(self, download: Download, error: DriverError) -> None:
+        """Wait before the next attempt, or raise the error.
+
+        It is raised after the last attempt, if it is not retriable, and for a full disk, which only the user can
+        change.
+        """
         if not error.retriable or error.kind is ErrorKind.DISK_FULL or download.attempt >= self._attempts:
             raise error
         logger.info("download of %s failed, attempt %d: %s", download.descriptor.digest, download.attempt, error)

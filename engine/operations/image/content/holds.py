@@ -1,8 +1,8 @@
-"""Blobs and layers that a task reads, or is about to name in the log, and that must not be discarded in the meantime.
+"""Protects blobs and layers that a task reads, or is about to name in the log, from being discarded.
 
-Owns the counts, and the lock under which a removal checks them and discards; and the content that was kept because of a
-hold, so that it is checked again. In memory only, because a crash ends all holders. Content that must survive a crash
-is leased (transfers.py).
+A removal checks the holds and discards under one lock. Content that was spared because of a hold is checked again when
+the hold ends. Holds are in memory only, because a crash ends all holders. Content that must survive a crash is leased
+(transfers.py).
 """
 
 from __future__ import annotations
@@ -27,8 +27,10 @@ class Hold:
         self.layers: list[ChainID] = []
 
     async def add(self, blobs: Iterable[Digest] = (), layers: Iterable[ChainID] = ()) -> None:
-        """Protect this content from now on. Waits while a removal is discarding, so hold content first, and then look
-        for it."""
+        """Protect this content from now on.
+
+        This waits while a removal is discarding, so hold content first, and then look for it.
+        """
         blobs, layers = tuple(blobs), tuple(layers)
         async with self._holds.lock:
             self.blobs += blobs
@@ -39,6 +41,8 @@ class Hold:
 
 
 class Holds:
+    """The reference counts of all held content."""
+
     def __init__(self) -> None:
         self.lock = trio.Lock()
         """Held from the check to the last rename when content is discarded."""
@@ -61,7 +65,7 @@ class Holds:
                         self.request_collection()
 
     def request_collection(self) -> None:
-        """Some content may no longer be needed: that of an ended lease, or content that was kept because of a hold."""
+        """Note that content may have become unused: that of an ended lease, or content spared because of a hold."""
         self._is_collection_due = True
         self._collection_requests.notify()
 
@@ -79,8 +83,8 @@ class Holds:
     def spare_layer(self, chain_id: ChainID, besides: Hold | None = None) -> bool:
         return self._spare(f"layer {chain_id}", besides.layers.count(chain_id) if besides is not None else 0)
 
-    def _spare(self, key: str, own: int) -> bool:
-        held = self.counts[key] > own
-        if held:
+    def _spare(self, key: str, ignored_count: int) -> bool:
+        is_held = self.counts[key] > ignored_count
+        if is_held:
             self._spared.add(key)
-        return held
+        return is_held

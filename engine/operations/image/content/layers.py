@@ -1,7 +1,7 @@
 """The layers of one pull: looked up or fetched, unpacked on top of each other, and reported line by line.
 
-Owns the order: downloads run concurrently and are unpacked while they arrive. A layer is requested from the layer
-store after its parent was (the store keeps the order). Does not know: manifests and names.
+Downloads run concurrently and are unpacked while they arrive. A layer is requested from the layer store after its
+parent was, and the store keeps that order.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Emit = Callable[[object], Awaitable[None]]
 PROGRESS_INTERVAL_S = 0.1
 
 
-class WantedLayer(msgspec.Struct, frozen=True, kw_only=True):
+class LayerSpec(msgspec.Struct, frozen=True, kw_only=True):
     """One layer of a future image: the blob according to the manifest, and its expected contents."""
 
     blob: Descriptor
@@ -38,12 +38,12 @@ class WantedLayer(msgspec.Struct, frozen=True, kw_only=True):
     parent: ChainID | None
 
 
-def wanted_layers(blobs: Sequence[Descriptor], diff_ids: Sequence[DiffID]) -> tuple[WantedLayer, ...]:
+def layer_specs(blobs: Sequence[Descriptor], diff_ids: Sequence[DiffID]) -> tuple[LayerSpec, ...]:
     """Return the layers, lowest first. The caller checks that both lists have the same length."""
     chain = chain_ids(diff_ids)
     parents: tuple[ChainID | None, ...] = (None, *chain)
     return tuple(
-        WantedLayer(blob=blob, diff_id=diff_id, chain_id=chain_id, parent=parent)
+        LayerSpec(blob=blob, diff_id=diff_id, chain_id=chain_id, parent=parent)
         for blob, diff_id, chain_id, parent in zip(blobs, diff_ids, chain, parents, strict=False)
     )
 
@@ -68,37 +68,41 @@ class LayerFetch:
         self._credentials = credentials
         self._emit = emit
 
-    async def run(self, wanted: Sequence[WantedLayer]) -> tuple[ImageLayer, ...]:
-        """Return all layers when they are in the store. Raises DriverError (possibly in an exception group) if one
-        cannot be fetched."""
-        present = [await self._present(layer) for layer in wanted]
-        for layer, there in zip(wanted, present, strict=True):
+    async def run(self, specs: Sequence[LayerSpec]) -> tuple[ImageLayer, ...]:
+        """Return all layers when they are in the store.
+
+        Raises:
+            DriverError: A layer cannot be fetched. It may be in an exception group.
+        """
+        present = [await self._is_present(layer) for layer in specs]
+        for layer, is_present in zip(specs, present, strict=True):
             await self._emit(
-                messages.update(short(layer.blob.digest), "Already exists" if there else "Pulling fs layer")
+                messages.update(short(layer.blob.digest), "Already exists" if is_present else "Pulling fs layer")
             )
-        unpacking = [trio.Event() for _ in wanted]
-        found: dict[ChainID, Layer] = {}
+        requested = [trio.Event() for _ in specs]
+        unpacked: dict[ChainID, Layer] = {}
         async with trio.open_nursery() as nursery:
-            for index, (layer, there) in enumerate(zip(wanted, present, strict=True)):
-                before = unpacking[index - 1] if index else None
-                work = partial(self._one, layer, before, unpacking[index], found, quiet=there)
+            for index, (layer, is_present) in enumerate(zip(specs, present, strict=True)):
+                parent_requested = requested[index - 1] if index else None
+                work = partial(self._fetch_layer, layer, parent_requested, requested[index], unpacked, quiet=is_present)
                 nursery.start_soon(work, name=f"layer {short(layer.blob.digest)}")
         return tuple(
-            ImageLayer(diff_id=layer.diff_id, chain_id=layer.chain_id, blob=layer.blob, size=found[layer.chain_id].size)
-            for layer in wanted
+            ImageLayer(
+                diff_id=layer.diff_id, chain_id=layer.chain_id, blob=layer.blob, size=unpacked[layer.chain_id].size
+            )
+            for layer in specs
         )
 
-    async def _present(self, layer: WantedLayer) -> bool:
-        """Whether the store has both the tree and the same blob, without which the image could not be saved or pushed
-        unchanged."""
+    async def _is_present(self, layer: LayerSpec) -> bool:
+        """Return whether the store has both the tree and the same blob, which saving and pushing need."""
         return await self._layers.lookup(layer.chain_id) is not None and await self._blobs.has(layer.blob.digest)
 
-    async def _one(
+    async def _fetch_layer(
         self,
-        layer: WantedLayer,
-        parent_begun: trio.Event | None,
-        begun: trio.Event,
-        found: dict[ChainID, Layer],
+        layer: LayerSpec,
+        parent_requested: trio.Event | None,
+        requested: trio.Event,
+        unpacked: dict[ChainID, Layer],
         *,
         quiet: bool,
     ) -> None:
@@ -108,18 +112,18 @@ class LayerFetch:
                 await stack.enter_async_context(self._layers.unpacking_ahead(layer.blob, layer.diff_id))
             if not quiet:
                 async with self._downloads.fetching(self._reference, layer.blob, self._credentials) as download:
-                    await self._show(identifier, download)
-            if parent_begun is not None:
-                await parent_begun.wait()
-            begun.set()
+                    await self._report_download(identifier, download)
+            if parent_requested is not None:
+                await parent_requested.wait()
+            requested.set()
             async with progress_of(identifier, "Extracting", self._emit) as progress:
-                found[layer.chain_id] = await self._layers.unpack(
+                unpacked[layer.chain_id] = await self._layers.unpack(
                     layer.blob.digest, layer.blob.media_type, layer.diff_id, layer.parent, None if quiet else progress
                 )
         if not quiet:
             await self._emit(messages.update(identifier, "Pull complete"))
 
-    async def _show(self, identifier: str, download: Download) -> None:
+    async def _report_download(self, identifier: str, download: Download) -> None:
         """Report the phases of a download until it has ended."""
         reported: set[Phase] = set()
         received = -1
@@ -130,20 +134,20 @@ class LayerFetch:
                 total = download.descriptor.size
                 await self._emit(messages.progress(identifier, "Downloading", received, total))
             elif phase not in (Phase.BEGUN, Phase.DOWNLOADING) and (phase is Phase.RETRYING or phase not in reported):
-                await self._emit(messages.update(identifier, _words(download)))
+                await self._emit(messages.update(identifier, _status_text(download)))
             reported.add(phase)
             if phase is Phase.DOWNLOADING:
                 with trio.move_on_after(PROGRESS_INTERVAL_S):
-                    await download.left(phase)
+                    await download.wait_for_change(phase)
             else:
-                await download.left(phase)
-        await download.finished()
+                await download.wait_for_change(phase)
+        await download.wait()
         if Phase.VERIFYING not in reported:
             await self._emit(messages.update(identifier, "Verifying Checksum"))
         await self._emit(messages.update(identifier, "Download complete"))
 
 
-def _words(download: Download) -> str:
+def _status_text(download: Download) -> str:
     match download.phase:
         case Phase.WAITING:
             return "Waiting"
@@ -164,23 +168,23 @@ async def progress_of(identifier: str, action: str, emit: Emit) -> AsyncIterator
     latest: tuple[int, int] | None = None
     reported: tuple[int, int] | None = None
 
-    def note(done: int, total: int) -> None:
+    def update(done: int, total: int) -> None:
         nonlocal latest
         latest = (done, total)
 
-    async def tell() -> None:
+    async def report() -> None:
         nonlocal reported
         if latest is not None and latest != reported:
             reported = latest
             await emit(messages.progress(identifier, action, *reported))
 
-    async def keep_telling() -> None:
+    async def report_forever() -> None:
         while True:
-            await tell()
+            await report()
             await trio.sleep(PROGRESS_INTERVAL_S)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(keep_telling, name="progress")
-        yield note
+        nursery.start_soon(report_forever, name="progress")
+        yield update
         nursery.cancel_scope.cancel()
-    await tell()
+    await report()

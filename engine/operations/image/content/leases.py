@@ -28,8 +28,7 @@ def interrupted(context: EngineContext) -> tuple[TransferState, ...]:
 
 
 def superseded(context: EngineContext, kind: str, reference: str) -> tuple[ReleaseLease, ...]:
-    """Return the commands that release replaced leases, for the transaction at the end of a later transfer of the same
-    reference."""
+    """Return the commands that release earlier leases of a reference, for the end of a later transfer."""
     reason = f"a later {kind} of {reference} has ended"
     return tuple(
         ReleaseLease(transfer_id=state.transfer_id, reason=reason)
@@ -40,25 +39,24 @@ def superseded(context: EngineContext, kind: str, reference: str) -> tuple[Relea
 
 def needless(context: EngineContext, kind: str) -> tuple[ReleaseLease, ...]:
     """Return the commands that release leases whose layers now belong to images."""
-    here = {chain_id for state in context.views.images for chain_id in state.chain}
+    stored = {chain_id for state in context.views.images for chain_id in state.chain}
     return tuple(
         ReleaseLease(transfer_id=state.transfer_id, reason=f"a later {kind} has brought what it kept")
         for state in interrupted(context)
-        if state.kind == kind and state.layers <= here
+        if state.kind == kind and state.layers <= stored
     )
 
 
 async def release(context: EngineContext, reason: str, cause: Cause, *, until_ns: int | None = None) -> int:
-    """Release all leases, or those that expire by `until_ns`. Return their number. Their content is not discarded
-    yet."""
-    late = [state for state in interrupted(context) if until_ns is None or state.kept_until <= until_ns]
-    if late:
-        commands = [ReleaseLease(transfer_id=state.transfer_id, reason=reason) for state in late]
+    """Release all leases, or those that expire by `until_ns`, and return their number. Nothing is discarded yet."""
+    expired = [state for state in interrupted(context) if until_ns is None or state.kept_until <= until_ns]
+    if expired:
+        commands = [ReleaseLease(transfer_id=state.transfer_id, reason=reason) for state in expired]
         await context.application.execute(*commands, cause=cause)
-    return len(late)
+    return len(expired)
 
 
 def used(context: EngineContext, without: str = "") -> tuple[frozenset[Digest], frozenset[ChainID]]:
-    """Return the blobs and layers that images, containers and leases need. without: an image that is ignored."""
+    """Return the blobs and layers that images, containers and leases need, ignoring the image with the id `without`."""
     images = (image for image in context.views.images if image.image_id != without)
     return content.used(images, context.views.containers, transfers(context))

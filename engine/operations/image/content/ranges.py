@@ -34,6 +34,9 @@ async def read_ranges(fetch: FetchRange, offset: int, size: int, nursery: trio.N
     retries and reports errors.
 
     Args:
+        fetch: Requests one range.
+        offset: The first byte.
+        size: Of the whole blob.
         nursery: Runs the requests. They are cancelled when the generator is closed.
     """
     starts = iter(range(offset, size, RANGE_BYTES))

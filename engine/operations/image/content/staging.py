@@ -12,18 +12,20 @@ from contextlib import asynccontextmanager
 import trio
 
 from engine.operations.context import EngineContext
-from engine.operations.image.content.discards import Discards
+from engine.operations.image.content.discards import Discarder
 from engine.operations.image.content.holds import Hold, Holds
 from engine.operations.image.content.leases import used
 
 
 class StagingArea:
-    def __init__(self, context: EngineContext, holds: Holds, discards: Discards) -> None:
+    """Hands out holds for new content, and cleans up after them."""
+
+    def __init__(self, context: EngineContext, holds: Holds, discarder: Discarder) -> None:
         self._context = context
         self._blobs = context.drivers.blobs
         self._layers = context.drivers.layers
         self._holds = holds
-        self._discards = discards
+        self._discarder = discarder
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[Hold]:
@@ -39,19 +41,19 @@ class StagingArea:
         if not hold.keys:
             return
         async with self._holds.lock:
-            needed, stacked = used(self._context)
-            spare = [
+            used_blobs, used_layers = used(self._context)
+            blobs = [
                 digest
                 for digest in dict.fromkeys(hold.blobs)
-                if digest not in needed
+                if digest not in used_blobs
                 and not self._holds.spare_blob(digest, besides=hold)
                 and await self._blobs.has(digest)
             ]
             layers = [
                 chain_id
                 for chain_id in reversed(dict.fromkeys(hold.layers))
-                if chain_id not in stacked
+                if chain_id not in used_layers
                 and not self._holds.spare_layer(chain_id, besides=hold)
                 and await self._layers.lookup(chain_id) is not None
             ]
-            await self._discards.discard("it came, and no image was made of it", spare, layers)
+            await self._discarder.discard("it came, and no image was made of it", blobs, layers)

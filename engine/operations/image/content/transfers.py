@@ -27,7 +27,7 @@ LEASE_KEPT_NS = 24 * 3600 * 1_000_000_000
 
 
 class Transfer:
-    """A transfer in progress. cause: for its events."""
+    """A transfer in progress. Its events are appended with `cause`."""
 
     def __init__(self, context: EngineContext, transfer_id: str, cause: Cause) -> None:
         self._context = context
@@ -35,8 +35,10 @@ class Transfer:
         self.cause = cause
 
     async def lease(self, holds: Holds, blobs: Iterable[Digest] = (), layers: Iterable[ChainID] = ()) -> None:
-        """Name the content before it is fetched, which protects it from then on. Waits while a removal is discarding,
-        so lease content first, and then look for it."""
+        """Record content in the log before it is fetched, which protects it from then on.
+
+        This waits while a removal is discarding, so lease content first, and then look for it.
+        """
         command = LeaseContent(transfer_id=self.transfer_id, blobs=tuple(blobs), layers=tuple(layers))
         async with holds.lock:
             await self._context.application.execute(command, cause=self.cause)
@@ -44,40 +46,42 @@ class Transfer:
 
 @asynccontextmanager
 async def recorded_transfer(
-    context: EngineContext, kind: str, reference: str, cause: Cause, *, kept: bool = True
+    context: EngineContext, kind: str, reference: str, cause: Cause, *, keep_on_failure: bool = True
 ) -> AsyncIterator[Transfer]:
-    """Begin a transfer. An exception in the block is its failure; from an exception group, the most relevant one is
-    raised. kept: whether its leased content survives a failure; it always survives a crash."""
+    """Record the beginning of a transfer, and its failure if the block raises.
+
+    Of an exception group, the most relevant exception is raised. Leased content always survives a crash, and with
+    `keep_on_failure` also a failure.
+    """
     transfer_id = context.entropy.hex_id()
     begin = BeginTransfer(transfer_id=transfer_id, at=context.clock.now_ns(), kind=kind, reference=reference)
     with trio.CancelScope(shield=True):  # a cancellation does not undo the intent, which then needs its outcome
         begun = await context.application.execute(begin, cause=cause)
-    own = Cause(actor=f"reactor:{NAME}", correlation=cause.correlation, causation=f"@{begun.position}")
+    transfer_cause = Cause(actor=f"reactor:{NAME}", correlation=cause.correlation, causation=f"@{begun.position}")
     try:
-        yield Transfer(context, transfer_id, own)
+        yield Transfer(context, transfer_id, transfer_cause)
     except BaseException as error:
         failure = first_failure(error)
-        words = CANCELLED if isinstance(failure, trio.Cancelled) else without_url_secrets(str(failure))
+        message = CANCELLED if isinstance(failure, trio.Cancelled) else without_url_secrets(str(failure))
         with trio.CancelScope(shield=True):
-            full = isinstance(failure, DriverError) and failure.kind is ErrorKind.DISK_FULL
-            kept_until = 0 if full or not kept else context.clock.now_ns() + LEASE_KEPT_NS
+            is_disk_full = isinstance(failure, DriverError) and failure.kind is ErrorKind.DISK_FULL
+            kept_until = 0 if is_disk_full or not keep_on_failure else context.clock.now_ns() + LEASE_KEPT_NS
             failed = ReportTransferFailed(
-                transfer_id=transfer_id, error=words or type(failure).__name__, kept_until=kept_until
+                transfer_id=transfer_id, error=message or type(failure).__name__, kept_until=kept_until
             )
             leases = context.application.state(TRANSFER, transfer_id).blobs
-            older = superseded(context, kind, reference) if leases and kept else ()
-            await context.application.execute(failed, *older, cause=own)
+            older = superseded(context, kind, reference) if leases and keep_on_failure else ()
+            await context.application.execute(failed, *older, cause=transfer_cause)
         if failure is error or isinstance(failure, trio.Cancelled):
             raise
         raise failure from error
 
 
 def first_failure(error: BaseException) -> BaseException:
-    """Return the most relevant error of a group: DriverError or Rejected before a bug, and any error before a
-    cancellation."""
+    """Return the most relevant error of a group: DriverError or Rejected, then a bug, then a cancellation."""
     if not isinstance(error, BaseExceptionGroup):
         return error
-    leaves = [first_failure(each) for each in error.exceptions]
+    leaves = [first_failure(inner) for inner in error.exceptions]
     for kinds in ((DriverError, Rejected), (Exception,)):
         for leaf in leaves:
             if isinstance(leaf, kinds):

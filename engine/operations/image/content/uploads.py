@@ -1,10 +1,10 @@
-"""Pushes the layers of one image: each is found in the registry, mounted from another repository, or uploaded; and
-reported line by line.
+"""Pushes the layers of one image, and reports them line by line.
 
-Owns the order of these attempts, and the limit over all pushes (IMG-05). A layer is pushed as it was received. An
-uncompressed one is compressed once, and the log records the blob (docs/decisions/0011-compressed-once.md). Only one
-push at a time sends a blob to a repository; the next one finds it there, or sends it if the first has failed. Does not
-know: manifests and names. Source for order and messages: moby daemon/internal/distribution/push_v2.go.
+Each layer is found in the registry, mounted from another repository, or uploaded, in this order. It is pushed as it was
+received; an uncompressed one is compressed once (compression.py). Only one push at a time sends a blob to a repository:
+the next one finds it there, or sends it if the first has failed.
+
+Source for order and messages: moby daemon/internal/distribution/push_v2.go.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ Choose = Callable[[ImageLayer], Awaitable[Descriptor]]
 
 
 class Uploads:
-    """The common data of all pushes. parallel: concurrent uploads, 0 for no limit."""
+    """What all pushes share, including the limit of `parallel` uploads (0 for none)."""
 
     def __init__(self, registry: Registry, blobs: BlobStore, *, views: Images, parallel: int = 5) -> None:
         self.registry = registry
         self.blobs = blobs
         self.views = views
-        self.places = trio.CapacityLimiter(parallel or UNLIMITED)
-        self.turns = Turns()
+        self.limiter = trio.CapacityLimiter(parallel or UNLIMITED)
+        self.locks = Turns()
 
 
 class LayerPush:
@@ -56,66 +56,69 @@ class LayerPush:
         self._repository = repository
         self._credentials = credentials
         self._emit = emit
-        self._there: set[tuple[DiffID, Digest]] = set()
+        self._pushed: set[tuple[DiffID, Digest]] = set()
 
     async def run(self, layers: Sequence[ImageLayer], choose: Choose) -> tuple[Descriptor, ...]:
-        """Push the layers. Return their descriptors in the registry, in the same order. Raises DriverError (possibly in
-        an exception group)."""
+        """Push the layers, and return their descriptors in the registry, in the same order.
+
+        Raises:
+            DriverError: A layer cannot be pushed. It may be in an exception group.
+        """
         # The topmost first, as in Docker, because it is usually the new one. An image may contain a layer twice.
-        wanted = {layer.diff_id: layer for layer in reversed(layers)}
-        for diff_id in wanted:
+        distinct = {layer.diff_id: layer for layer in reversed(layers)}
+        for diff_id in distinct:
             await self._emit(messages.update(short(diff_id), "Preparing"))
-        brought: dict[DiffID, Descriptor] = {}
+        pushed: dict[DiffID, Descriptor] = {}
         async with trio.open_nursery() as nursery:
-            for layer in wanted.values():
-                work = partial(self._one, layer, choose, brought)
+            for layer in distinct.values():
+                work = partial(self._push_layer, layer, choose, pushed)
                 nursery.start_soon(work, name=f"push layer {short(layer.diff_id)}")
-        return tuple(brought[layer.diff_id] for layer in layers)
+        return tuple(pushed[layer.diff_id] for layer in layers)
 
     async def send(self, blob: Descriptor) -> None:
         """Push a small blob (the configuration), without progress messages."""
-        async with self._uploads.turns.turn((self._repository, blob.digest)):
+        async with self._uploads.locks.turn((self._repository, blob.digest)):
             if not await self._registry.has_blob(self._repository, blob, self._credentials):
                 source = partial(self._uploads.blobs.stream, blob.digest)
                 await self._registry.push_blob(self._repository, blob, source, self._credentials)
 
-    async def _one(self, layer: ImageLayer, choose: Choose, brought: dict[DiffID, Descriptor]) -> None:
+    async def _push_layer(self, layer: ImageLayer, choose: Choose, pushed: dict[DiffID, Descriptor]) -> None:
         identifier = short(layer.diff_id)
         uploads = self._uploads
-        name = (self._repository, layer.blob.digest)
-        if uploads.turns.taken(name):
+        lock_key = (self._repository, layer.blob.digest)
+        if uploads.locks.taken(lock_key):
             await self._emit(messages.update(identifier, "Waiting"))
-        # Before `places`, because a push that waits for another one must not use a place
-        async with uploads.turns.turn(name):
-            if uploads.places.available_tokens == 0:
+        # Before the limiter, because a push that waits for another one must not use a token.
+        async with uploads.locks.turn(lock_key):
+            if uploads.limiter.available_tokens == 0:
                 await self._emit(messages.update(identifier, "Waiting"))
-            async with uploads.places:
-                blob = brought[layer.diff_id] = await choose(layer)
-                known = (layer.diff_id, blob.digest) in self._there
-                word = "Layer already exists" if known else await self._brought(layer, blob)
-        self._there.add((layer.diff_id, blob.digest))
-        await self._emit(messages.update(identifier, word))
+            async with uploads.limiter:
+                blob = pushed[layer.diff_id] = await choose(layer)
+                is_pushed = (layer.diff_id, blob.digest) in self._pushed
+                status = "Layer already exists" if is_pushed else await self._mount_or_upload(layer, blob)
+        self._pushed.add((layer.diff_id, blob.digest))
+        await self._emit(messages.update(identifier, status))
 
-    async def _brought(self, layer: ImageLayer, blob: Descriptor) -> str:
+    async def _mount_or_upload(self, layer: ImageLayer, blob: Descriptor) -> str:
         """Push a layer. Return Docker's message about how it was done."""
         if await self._registry.has_blob(self._repository, blob, self._credentials):
             return "Layer already exists"
-        for path in self._elsewhere(layer):
-            if await self._mounted(blob, path):
+        for path in self._mount_sources(layer):
+            if await self._try_mount(blob, path):
                 return f"Mounted from {path}"
         async with progress_of(short(layer.diff_id), "Pushing", self._emit) as progress:
-            source = partial(self._counted, blob, progress)
+            source = partial(self._stream_with_progress, blob, progress)
             await self._registry.push_blob(self._repository, blob, source, self._credentials)
         return "Pushed"
 
-    async def _mounted(self, blob: Descriptor, path: str) -> bool:
+    async def _try_mount(self, blob: Descriptor, path: str) -> bool:
         """Whether the mount succeeded. After any error the layer is uploaded instead."""
         try:
             return await self._registry.mount_blob(self._repository, blob, path, self._credentials)
         except DriverError:
             return False
 
-    def _elsewhere(self, layer: ImageLayer) -> list[str]:
+    def _mount_sources(self, layer: ImageLayer) -> list[str]:
         """Return other repositories of the registry that have, or had, an image with this layer."""
         names = [
             parse(name)
@@ -123,11 +126,11 @@ class LayerPush:
             if any(other.diff_id == layer.diff_id for other in state.layers)
             for name in state.repository_digests
         ]
-        own = self._repository
-        found = {name.path for name in names if name.domain == own.domain and name.path != own.path}
-        return sorted(found)[:MOUNTS_MAX]
+        repository = self._repository
+        paths = {name.path for name in names if name.domain == repository.domain and name.path != repository.path}
+        return sorted(paths)[:MOUNTS_MAX]
 
-    async def _counted(self, blob: Descriptor, progress: Progress, offset: int) -> AsyncIterator[bytes]:
+    async def _stream_with_progress(self, blob: Descriptor, progress: Progress, offset: int) -> AsyncIterator[bytes]:
         done = offset
         async with aclosing(cast("AsyncGenerator[bytes]", self._uploads.blobs.stream(blob.digest, offset))) as chunks:
             async for chunk in chunks:

@@ -9,7 +9,7 @@ import trio
 
 from engine.errors import DriverError, ErrorKind
 from engine.operations.image.content.holds import Holds
-from engine.operations.image.removal import LEASES_LOOKED_AT_S, Collector
+from engine.operations.image.removal import LEASE_CHECK_INTERVAL_S, Collector
 
 
 class Refusing(Collector):
@@ -37,7 +37,7 @@ class Refusing(Collector):
 
 async def test_what_could_not_be_discarded_is_looked_at_again(autojump_clock: object) -> None:
     collector = Refusing(Holds())
-    with trio.move_on_after(1.5 * LEASES_LOOKED_AT_S):
+    with trio.move_on_after(1.5 * LEASE_CHECK_INTERVAL_S):
         await collector.run()
     assert sorted(set(collector.done)) == ["collect", "expire"]
     assert collector.done.count("collect") == 1

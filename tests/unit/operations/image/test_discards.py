@@ -12,7 +12,7 @@ import trio
 from engine.aggregates.values.ids import Digest
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.errors import DriverError, ErrorKind
-from engine.operations.image.content.discards import Discards
+from engine.operations.image.content.discards import Discarder
 from tests.unit.operations.image.test_pull import once
 
 pytestmark = pytest.mark.root
@@ -38,7 +38,7 @@ async def test_on_a_full_disk_the_space_comes_before_the_telling(tmp_path: Path)
     blob = await storage.blobs.ingest(once(b"of no use"))
     log = FullLog(Path(storage.blobs.path(blob.digest)))
     reactor_context: Any = types.SimpleNamespace(report=log.report, drivers=storage)
-    discards = Discards(reactor_context)
+    discards = Discarder(reactor_context)
     nothing = Digest("sha256:" + "ab" * 32)
     assert await discards.discard("tried", (blob.digest, nothing)) == 2
     assert not await storage.blobs.has(blob.digest)

@@ -63,7 +63,7 @@ async def test_a_large_blob_is_fetched_in_ranges(tmp_path: Path, monkeypatch: py
             service = downloads.Downloads(client, blobs, attempts=1)
             await nursery.start(service.run)
             async with service.fetching(image_on(server), descriptor, None) as download:
-                await download.finished()
+                await download.wait()
             nursery.cancel_scope.cancel()
     assert await blobs.read(BLOB_DIGEST) == BLOB
     requests = [headers.get("Range") for _, headers in server.seen]
