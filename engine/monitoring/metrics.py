@@ -1,4 +1,4 @@
-"""Prometheus metrics: dockerd's names (MET-01, MET-02), and those of the log.
+"""Prometheus metrics: those of dockerd under the same names, and those of the log.
 
 States are counted when they are scraped; events, commits and requests as they happen. Source: moby
 daemon/internal/metrics/metrics.go.
@@ -36,14 +36,21 @@ _BUILD_FAILURES = {
     "file with no instructions": "dockerfile_empty_error",
     'target stage "': "build_target_not_reachable_error",
 }
-"""dockerd's reasons, by the first words that an error has."""
+"""dockerd's reasons, by a fragment of the error. The log has only the error's text."""
 
 
 class Metrics(Collector):
-    """recovery_s: how long the engine's start took."""
+    """The engine's Prometheus registry, and the collector of its gauges.
+
+    Args:
+        recovery_s: How long the engine's start took.
+    """
 
     def __init__(self, api: ApiContext, context: EngineContext, probes: HealthReactor, recovery_s: float) -> None:
-        self._api, self._context, self._probes, self._recovery_s = api, context, probes, recovery_s
+        self._api = api
+        self._context = context
+        self._probes = probes
+        self._recovery_s = recovery_s
         prometheus.disable_created_metrics()  # type: ignore[no-untyped-call]  # it has no annotations
         registry = self._registry = prometheus.CollectorRegistry()
         registry.register(self)
@@ -70,31 +77,37 @@ class Metrics(Collector):
         self._messages_before = context.views.events.produced
 
     def observe(self, app: EngineApp, nursery: trio.Nursery, after: int) -> EngineApp:
-        """Begin to count, events from a position on, and return the application that serves `/metrics` and
-        `/health`."""
+        """Begin to count, and return the application that serves `/metrics` and `/health`.
+
+        Args:
+            app: The Docker API, whose requests are timed.
+            nursery: Runs the task that follows the log.
+            after: Events after this position are counted.
+        """
         app.before_request_funcs[None].append(self._time_request)  # The application may be serving already.
         self._probes.start_observers.append(self._probe_starts.observe)
         self._context.application.commits.observers.append(self._commits.observe)
         nursery.start_soon(self._follow, after, name="metrics")
-        served = EngineApp()
-        served.any_host_name = True
+        metrics_app = EngineApp()
+        metrics_app.any_host_name = True
 
-        @served.get("/metrics")
+        @metrics_app.get("/metrics")
         async def metrics() -> Response:
             return Response(prometheus.generate_latest(self._registry), content_type="text/plain; version=0.0.4")
 
-        @served.get("/health")
+        @metrics_app.get("/health")
         async def healthy() -> Response:
             return health(self._api)
 
-        return served
+        return metrics_app
 
     async def _time_request(self) -> None:
-        request, began = current_request(), trio.current_time()
+        request = current_request()
+        start_time = trio.current_time()
         kind, _, verb = request.action.partition(".")
         if kind in self._actions and request.method != "GET" and verb not in ("wait", "attach"):
             histogram = self._actions[kind].labels("delete" if verb == "remove" else verb)
-            request.at_end(lambda: histogram.observe(trio.current_time() - began))
+            request.at_end(lambda: histogram.observe(trio.current_time() - start_time))
 
     async def _follow(self, after: int) -> None:
         await follow_log(self._context, "metrics", after, handle=self._count)
@@ -105,32 +118,36 @@ class Metrics(Collector):
             case BuildStarted():
                 self._builds.inc()
             case BuildFailed(error=error):
-                reasons = (reason for words, reason in _BUILD_FAILURES.items() if words in error)
+                reasons = (reason for fragment, reason in _BUILD_FAILURES.items() if fragment in error)
                 self._failures.labels(next(reasons, "error_processing_commands_error")).inc()
             case BuildCancelled():
                 self._failures.labels("build_canceled").inc()
 
     def collect(self) -> Iterator[Metric]:
         """Called for each scrape."""
-        api, views, host = self._api, self._api.views, self._api.host.facts()
+        api = self._api
+        views = self._api.views
+        host = self._api.host.facts()
         states = GaugeMetricFamily("engine_daemon_container_states_containers", "Containers by state", labels=["state"])
         for state, count in zip(("running", "paused", "stopped"), count_containers(views.containers), strict=True):
             states.add_metric([state], count)
-        facts = {
+        labels = {
             "version": ENGINE_VERSION, "architecture": host.machine, "graphdriver": api.config.storage_driver,
             "kernel": host.kernel_version, "os": host.operating_system, "os_type": "linux",
             "os_version": host.os_version, "daemon_id": api.engine_id,
         }  # fmt: skip
-        info = GaugeMetricFamily("engine_daemon_engine_info", "The engine and its host", labels=list(facts))
-        info.add_metric(list(facts.values()), 1)
+        info = GaugeMetricFamily("engine_daemon_engine_info", "The engine and its host", labels=list(labels))
+        info.add_metric(list(labels.values()), 1)
         conditions = GaugeMetricFamily(
             "ishmael_condition", "1 for each condition that holds", labels=["kind", "subject", "severity"]
         )
         for condition in api.conditions():
             conditions.add_metric([condition.kind, condition.subject, condition.severity.value], 1)
         yield from (states, info, conditions)
-        unhealthy = sum(each.alive and each.health.status is HealthStatus.UNHEALTHY for each in views.containers)
-        for name, about, value in (
+        unhealthy = sum(
+            container.alive and container.health.status is HealthStatus.UNHEALTHY for container in views.containers
+        )
+        for name, description, value in (
             ("engine_daemon_engine_cpus_cpus", "Processors of the host", host.cpus),
             ("engine_daemon_engine_memory_bytes", "Memory of the host", host.memory_bytes),
             ("engine_daemon_events_subscribers_total", "Clients that wait for events", views.events.listeners),
@@ -140,10 +157,10 @@ class Metrics(Collector):
             ("ishmael_log_archive_bytes", "Size of the archive", sum(s.size for s in api.application.archive.segments)),
             ("ishmael_recovery_seconds", "Duration of the last start", self._recovery_s),
         ):
-            yield GaugeMetricFamily(name, about, value)
-        for name, about, value in (
+            yield GaugeMetricFamily(name, description, value)
+        for name, description, value in (
             ("engine_daemon_events", "Messages of /events", views.events.produced - self._messages_before),
             ("engine_daemon_health_checks", "Health checks", self._probes.probes),
             ("engine_daemon_health_checks_failed", "Failed health checks", self._probes.failed_probes),
         ):
-            yield CounterMetricFamily(name, about, value)
+            yield CounterMetricFamily(name, description, value)

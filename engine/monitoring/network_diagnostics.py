@@ -1,4 +1,4 @@
-"""The application behind `--network-diagnostic-port` (NET-42): what this node knows of the cluster's networks.
+"""The application behind `--network-diagnostic-port`: what this node knows of the swarm's networks.
 
 Paths and formats are moby's, with its misspelled keys and with the status 200 for a failed lookup. Source: moby
 daemon/libnetwork/diagnostic, networkdb/networkdbdiagnostic.go.
@@ -22,13 +22,18 @@ from engine.monitoring.network_tables import ENDPOINTS, Entry, node_addresses, t
 from engine.planning.swarm.assignment.items import Assigned
 from engine.rpc.messages import encode
 
-WRITING = ("join", "joinnetwork", "leavenetwork", "createentry", "updateentry", "deleteentry")
+WRITE_COMMANDS = ("join", "joinnetwork", "leavenetwork", "createentry", "updateentry", "deleteentry")
 READ_ONLY = "this engine has no gossip: its tables follow the cluster's log, and change only through the Docker API"
 _EXAMPLES = {"tname": "table_name", "nid": "network_id", "key": "k"}
 
 
 class _Reply(NamedTuple):
-    """text, details: the same for people and as JSON. Raw bytes in the text are surrogates."""
+    """A response in both of its formats.
+
+    Attributes:
+        text: The plain text. Raw bytes in it are surrogates.
+        details: The same for JSON.
+    """
 
     text: str
     details: Mapping[str, object]
@@ -37,7 +42,7 @@ class _Reply(NamedTuple):
 
 
 def diagnostic_app(assigned: Callable[[], Assigned | None]) -> EngineApp:
-    """assigned: returns the assignments that are in force."""
+    """Build the application around a function that returns the node's current assignments."""
     app = EngineApp()
 
     @app.route("/", methods=["GET", "POST"])
@@ -56,11 +61,11 @@ def diagnostic_app(assigned: Callable[[], Assigned | None]) -> EngineApp:
 
 
 def _execute(command: str, assigned: Assigned) -> _Reply:
-    if command in WRITING:
+    if command in WRITE_COMMANDS:
         return _failure(READ_ONLY)._replace(status=501)
-    if command not in _READING:
+    if command not in _READ_COMMANDS:
         return _usage("not implemented", f"URL path: /{command} no method implemented check /help\n")
-    read, names = _READING[command]
+    read, names = _READ_COMMANDS[command]
     if any(name not in request.args for name in names):
         return _usage("missing parameter", f"/{command}?" + "&".join(f"{name}={_EXAMPLES[name]}" for name in names))
     return read(assigned, *(request.args[name] for name in names))
@@ -89,8 +94,8 @@ def _network_stats(assigned: Assigned, network: str) -> _Reply:
     return _Reply(f"entries: {entries}, qlen: {queued}\n", {"entries": entries, "QueueLen": queued})
 
 
-_READING: dict[str, tuple[Callable[..., _Reply], tuple[str, ...]]] = {
-    "help": (lambda _: _info("".join(f"/{command}\n" for command in _READING)), ()),
+_READ_COMMANDS: dict[str, tuple[Callable[..., _Reply], tuple[str, ...]]] = {
+    "help": (lambda _: _info("".join(f"/{command}\n" for command in _READ_COMMANDS)), ()),
     "ready": (lambda _: _info("OK"), ()),
     "clusterpeers": (lambda assigned: _peers(assigned, node_addresses(assigned)), ()),
     "networkpeers": (_network_peers, ("nid",)),
@@ -102,22 +107,24 @@ _READING: dict[str, tuple[Callable[..., _Reply], tuple[str, ...]]] = {
 
 
 def _peers(assigned: Assigned, nodes: Iterable[NodeID]) -> _Reply:
-    known = node_addresses(assigned)
-    pairs = ((key, known[key]) if key in known else (f"orphan-{key}", "") for key in sorted(nodes))
+    addresses = node_addresses(assigned)
+    pairs = ((key, addresses[key]) if key in addresses else (f"orphan-{key}", "") for key in sorted(nodes))
     return _listing([_Reply(f"{name} -> {address}", {"-=name": name, "ip": address}) for name, address in pairs])
 
 
 def _entry(key: str, entry: Entry) -> _Reply:
     """The value is protobuf: in base64, or raw with `unsafe`. With `decode`, which moby lacks, it is JSON."""
-    shown: object
+    json_value: object
     if "decode" in request.args:
-        shown = MessageToDict(entry.record, always_print_fields_with_no_presence=True, preserving_proto_field_name=True)
-        value = msgspec.json.encode(shown)
+        json_value = MessageToDict(
+            entry.record, always_print_fields_with_no_presence=True, preserving_proto_field_name=True
+        )
+        value = msgspec.json.encode(json_value)
     else:
         value = encode(entry.record) if "unsafe" in request.args else base64.b64encode(encode(entry.record))
-        shown = value.decode(errors="replace")
+        json_value = value.decode(errors="replace")
     text = f"k:`{key}` -> v:`{value.decode(errors='surrogateescape')}` owner:`{entry.owner}`"
-    return _Reply(text, {"key": key, "value": shown, "owner": entry.owner})
+    return _Reply(text, {"key": key, "value": json_value, "owner": entry.owner})
 
 
 def _listing(rows: Sequence[_Reply]) -> _Reply:
@@ -133,5 +140,5 @@ def _usage(message: str, usage: str) -> _Reply:
     return _Reply(f"Usage: {usage}", {"usage": usage}, message)
 
 
-def _failure(words: str) -> _Reply:
-    return _Reply(f"Error: {words}", {"error": words}, "FAIL")
+def _failure(message: str) -> _Reply:
+    return _Reply(f"Error: {message}", {"error": message}, "FAIL")

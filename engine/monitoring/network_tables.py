@@ -1,4 +1,4 @@
-"""A node's assignments in the form of the tables that dockerd spreads by gossip (NET-42). Pure.
+"""A node's assignments in the form of the tables that dockerd spreads by gossip.
 
 Source: moby daemon/libnetwork/agent.proto, drivers/overlay/overlay.proto.
 """
@@ -14,10 +14,13 @@ from engine.aggregates.values.swarm.cluster import NodeID
 from engine.planning.swarm.assignment.items import Assigned, BackendsItem, NetworkItem
 from engine.rpc.proto.networkdb_pb2 import EndpointRecord, PeerRecord
 
-ENDPOINTS, OVERLAY_PEERS = "endpoint_table", "overlay_peer_table"
+ENDPOINTS = "endpoint_table"
+OVERLAY_PEERS = "overlay_peer_table"
 
 
 class Entry(NamedTuple):
+    """A row of a table, with the node that dockerd would have got it from."""
+
     owner: NodeID
     record: EndpointRecord | PeerRecord
 
@@ -27,13 +30,21 @@ def node_addresses(assigned: Assigned) -> dict[NodeID, str]:
 
 
 def tables_of(assigned: Assigned, reference: str) -> dict[str, dict[str, Entry]]:
-    """Return the tables of a network by name; none if the node does not have it. reference: its id or name. The key of
-    an entry is its IPv4 address, because the id of an endpoint does not leave its node."""
+    """Return the tables of a network by their names; none if the node does not have the network.
+
+    The key of an entry is its IPv4 address, because the id of an endpoint does not leave its node.
+
+    Args:
+        assigned: The node's assignments.
+        reference: The network's id or name.
+    """
     networks = [item.network for item in assigned.all(NetworkItem).values() if item.network.vni]
-    network = next((each for each in networks if reference in (each.id, each.name)), None)
+    network = next((candidate for candidate in networks if reference in (candidate.id, candidate.name)), None)
     if network is None:
         return {}
-    nodes, endpoints, peers = node_addresses(assigned), {}, {}
+    nodes = node_addresses(assigned)
+    endpoints = {}
+    peers = {}
     for owner, record, mac in _members(assigned, network):
         address = record.endpoint_ip
         endpoints[address] = Entry(owner, record)
@@ -49,7 +60,7 @@ def tables_of(assigned: Assigned, reference: str) -> dict[str, dict[str, Entry]]
 
 
 def _members(assigned: Assigned, network: SwarmNetworkState) -> Iterator[tuple[NodeID, EndpointRecord, str]]:
-    """Yield each with its node, and with the MAC address that its user chose."""
+    """Yield each endpoint with its node, and with the MAC address that its user chose."""
     for key, service in assigned.all(BackendsItem).items():
         for task in service.backends if service.network_id == network.id else ():
             record = EndpointRecord(
@@ -63,7 +74,7 @@ def _members(assigned: Assigned, network: SwarmNetworkState) -> Iterator[tuple[N
                 service_disabled=not task.serves,
             )
             yield task.node_id, record, ""
-    for guest in (each for each in network.guests.values() if each.addresses):
+    for guest in (attachment for attachment in network.guests.values() if attachment.addresses):
         record = EndpointRecord(
             name="".join(guest.names[:1]), endpoint_ip=guest.addresses[0], task_aliases=guest.names[1:]
         )

@@ -22,22 +22,31 @@ from engine.rpc.proto.otlp_pb2 import Status, Value
 from engine.sockets.http_transport import HttpTransport
 from engine.tls.stream import TlsStream
 
-INTERNAL, SERVER = 1, 2
+INTERNAL = 1
+SERVER = 2
 FAILED = Status(code=2)
 
 
 def attributes(values: Mapping[str, str | int]) -> dict[str, Value]:
-    return {key: Value(number=it) if isinstance(it, int) else Value(text=it) for key, it in values.items() if it}
+    return {
+        key: Value(number=value) if isinstance(value, int) else Value(text=value)
+        for key, value in values.items()
+        if value
+    }
 
 
 def pairs(text: str) -> dict[str, str]:
-    """Parse `a=b,c=d` of a variable."""
+    """Parse a list of OpenTelemetry's environment variables: `a=b,c=d`."""
     parts = (pair.partition("=") for pair in text.split(","))
     return {key.strip(): unquote(value.strip()) for key, _, value in parts if value}
 
 
 class Collector:
-    """environment: has OpenTelemetry's variables. Reads the certificates; raises OSError."""
+    """The client of an OpenTelemetry collector, configured by the `OTEL_EXPORTER_OTLP_*` variables.
+
+    Raises:
+        OSError: A certificate or key cannot be read.
+    """
 
     def __init__(self, url: str, environment: Mapping[str, str]) -> None:
         def setting(name: str) -> str:
@@ -45,13 +54,19 @@ class Collector:
                 f"OTEL_EXPORTER_OTLP_TRACES_{name}", environment.get(f"OTEL_EXPORTER_OTLP_{name}", "")
             )
 
-        self._url, self._headers, self._is_grpc = url, pairs(setting("HEADERS")), setting("PROTOCOL") == "grpc"
+        self._url = url
+        self._headers = pairs(setting("HEADERS"))
+        self._is_grpc = setting("PROTOCOL") == "grpc"
         self._tls = ssl.create_default_context(cafile=setting("CERTIFICATE") or None)
         if setting("CLIENT_CERTIFICATE"):
             self._tls.load_cert_chain(setting("CLIENT_CERTIFICATE"), setting("CLIENT_KEY") or None, password="")
 
     async def export(self, request: bytes) -> None:
-        """Send an encoded ExportRequest. Raises DriverError."""
+        """Send an encoded ExportRequest.
+
+        Raises:
+            DriverError: The collector refused it, or did not answer.
+        """
         if not self._is_grpc:
             async with httpx.AsyncClient(transport=HttpTransport(self._tls)) as client:
                 await post(client, self._url, request, {**self._headers, "Content-Type": "application/x-protobuf"})
@@ -65,18 +80,20 @@ class Collector:
     async def _call(self, request: bytes) -> None:
         url = urlsplit(self._url)
         is_secure = url.scheme == "https"
-        async with await trio.open_tcp_stream(url.hostname or "", url.port or (443 if is_secure else 4317)) as plain:
+        async with await trio.open_tcp_stream(
+            url.hostname or "", url.port or (443 if is_secure else 4317)
+        ) as tcp_stream:
             self._tls.set_alpn_protocols(["h2"])
-            stream: trio.abc.Stream = plain
+            stream: trio.abc.Stream = tcp_stream
             if is_secure:
-                stream = TlsStream(plain, self._tls, server_hostname=url.hostname)
+                stream = TlsStream(tcp_stream, self._tls, server_hostname=url.hostname)
                 await stream.do_handshake()
             caller = grpc.Caller(Connection(cast(ByteStream, stream)), url.scheme, url.netloc)
             async with trio.open_nursery() as nursery:
                 await nursery.start(caller.connection.run)
                 try:
                     await caller.call(
-                        EXPORT_SPANS, request, tuple((key.lower(), it) for key, it in self._headers.items())
+                        EXPORT_SPANS, request, tuple((key.lower(), value) for key, value in self._headers.items())
                     )
                 except (grpc.Status, StreamClosedError) as error:
                     raise DriverError("export", f"the receiver refused: {error!s:.200}") from error

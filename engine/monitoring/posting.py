@@ -1,4 +1,4 @@
-"""Sends a JSON document to a receiver that the administrator has configured."""
+"""Sends a document to a receiver that the administrator has configured."""
 
 from __future__ import annotations
 
@@ -13,8 +13,12 @@ DEADLINE_S = 10.0
 
 
 async def post(client: httpx.AsyncClient, url: str, body: bytes, headers: Mapping[str, str]) -> None:
-    """Raises DriverError unless the status is 2xx. The response's body is not read. Errors do not quote the URL, which
-    often contains a token."""
+    """Send a POST request, by default as JSON. The response's body is not read.
+
+    Raises:
+        DriverError: There was no response with a 2xx status. The message does not quote the URL, which often contains a
+            token.
+    """
     headers = {"Content-Type": "application/json", **headers}
     try:
         with trio.fail_after(DEADLINE_S):

@@ -1,4 +1,4 @@
-"""Sends the messages of `/events` to a URL or a file: in order, in batches, and at least once (WIN-18).
+"""Sends the messages of `/events` to a URL or a file: in order, in batches, and at least once.
 
 A webhook is the reader of a named cursor. The cursor moves after the receiver has answered, so neither its outage nor a
 crash of the engine loses a message.
@@ -33,7 +33,11 @@ BATCH_S = 0.5
 
 
 async def subscribe(context: EngineContext, hook: Webhook) -> None:
-    """Let a new webhook begin with the next message. Raises DriverError."""
+    """Create the cursor of a new webhook, so that it begins with the next message.
+
+    Raises:
+        DriverError: The log cannot be written.
+    """
     if not context.application.state(CURSOR, OF_WEBHOOK + hook.name).exists:
         await context.report(
             NAME, hook.name, MoveCursor(name=OF_WEBHOOK + hook.name, after=context.views.events.cursor)
@@ -43,16 +47,17 @@ async def subscribe(context: EngineContext, hook: Webhook) -> None:
 async def deliver(context: EngineContext, hook: Webhook) -> None:
     """Send messages until cancelled."""
     await subscribe(context, hook)
-    after, filters = context.application.state(CURSOR, OF_WEBHOOK + hook.name).after, Filters(hook.filters)
+    after = context.application.state(CURSOR, OF_WEBHOOK + hook.name).after
+    filters = Filters(hook.filters)
     async with httpx.AsyncClient(transport=HttpTransport()) as client:
         while True:
             messages = await context.views.events.next_messages(after)
             after = messages[-1].cursor
-            wanted = [each for each in messages if shapes.wanted(each, filters, API_VERSION_MAX)]
-            if not wanted:
+            matching = [message for message in messages if shapes.wanted(message, filters, API_VERSION_MAX)]
+            if not matching:
                 await trio.lowlevel.checkpoint()
                 continue
-            batch = [{**shapes.message(each, API_VERSION_MAX), "cursor": each.cursor} for each in wanted]
+            batch = [{**shapes.message(message, API_VERSION_MAX), "cursor": message.cursor} for message in matching]
             await retry_until_done(partial(_send, client, hook, batch), f"webhook {hook.name}")
             await context.report_with_retry(NAME, hook.name, MoveCursor(name=OF_WEBHOOK + hook.name, after=after))
             await trio.sleep(BATCH_S)
@@ -69,7 +74,7 @@ async def _send(client: httpx.AsyncClient, hook: Webhook, batch: Sequence[object
 
 
 def _append(path: str, lines: bytes) -> None:
-    """Open the file anew, because it may have been rotated. Blocks; raises DriverError."""
+    """Append to a file, which is opened anew because it may have been rotated. Blocks."""
     try:
         with open(os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600), "ab") as file:
             if os.fstat(file.fileno()).st_uid != os.geteuid():

@@ -19,11 +19,11 @@ KINDS = {"ps": "container", "images": "image", "networks": "network", "volumes":
 
 def add(commands: Commands) -> None:
     examples = "at 03:00 ps\nat 'yesterday 14:30' ps -a\nat '10m ago' inspect web\nat 03:00 nodes\nat 03:00 tasks"
-    about = "Docker's output at an earlier moment"
-    at = commands.add("at", about, "moment", run=_at, examples=examples, moments=True)
-    at.add_argument("view", choices=(*KINDS, *swarm_tables.VIEWS, "inspect"))
-    at.add_argument("object", nargs="?", default="", help="for inspect: a name, an id, or its beginning")
-    at.add_argument("-a", "--all", action="store_true", help="for ps: also containers that were not running")
+    summary = "Docker's output at an earlier moment"
+    parser = commands.add("at", summary, "moment", run=_at, examples=examples, moments=True)
+    parser.add_argument("view", choices=(*KINDS, *swarm_tables.VIEWS, "inspect"))
+    parser.add_argument("object", nargs="?", default="", help="for inspect: a name, an id, or its beginning")
+    parser.add_argument("-a", "--all", action="store_true", help="for ps: also containers that were not running")
 
 
 def _at(invocation: Invocation) -> int:
@@ -32,9 +32,9 @@ def _at(invocation: Invocation) -> int:
         times = LocalTime(invocation.clock.now_ns())
         sys.stderr.write(f"replay: the log ends {times.at(invocation.log_end)}; this is the state then\n")
     if arguments.view in swarm_tables.VIEWS:
-        _of_swarm(invocation.for_swarm)
+        _list_swarm_objects(invocation.for_swarm)
     elif arguments.view in KINDS:
-        _of_hosts([one for one in invocation.per_log if not one.reader.is_of_cluster] or [invocation])
+        _list_host_objects([log for log in invocation.per_log if not log.reader.is_of_cluster] or [invocation])
     elif arguments.object:
         invocation.in_any_log(_inspect)
     else:
@@ -49,45 +49,47 @@ def _inspect(invocation: Invocation) -> None:
     try:
         stream = engine_state.find(arguments.object)
     except NotFoundError:
-        # The word is a former name, or the object had ended by then, so the whole history is needed.
+        # It is a former name, or the object had ended by then, so the whole history is needed.
         engine_state = invocation.state_at(position)
         stream = engine_state.find(arguments.object)
     state = plain(engine_state.states[stream])
     invocation.print_json(state) if arguments.json else render.document(invocation.out, state)
 
 
-def _then(invocation: Invocation, *kinds: str) -> tuple[StateAt, int]:
+def _state_at_moment(invocation: Invocation, *kinds: str) -> tuple[StateAt, int]:
     """Return the states of some aggregates at the moment, and its time (ns)."""
-    then = invocation.moment(invocation.arguments.moment)
-    deciders = [each for each in EVERY_DECIDER if each.name in kinds]
-    return living_at(invocation.reader, deciders, then.position), then.time_ns
+    moment = invocation.moment(invocation.arguments.moment)
+    deciders = [decider for decider in EVERY_DECIDER if decider.name in kinds]
+    return living_at(invocation.reader, deciders, moment.position), moment.time_ns
 
 
-def _of_swarm(invocation: Invocation) -> None:
+def _list_swarm_objects(invocation: Invocation) -> None:
     kinds, table = swarm_tables.VIEWS[invocation.arguments.view]
-    engine_state, now_ns = _then(invocation, *kinds)
+    engine_state, now_ns = _state_at_moment(invocation, *kinds)
     if invocation.arguments.json:
         invocation.print_json([plain(state) for state in engine_state.living(kinds[0])])
     else:
         render.table(invocation.out, table(engine_state, now_ns))
 
 
-def _of_hosts(hosts: Sequence[Invocation]) -> None:
-    """With several hosts, the list has a column for them."""
-    first, arguments = hosts[0], hosts[0].arguments
+def _list_host_objects(hosts: Sequence[Invocation]) -> None:
+    """Print a list of the hosts' objects. With several hosts, it has a column for them."""
+    first = hosts[0]
+    arguments = first.arguments
     kind = KINDS[arguments.view]
-    found = [(host, *_then(host, kind)) for host in hosts]
+    host_states = [(host, *_state_at_moment(host, kind)) for host in hosts]
     if arguments.json:
-        states = [(host, state) for host, engine_state, _ in found for state in engine_state.living(kind)]
-        everything = kind != "container" or arguments.all
-        first.print_json([host.with_log_name(plain(state)) for host, state in states if everything or state.alive])
+        states = [(host, state) for host, engine_state, _ in host_states for state in engine_state.living(kind)]
+        lists_all = kind != "container" or arguments.all
+        first.print_json([host.with_log_name(plain(state)) for host, state in states if lists_all or state.alive])
         return
-    lists = {
-        host.log_name: _table(kind, engine_state, now_ns, all_=arguments.all) for host, engine_state, now_ns in found
+    host_tables = {
+        host.log_name: _table(kind, engine_state, now_ns, all_=arguments.all)
+        for host, engine_state, now_ns in host_states
     }
-    table = lists[first.log_name]
+    table = host_tables[first.log_name]
     if hosts[1:]:
-        rows = tuple((name, *row) for name, own in lists.items() for row in own.rows)
+        rows = tuple((name, *row) for name, host_table in host_tables.items() for row in host_table.rows)
         table = tables.Table(columns=("HOST", *table.columns), rows=rows)
     render.table(first.out, table)
 

@@ -8,7 +8,7 @@ from engine.aggregates.swarm.catalog import EVERY_DECIDER
 from replay.cli import render
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation
-from replay.history.blame import Life, bisect, blame, lives, predicate
+from replay.history.blame import Version, bisect, blame, predicate, versions_of
 from replay.log.labels import Labels
 from replay.log.state import NotFoundError
 from replay.output.to_plain import record
@@ -22,11 +22,11 @@ def add(commands: Commands) -> None:
     commands.add("bisect", summary, "object", "predicate", run=_bisect, examples="bisect web status=exited")
 
 
-def _find_versions(invocation: Invocation) -> tuple[Invocation, Iterator[Life]]:
+def _find_versions(invocation: Invocation) -> tuple[Invocation, Iterator[Version]]:
     """Return the log that has the requested object, and the object's states from its first event on."""
     log, stream = invocation.in_any_log(lambda log: (log, log.find_stream(log.arguments.object)))
     decider = next(decider for decider in EVERY_DECIDER if decider.name == stream.partition(":")[0])
-    return log, lives(decider, log.reader.history(stream))
+    return log, versions_of(decider, log.reader.history(stream))
 
 
 def _blame(invocation: Invocation) -> int:

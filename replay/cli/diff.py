@@ -9,10 +9,10 @@ from replay.cli import render
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
 from replay.history.diff import between
-from replay.log.state import PEOPLE_KINDS, living_at
+from replay.log.state import NAMED_KINDS, living_at
 from replay.output.to_plain import plain
 
-DEFAULT_KINDS = frozenset(PEOPLE_KINDS) - {"exec"}
+DEFAULT_KINDS = frozenset(NAMED_KINDS) - {"exec"}
 
 
 def add(commands: Commands) -> None:

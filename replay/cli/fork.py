@@ -19,75 +19,94 @@ from replay.cli import render
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
 from replay.fork import swarm
-from replay.fork.command_context import Beside
-from replay.fork.command_line import given
-from replay.fork.fork import Forked, Refused, fork
+from replay.fork.command_context import DataRoot
+from replay.fork.command_line import parse_what_if
+from replay.fork.fork import ForkResult, RefusedRequest, fork
 from replay.history.diff import Change, compare, living_states
 from replay.log.moments import MomentError
-from replay.log.state import PEOPLE_KINDS, StateAt, living_at
-from replay.output import event_sentences as words
+from replay.log.state import NAMED_KINDS, StateAt, living_at
+from replay.output import event_sentences
 from replay.output.tables import Table
 from replay.output.to_plain import clock_time, plain, record, with_short_ids
 
-KINDS = frozenset(PEOPLE_KINDS)
+KINDS = frozenset(NAMED_KINDS)
 LEDGER_FIELDS = ("cursors.",)
 """The position of the next address, which is not a relevant difference."""
 NO_QUORUM = "Too few managers would be up to elect a leader. No task would change before more are back."
 
 
-class Answer(msgspec.Struct, frozen=True, kw_only=True):
-    """at: the moment at which the histories separate. would, would_not: events of only one of them. refused: requests
-    that only the changed history refuses. changes: the changes of all objects, without and with the request. notes:
-    sentences about unknown data, and warnings."""
+class Comparison(msgspec.Struct, frozen=True, kw_only=True):
+    """The difference between the two histories.
+
+    Attributes:
+        at: The position after which they separate.
+        would: Events of the changed history only.
+        would_not: Events of the unchanged history only.
+        refused: Requests that only the changed history refuses.
+        changes: How the objects differ at the end.
+        notes: Sentences about unknown data, and the engine's warnings.
+    """
 
     at: int
     would: Sequence[Recorded]
     would_not: Sequence[Recorded]
-    refused: Sequence[Refused]
+    refused: Sequence[RefusedRequest]
     changes: Sequence[Change]
     notes: Sequence[str]
 
 
 def add(commands: Commands) -> None:
-    about = "the result if something else had been requested"
+    summary = "the result if something else had been requested"
     examples = "fork --what-if 'rm -f web'\nfork '1h ago' --what-if 'stop db' --until now\nfork --without @412"
     examples += "\nfork --what-if 'node update --availability drain n2'\nfork --what-if 'node fail n2'"
-    verb = commands.add("fork", about, run=_fork, examples=examples, moments=True)
-    verb.add_argument("moment", metavar="MOMENT", nargs="?", default="", help="when the request is made (default: now)")
-    verb.add_argument(
+    parser = commands.add("fork", summary, run=_fork, examples=examples, moments=True)
+    parser.add_argument(
+        "moment", metavar="MOMENT", nargs="?", default="", help="when the request is made (default: now)"
+    )
+    parser.add_argument(
         "--what-if", metavar="COMMAND", action="append", default=[],
         help="the request, as for the docker CLI: 'rm -f web', 'run -d --name web -p 80:80 app:v2'",
     )  # fmt: skip
-    verb.add_argument(
+    parser.add_argument(
         "--without", metavar="POSITION", action="append", default=[],
         help="without the request that led to this event",
     )  # fmt: skip
-    verb.add_argument("--until", metavar="MOMENT", default="", help="the end of the comparison (default: now)")
+    parser.add_argument("--until", metavar="MOMENT", default="", help="the end of the comparison (default: now)")
 
 
 def _fork(invocation: Invocation) -> int:
-    arguments, reader = invocation.arguments, invocation.reader
-    if any(words.split()[:1] in (["node"], ["service"]) for words in arguments.what_if):
+    arguments = invocation.arguments
+    reader = invocation.reader
+    if any(command_line.split()[:1] in (["node"], ["service"]) for command_line in arguments.what_if):
         return _fork_swarm(invocation.for_swarm)
-    skip_if_vanished = [_event(invocation, text) for text in arguments.without]
-    if arguments.moment or not skip_if_vanished:
+    omitted = [_event_at(invocation, text) for text in arguments.without]
+    if arguments.moment or not omitted:
         moment = invocation.moment(arguments.moment or "now")
-        at, time_ns = _settled(invocation, moment.position), moment.time_ns
+        at = _transaction_end(invocation, moment.position)
+        time_ns = moment.time_ns
     else:
-        begun = min((_begin(invocation, each) for each in skip_if_vanished), key=lambda each: each.position)
-        at, time_ns = begun.position - 1, begun.time_ns
+        earliest = min(
+            (_first_of_request(invocation, recorded) for recorded in omitted), key=lambda recorded: recorded.position
+        )
+        at = earliest.position - 1
+        time_ns = earliest.time_ns
     until = invocation.last_position(arguments.until)
-    if until < at or any(each.position <= at for each in skip_if_vanished):
+    if until < at or any(recorded.position <= at for recorded in omitted):
         raise MomentError(f"history parts at {at}: what is left out, and --until, come behind it")
-    beside = Beside(reader.path.parent.resolve())
-    requests = [request for words in arguments.what_if for request in given(words, time_ns, beside)]
-    rest = list(reader.events(after=at, upto=until))
-    without = frozenset(each.cause.correlation for each in skip_if_vanished)
-    told_world, changed_world = (living_at(reader, ALL_DECIDERS, at) for _ in range(2))
-    told = fork(told_world, (), time_ns=time_ns, rest=rest)
-    changed = fork(changed_world, requests, time_ns=time_ns, rest=rest, without=without)
-    answer = _answer(at, (told_world, told), (changed_world, changed), tuple(beside.notes))
-    invocation.print_json(_document(answer)) if arguments.json else _tell(invocation, answer, told_world, changed_world)
+    data_root = DataRoot(reader.path.parent.resolve())
+    requests = [
+        request for command_line in arguments.what_if for request in parse_what_if(command_line, time_ns, data_root)
+    ]
+    later_events = list(reader.events(after=at, upto=until))
+    without = frozenset(recorded.cause.correlation for recorded in omitted)
+    baseline_state, changed_state = (living_at(reader, ALL_DECIDERS, at) for _ in range(2))
+    baseline = fork(baseline_state, (), time_ns=time_ns, rest=later_events)
+    changed = fork(changed_state, requests, time_ns=time_ns, rest=later_events, without=without)
+    comparison = _compare(at, (baseline_state, baseline), (changed_state, changed), tuple(data_root.notes))
+    if arguments.json:
+        invocation.print_json(_as_json(comparison))
+    else:
+        _print_comparison(invocation, comparison, baseline_state, changed_state)
     return 0
 
 
@@ -122,30 +141,36 @@ def _fork_swarm(invocation: Invocation) -> int:
     return 0
 
 
-def _answer(at: int, told: tuple[StateAt, Forked], changed: tuple[StateAt, Forked], notes: Sequence[str]) -> Answer:
-    in_vain = {each.recorded.position for each in told[1].refused if each.recorded is not None}
-    changes = compare(living_states(told[0], KINDS), living_states(changed[0], KINDS), changed[0])
-    return Answer(
+def _compare(
+    at: int, baseline: tuple[StateAt, ForkResult], changed: tuple[StateAt, ForkResult], notes: Sequence[str]
+) -> Comparison:
+    always_refused = {refusal.recorded.position for refusal in baseline[1].refused if refusal.recorded is not None}
+    changes = compare(living_states(baseline[0], KINDS), living_states(changed[0], KINDS), changed[0])
+    return Comparison(
         at=at,
-        would=_besides(changed[1].events, told[1].events),
-        would_not=_besides(told[1].events, changed[1].events),
-        refused=[each for each in changed[1].refused if each.recorded is None or each.recorded.position not in in_vain],
+        would=_surplus(changed[1].events, baseline[1].events),
+        would_not=_surplus(baseline[1].events, changed[1].events),
+        refused=[
+            refusal
+            for refusal in changed[1].refused
+            if refusal.recorded is None or refusal.recorded.position not in always_refused
+        ],
         changes=[change for change in map(_without_ledgers, changes) if change is not None],
         notes=notes,
     )
 
 
-def _besides(events: Iterable[Recorded], others: Iterable[Recorded]) -> list[Recorded]:
+def _surplus(events: Iterable[Recorded], others: Iterable[Recorded]) -> list[Recorded]:
     """Return events that occur more often here than there. Numbers and actors do not count."""
-    left = Counter(map(_content, others))
-    found = []
+    unmatched = Counter(map(_content, others))
+    surplus = []
     for recorded in events:
         content = _content(recorded)
-        if left[content]:
-            left[content] -= 1
+        if unmatched[content]:
+            unmatched[content] -= 1
         else:
-            found.append(recorded)
-    return found
+            surplus.append(recorded)
+    return surplus
 
 
 def _content(recorded: Recorded) -> tuple[str, str, bytes]:
@@ -157,60 +182,60 @@ def _without_ledgers(change: Change) -> Change | None:
     return None if change.kind == "changed" and not fields else msgspec.structs.replace(change, fields=fields)
 
 
-# -- telling -----------------------------------------------------------------------------------------------------------
+# -- output ------------------------------------------------------------------------------------------------------------
 
 
-def _document(answer: Answer) -> dict[str, Any]:
+def _as_json(comparison: Comparison) -> dict[str, Any]:
     return {
-        "at": answer.at,
-        "would": [record(each) for each in answer.would],
-        "would_not": [record(each) for each in answer.would_not],
+        "at": comparison.at,
+        "would": [record(item) for item in comparison.would],
+        "would_not": [record(item) for item in comparison.would_not],
         "refused": [
             {
-                "wish": each.request,
-                "message": each.message,
-                "recorded": record(each.recorded) if each.recorded is not None else None,
+                "wish": item.request,
+                "message": item.message,
+                "recorded": record(item.recorded) if item.recorded is not None else None,
             }
-            for each in answer.refused
+            for item in comparison.refused
         ],
-        "changes": [plain(change) for change in answer.changes],
-        "notes": list(answer.notes),
+        "changes": [plain(change) for change in comparison.changes],
+        "notes": list(comparison.notes),
     }
 
 
-def _tell(invocation: Invocation, answer: Answer, told: StateAt, changed: StateAt) -> None:
+def _print_comparison(invocation: Invocation, comparison: Comparison, baseline: StateAt, changed: StateAt) -> None:
     out = invocation.out
-    out.print(f"[bold]History parts behind @{answer.at}.[/]")
+    out.print(f"[bold]History parts behind @{comparison.at}.[/]")
     for title, events, engine_state in (
-        ("What would have been", answer.would, changed),
-        ("What would not have been", answer.would_not, told),
+        ("What would have been", comparison.would, changed),
+        ("What would not have been", comparison.would_not, baseline),
     ):
         if events:
             out.print(f"\n[bold]{title}[/]")
         for recorded in events:
-            told_of = (engine_state.label(recorded.stream), words.sentence(recorded))
-            label, sentence = (render.escape(with_short_ids(text)) for text in told_of)
+            texts = (engine_state.label(recorded.stream), event_sentences.sentence(recorded))
+            label, sentence = (render.escape(with_short_ids(text)) for text in texts)
             out.print(f"  [cyan]{label}[/]  {sentence}  [dim]{clock_time(recorded.time_ns)}[/]")
-    if answer.refused:
+    if comparison.refused:
         out.print("\n[bold]What would have been refused[/]")
-    for refused in answer.refused:
+    for refused in comparison.refused:
         request = refused.request
         if refused.recorded is not None:
             event = refused.recorded
-            request = f"@{event.position} {told.label(event.stream)} {words.sentence(event)}"
+            request = f"@{event.position} {baseline.label(event.stream)} {event_sentences.sentence(event)}"
         out.print(f"  {render.escape(request)}: [red]{render.escape(refused.message)}[/]")
     out.print("\n[bold]How it would be different[/]")
-    render.changes(out, answer.changes)
-    if answer.notes:
+    render.changes(out, comparison.changes)
+    if comparison.notes:
         out.print("\n[bold]To be known besides[/]")
-    for note in answer.notes:
+    for note in comparison.notes:
         out.print(f"  {render.escape(note)}")
 
 
 # -- moments -----------------------------------------------------------------------------------------------------------
 
 
-def _event(invocation: Invocation, text: str) -> Recorded:
+def _event_at(invocation: Invocation, text: str) -> Recorded:
     position = invocation.moment(text).position
     recorded = invocation.reader.event(position)
     if recorded is None:
@@ -218,19 +243,19 @@ def _event(invocation: Invocation, text: str) -> Recorded:
     return recorded
 
 
-def _begin(invocation: Invocation, recorded: Recorded) -> Recorded:
+def _first_of_request(invocation: Invocation, recorded: Recorded) -> Recorded:
     """Return the first event of its request."""
-    for each in invocation.reader.newest_first(upto=recorded.position):
-        if each.cause.correlation == recorded.cause.correlation:
-            recorded = each
+    for earlier in invocation.reader.newest_first(upto=recorded.position):
+        if earlier.cause.correlation == recorded.cause.correlation:
+            recorded = earlier
     return recorded
 
 
-def _settled(invocation: Invocation, position: int) -> int:
+def _transaction_end(invocation: Invocation, position: int) -> int:
     """Return the end of the transaction to which a position belongs."""
-    here = invocation.reader.event(position) if position else None
-    for each in invocation.reader.events(after=position):
-        if here is None or (each.cause, each.time_ns) != (here.cause, here.time_ns):
+    recorded = invocation.reader.event(position) if position else None
+    for following in invocation.reader.events(after=position):
+        if recorded is None or (following.cause, following.time_ns) != (recorded.cause, recorded.time_ns):
             break
-        position = each.position
+        position = following.position
     return position

@@ -59,17 +59,17 @@ def console() -> Console:
     return _Console(highlight=False, soft_wrap=True, width=None if sys.stdout.isatty() else PIPE_WIDTH)
 
 
-def log_line(out: Console, recorded: Recorded, names: Labeller, where: str = "") -> None:
-    """where: the name of its log, padded."""
+def log_line(out: Console, recorded: Recorded, names: Labeller, prefix: str = "") -> None:
+    """Print an event with its position and whole actor, after `prefix`, the padded name of its log."""
     sentence = with_node_names(event_sentences.sentence(recorded), names.label)
     out.print(
-        f"[magenta]{escape(where)}[/][dim]{recorded.position:>7}  {clock_time(recorded.time_ns)}[/]  "
+        f"[magenta]{escape(prefix)}[/][dim]{recorded.position:>7}  {clock_time(recorded.time_ns)}[/]  "
         f"[cyan]{escape(names.label(recorded.stream))}[/]  {escape(sentence)}  "
         f"[dim]{escape(event_sentences.actor(recorded.cause.actor))}[/]"
     )
 
 
-def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTime, where: str = "") -> None:
+def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTime, prefix: str = "") -> None:
     """Print an event with a person's name, and without ids where there are names."""
     actor = recorded.cause.actor
     label = with_short_ids(names.label(recorded.stream)).removeprefix("container ")
@@ -77,7 +77,7 @@ def brief_line(out: Console, recorded: Recorded, names: Labeller, times: LocalTi
         label = label.partition(" (")[0]
     line = Text.assemble(
         (f"{times.mark(recorded.time_ns)}  ", "dim"),
-        (printable(where), "magenta"),
+        (printable(prefix), "magenta"),
         (f"{printable(label):<{LABEL_WIDTH}}  ", "cyan"),
         printable(with_node_names(brief.sentence(recorded), names.label)),
         (f"  by {printable(person(actor))}" if is_person(actor) else "", "bold"),
@@ -108,8 +108,8 @@ def document(out: Console, value: Any) -> None:
     out.print(JSONHighlighter()(text) if sys.stdout.isatty() else Text(text))
 
 
-def shown(out: Console, label: str, status: str, state: Any, history: Iterable[Recorded]) -> None:
-    """`replay show`: an object and its events."""
+def object_with_history(out: Console, label: str, status: str, state: Any, history: Iterable[Recorded]) -> None:
+    """Print an object and its events, for `replay show`."""
     out.print(f"[bold cyan]{escape(label)}[/]  {escape(status)}")
     _values(out, without_defaults(state))
     out.print("\n[bold]What happened[/]")
@@ -135,85 +135,96 @@ def _value(key: str, value: Any) -> str:
 def _brief(key: str, value: Any) -> str:
     """Like `_value`, with short forms for endpoints and ports."""
     match value:
-        case {"endpoint_id": _, "ipv4_address": four, "ipv6_address": six, "mac_address": mac}:
-            return " ".join(filter(None, (four, six, mac)))
-        case {"host_ip": address, "host_port": host, "container_port": inside, "protocol": protocol}:
-            return f"{address}:{host}->{inside}/{protocol}"
+        case {"endpoint_id": _, "ipv4_address": ipv4, "ipv6_address": ipv6, "mac_address": mac}:
+            return " ".join(filter(None, (ipv4, ipv6, mac)))
+        case {"host_ip": address, "host_port": host, "container_port": container_port, "protocol": protocol}:
+            return f"{address}:{host}->{container_port}/{protocol}"
         case [dict(), *_]:
-            return f"[{', '.join(_brief(key, each) for each in value)}]"
+            return f"[{', '.join(_brief(key, item) for item in value)}]"
         case _:
             return _value(key, value)
 
 
-def changes(out: Console, found: Iterable[Change]) -> None:
-    nothing = True
-    for change in found:
-        nothing = False
+def changes(out: Console, object_changes: Iterable[Change]) -> None:
+    is_empty = True
+    for change in object_changes:
+        is_empty = False
         out.print(f"{_MARKS[change.kind]} {escape(with_short_ids(change.label))}")
         for field in change.fields:
-            told = (field.path, *(_brief(field.path, value) for value in (field.before, field.after)))
-            path, before, after = (escape(with_short_ids(text)) for text in told)
+            texts = (field.path, *(_brief(field.path, value) for value in (field.before, field.after)))
+            path, before, after = (escape(with_short_ids(text)) for text in texts)
             out.print(f"    [dim]{path}[/]  [red]{before}[/] → [green]{after}[/]")
-    if nothing:
+    if is_empty:
         out.print("[dim]nothing changed[/]")
 
 
-def blamed(out: Console, found: Iterable[Blamed]) -> None:
+def blamed(out: Console, fields: Iterable[Blamed]) -> None:
     rows = [
         (
-            one.path,
-            _value(one.path, one.value),
-            f"@{one.recorded.position}",
-            clock_time(one.recorded.time_ns),
-            event_sentences.sentence(one.recorded),
-            event_sentences.actor(one.actor),
+            field.path,
+            _value(field.path, field.value),
+            f"@{field.recorded.position}",
+            clock_time(field.recorded.time_ns),
+            event_sentences.sentence(field.recorded),
+            event_sentences.actor(field.actor),
         )
-        for one in found
+        for field in fields
     ]
     table(out, Table(columns=("FIELD", "VALUE", "EVENT", "WHEN", "WHAT", "WHO"), rows=tuple(rows)))
 
 
-def stats(out: Console, told: Stats) -> None:
-    out.print(f"[bold]{told.events}[/] events, {human_size(told.file_bytes)}, from {told.first} to {told.last}\n")
-    kinds = [(each.kind, str(each.ever), str(each.living)) for each in told.objects]
+def stats(out: Console, result: Stats) -> None:
+    out.print(
+        f"[bold]{result.events}[/] events, {human_size(result.file_bytes)}, from {result.first} to {result.last}\n"
+    )
+    kinds = [(aggregate.kind, str(aggregate.ever), str(aggregate.living)) for aggregate in result.objects]
     table(out, Table(columns=("OBJECT", "EVER", "LIVING"), rows=tuple(kinds)))
-    for title, counts in (("EVENT", told.names), ("WHO", told.actors), ("DAY", told.days)):
+    for title, counts in (("EVENT", result.names), ("WHO", result.actors), ("DAY", result.days)):
         out.print()
         table(out, Table(columns=(title, "EVENTS"), rows=tuple((name, str(count)) for name, count in counts)))
 
 
-def story(out: Console, told: Explanation, times: LocalTime) -> None:
+def explained(out: Console, explanation: Explanation, times: LocalTime) -> None:
     """Print the verdict, and the few lines that explain it. A terminal gets lines that end between words."""
     soft_wrap = not out.is_terminal
-    out.print(f"[bold {'red' if told.failure else 'green'}]{escape(told.verdict)}[/]", soft_wrap=soft_wrap)
-    before = "lately" if told.lately else "shortly before"
-    rows = [("last output", escape(line)) for line in told.output]
-    rows += [(before, f"[dim]{times.mark(change.time_ns)}[/]  {escape(change.text)}") for change in told.before]
-    rows += [(what, escape(value)) for what, value in told.facts]
+    out.print(
+        f"[bold {'red' if explanation.failure else 'green'}]{escape(explanation.verdict)}[/]", soft_wrap=soft_wrap
+    )
+    before = "lately" if explanation.lately else "shortly before"
+    rows = [("last output", escape(line)) for line in explanation.output]
+    rows += [(before, f"[dim]{times.mark(change.time_ns)}[/]  {escape(change.text)}") for change in explanation.before]
+    rows += [(name, escape(value)) for name, value in explanation.facts]
     if rows:
         out.print()
     previous = ""
-    for what, value in rows:
-        label = f"  [dim]{'' if what == previous else what:<{FACT_WIDTH}}[/]"
+    for name, value in rows:
+        label = f"  [dim]{'' if name == previous else name:<{FACT_WIDTH}}[/]"
         if soft_wrap:
             out.print(f"{label}  {value}")
         else:
             line = RichTable.grid(padding=(0, 2, 0, 0))
             line.add_row(label, value)
             out.print(line, soft_wrap=False)
-        previous = what
+        previous = name
 
 
-def failures(out: Console, found: Sequence[Failure], times: LocalTime, log_end: int, since: str) -> None:
-    """Print failures, each with the time since when it lasts. log_end: see Formatter. since: the requested
-    moment, "" for the last 24 hours."""
+def failures(out: Console, listed: Sequence[Failure], times: LocalTime, log_end: int, since: str) -> None:
+    """Print failures, each with the time at which it began.
+
+    Args:
+        out: The console.
+        listed: The failures, oldest first.
+        times: Formats the times.
+        log_end: The time (ns) of the last event of a log that no longer grows, else 0.
+        since: The value of `--since`; "" for the last 24 hours.
+    """
     if log_end:
         period = f"since {escape(since)}" if since else "in the 24 hours before that"
-        before = "before that:" if found else f"nothing went wrong {period}."
+        before = "before that:" if listed else f"nothing went wrong {period}."
         out.print(f"The log ends {times.at(log_end)}; {before}")
-    elif not found:
+    elif not listed:
         out.print(f"[green]Nothing went wrong {f'since {escape(since)}' if since else 'in the last 24 hours'}.[/]")
-    for failure in found:
+    for failure in listed:
         text = f"[dim]{times.mark(int(failure.since_ms * 1e6))}[/]  {escape(failure.text)}"
         out.print(text, soft_wrap=not out.is_terminal)
 
@@ -225,38 +236,42 @@ def requested_ends(out: Console, sentences: Sequence[str]) -> None:
         out.print(f"  {escape(sentence)}", soft_wrap=not out.is_terminal)
 
 
-def steps(out: Console, told: Explanation, names: Labeller) -> None:
+def steps(out: Console, explanation: Explanation, names: Labeller) -> None:
     """Print all events of an object, grouped by request."""
-    tree = Tree(f"[bold cyan]{escape(told.label)}[/]", guide_style="dim")
-    for step in told.steps:
+    tree = Tree(f"[bold cyan]{escape(explanation.label)}[/]", guide_style="dim")
+    for step in explanation.steps:
         first = step.events[0]
         when = f"[dim]{clock_time(first.time_ns)}  {escape(step.correlation)}[/]"
         branch = tree.add(f"[bold]{escape(event_sentences.actor(step.asked_by))}[/]  {when}")
         for recorded in step.events:
-            other = "" if recorded.stream == told.stream else f"[cyan]{escape(names.label(recorded.stream))}[/]: "
+            other = (
+                "" if recorded.stream == explanation.stream else f"[cyan]{escape(names.label(recorded.stream))}[/]: "
+            )
             by = (
                 ""
                 if recorded.cause.actor == step.asked_by
                 else f"  [dim]{escape(event_sentences.actor(recorded.cause.actor))}[/]"
             )
-            due = f" [dim]because of {escape(recorded.cause.causation)}[/]" if recorded.cause.causation else ""
-            branch.add(f"[dim]@{recorded.position}[/] {other}{escape(event_sentences.sentence(recorded))}{by}{due}")
+            causation = f" [dim]because of {escape(recorded.cause.causation)}[/]" if recorded.cause.causation else ""
+            branch.add(
+                f"[dim]@{recorded.position}[/] {other}{escape(event_sentences.sentence(recorded))}{by}{causation}"
+            )
     out.print()
     out.print(tree, soft_wrap=False)
 
 
-def rebuilt(out: Console, told: Rebuilt) -> None:
+def rebuilt(out: Console, build: Rebuilt) -> None:
     """Print the steps of a build that ran, each with its reason."""
-    name = f" of {', '.join(told.names)}" if told.names else ""
-    out.print(f"[bold]build {told.build_id[:12]}{escape(name)}[/]  [dim]{clock_time(told.at)}[/]")
-    for reason in told.done:
+    name = f" of {', '.join(build.names)}" if build.names else ""
+    out.print(f"[bold]build {build.build_id[:12]}{escape(name)}[/]  [dim]{clock_time(build.at)}[/]")
+    for reason in build.done:
         out.print(f"[cyan]{escape(reason.step)}[/]  [dim]{reason.duration_ns / 1e9:.1f}s[/]\n    {escape(reason.why)}")
-    if told.error:
-        out.print(f"It did not finish: {escape(told.error)}")
-    if not (told.done or told.error):
+    if build.error:
+        out.print(f"It did not finish: {escape(build.error)}")
+    if not (build.done or build.error):
         out.print("Every step was in the cache.")
-    elif told.found:
-        out.print(f"[dim]{told.found} step{'s were' if told.found != 1 else ' was'} in the cache[/]")
+    elif build.found:
+        out.print(f"[dim]{build.found} step{'s were' if build.found != 1 else ' was'} in the cache[/]")
 
 
 def heads_compared(out: Console, heads: Sequence[Head]) -> None:

@@ -1,11 +1,13 @@
-"""The commands that write output for other programs and people: `export`, `report`, `serve` and `completion`."""
+"""The commands `report` and `serve`: the history as an HTML page."""
 
 from __future__ import annotations
 
 import contextlib
 import platform
+import ssl
 import tempfile
 import threading
+import webbrowser
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
@@ -16,29 +18,32 @@ from replay.cli import render
 from replay.cli.arguments import Commands, add_time_range
 from replay.cli.invocation import STDOUT, Invocation, open_output
 from replay.log.find_log import socket_of
-from replay.report.gallery import Gallery
+from replay.report.container_monitor import ContainerMonitor
 from replay.report.page import page
+from replay.report.page_builder import PageBuilder
+from replay.report.serve import LivePage, PageServer
 
 EVENTS_MAX = 20_000
 """The default number of events on a page. A browser displays them without delay."""
-HOST, PORT = "127.0.0.1", 8421
+HOST = "127.0.0.1"
+PORT = 8421
 
 
 def add(commands: Commands) -> None:
-    about = "an HTML page with all failures and events, and the state at any moment"
+    text = "an HTML page with all failures and events, and the state at any moment"
     examples = "report\nreport --since 'last night' -o night.html"
-    report = commands.add("report", about, run=_report, examples=examples, moments=True)
+    report = commands.add("report", text, run=_report, examples=examples, moments=True)
     report.add_argument("-o", "--output", metavar="FILE", default="", help="the file to write; - is standard output")
     serve = commands.add("serve", "the same page, updated as the log grows, with what runs now", run=_serve)
     serve.add_argument("--host", default=HOST, help=f"address to listen on ({HOST}); the printed URL is the password")
     serve.add_argument("--port", type=int, default=PORT, help=f"port to listen on ({PORT}); 0 chooses one")
     serve.add_argument("--browse", action="store_true", help="open a browser")
-    about = "let the page start, stop, restart, pause and remove containers; needs TLS beyond loopback"
-    serve.add_argument("--control", action="store_true", help=about)
+    text = "let the page start, stop, restart, pause and remove containers; needs TLS beyond loopback"
+    serve.add_argument("--control", action="store_true", help=text)
     serve.add_argument("--tlscert", metavar="FILE", help="serve HTTPS with this certificate")
     serve.add_argument("--tlskey", metavar="FILE", help="its key, unless the certificate's file has it")
-    for verb in (report, serve):
-        verb.add_argument(
+    for parser in (report, serve):
+        parser.add_argument(
             "--events",
             type=int,
             default=EVENTS_MAX,
@@ -50,30 +55,29 @@ def add(commands: Commands) -> None:
 
 def _report(invocation: Invocation) -> int:
     arguments = invocation.arguments
-    after, upto, cut = [], {}, 0
-    for one in invocation.per_log:
-        first, upto[one.log_name] = one.first_position(arguments.since), one.last_position(arguments.until)
-        older = max(0, upto[one.log_name] - first + 1 - arguments.events) if arguments.events else 0
+    after = []
+    upto = {}
+    cut = 0
+    for log in invocation.per_log:
+        first = log.first_position(arguments.since)
+        upto[log.log_name] = log.last_position(arguments.until)
+        older = max(0, upto[log.log_name] - first + 1 - arguments.events) if arguments.events else 0
         after.append(first + older - 1)
         cut += older
-    gallery = Gallery(invocation.sources, after, arguments.events)
-    gallery.read(invocation.sources, upto)
-    picture = replace(gallery.picture(), cut=cut)
-    target = arguments.output or f"replay-{picture.host or platform.node()}-{datetime.now():%Y-%m-%d-%H%M}.html"
+    builder = PageBuilder(invocation.sources, after, arguments.events)
+    builder.read(invocation.sources, upto)
+    page_data = replace(builder.page_data(), cut=cut)
+    target = arguments.output or f"replay-{page_data.host or platform.node()}-{datetime.now():%Y-%m-%d-%H%M}.html"
     with open_output(target) as out:
-        out.write(page(picture))
+        out.write(page(page_data))
     if target != STDOUT:
         invocation.out.print(f"report: {render.escape(str(Path(target).absolute()))}")
     return 0
 
 
 def _serve(invocation: Invocation) -> int:
-    import ssl  # here, because other commands need no web server
-
-    from replay.report.present import Present
-    from replay.report.serve import LivePage, PageServer
-
-    arguments, tls = invocation.arguments, None
+    arguments = invocation.arguments
+    tls = None
     if arguments.tlscert or arguments.tlskey:
         tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         try:
@@ -81,14 +85,14 @@ def _serve(invocation: Invocation) -> int:
         except OSError as error:
             raise OSError(f"--tlscert and --tlskey name no certificate with its key: {error}") from error
     socket = socket_of(invocation.reader.path)
-    present = Present(socket, controls=arguments.control) if socket else None
+    monitor = ContainerMonitor(socket, controls=arguments.control) if socket else None
     live = LivePage(invocation.sources, arguments.events)
-    with PageServer((arguments.host, arguments.port), live, present, tls) as server:
+    with PageServer((arguments.host, arguments.port), live, monitor, tls) as server:
         if arguments.control and not (server.is_local or tls):
             raise PermissionError("--control beyond loopback needs --tlscert, or the password travels in the clear")
-        if present is not None:
-            present.look()
-            threading.Thread(target=present.keep, daemon=True).start()
+        if monitor is not None:
+            monitor.refresh()
+            threading.Thread(target=monitor.poll_forever, daemon=True).start()
         elif arguments.control:
             raise ConnectionError("--control needs the engine of this log; set DOCKER_HOST to its unix socket")
         print(server.url, flush=True)
@@ -100,7 +104,6 @@ def _serve(invocation: Invocation) -> int:
 @contextlib.contextmanager
 def _browsing(url: str) -> Iterator[None]:
     """Lead the browser through a private file, because every user of the host can read its command line."""
-    import webbrowser
 
     with tempfile.NamedTemporaryFile("w", prefix="replay-", suffix=".html") as file:
         print(f'<meta http-equiv="refresh" content="0; url={url}">', file=file, flush=True)

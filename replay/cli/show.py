@@ -27,5 +27,5 @@ def _show(invocation: Invocation) -> int:
         )
     else:
         status = "ended" if has_ended else str(state.get("status", ""))
-        render.shown(invocation.out, engine_state.label(stream), status, state, history)
+        render.object_with_history(invocation.out, engine_state.label(stream), status, state, history)
     return 0

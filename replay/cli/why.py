@@ -1,7 +1,6 @@
-"""The commands `why` and `why-rebuilt`. They select the question that a word means, and print the answer.
+"""The commands `why` and `why-rebuilt`: they find the object that a name means, and print its explanation.
 
-The sentences are written in state_sentences.py for containers, image_network_volume.py for images, networks and
-volumes, explain/content.py for layers and blobs, explain/swarm/nodes.py for a swarm, and rebuilt.py for builds.
+The sentences are written in `replay.explain`.
 """
 
 from __future__ import annotations
@@ -41,27 +40,27 @@ from replay.log.state import NotFoundError, StateAt, UnknownNameError
 from replay.output.local_time import LocalTime
 from replay.output.to_plain import plain, record, rfc3339
 
-_TASK = regexp.compile(r"[^.]+\.\w+\.[0-9a-z]{25}")
-LATELY_NS = 24 * 3600 * SECOND_NS
-LATELY_EVENTS_MAX = 20_000
+_TASK_NAME = regexp.compile(r"[^.]+\.\w+\.[0-9a-z]{25}")
+RECENT_NS = 24 * 3600 * SECOND_NS
+RECENT_EVENTS_MAX = 20_000
 
 
 def add(commands: Commands) -> None:
-    about = "the cause of a container's end or state; also for images, networks, volumes and a swarm"
-    asked = commands.add(
+    summary = "the cause of a container's end or state; also for images, networks, volumes and a swarm"
+    parser = commands.add(
         "why",
-        about,
+        summary,
         run=_why,
         examples="why\nwhy --since monday\nwhy web\nwhy --all web\nwhy shop_default\nwhy swarm\nwhy web.1",
         moments=True,
     )
     help_ = "a name or an id; without one, the failures of the last 24 hours are listed, oldest first"
-    asked.add_argument("object", nargs="?", default="", metavar="OBJECT", help=help_)
-    asked.add_argument("-a", "--all", action="store_true", help="also print all its events")
-    asked.add_argument("--since", metavar="MOMENT", default="", help="without an object: list the failures since then")
-    about = "why a build did steps again: the last one, or one by its id or its image's name"
+    parser.add_argument("object", nargs="?", default="", metavar="OBJECT", help=help_)
+    parser.add_argument("-a", "--all", action="store_true", help="also print all its events")
+    parser.add_argument("--since", metavar="MOMENT", default="", help="without an object: list the failures since then")
+    summary = "why a build did steps again: the last one, or one by its id or its image's name"
     rebuilt = commands.add(
-        "why-rebuilt", about, run=_why_rebuilt, examples="why-rebuilt\nwhy-rebuilt app:v2 'pip install'"
+        "why-rebuilt", summary, run=_why_rebuilt, examples="why-rebuilt\nwhy-rebuilt app:v2 'pip install'"
     )
     rebuilt.add_argument("build", nargs="?", default="", metavar="BUILD")
     rebuilt.add_argument("step", nargs="?", default="", metavar="STEP", help="part of what it is called")
@@ -74,56 +73,64 @@ def _why(invocation: Invocation) -> int:
     if arguments.since:
         raise UsageError("--since is for `replay why` without an object")
     times = LocalTime(invocation.clock.now_ns())
-    invocation, told = _in_best_log(invocation, arguments.object, times)
+    invocation, explanation = _explain(invocation, arguments.object, times)
     reader = invocation.reader
-    if (arguments.all or arguments.json) and not told.steps:
-        told = replace(told, steps=steps(tuple(timeline(reader, Filter(stream=told.stream)))))
+    if (arguments.all or arguments.json) and not explanation.steps:
+        explanation = replace(explanation, steps=steps(tuple(timeline(reader, Filter(stream=explanation.stream)))))
     if arguments.json:
-        invocation.print_json(_as_json(told))
+        invocation.print_json(_as_json(explanation))
         return 0
-    render.story(invocation.out, replace(told, facts=_with_hint(told.facts, arguments)), times)
+    render.explained(invocation.out, replace(explanation, facts=_with_hint(explanation.facts, arguments)), times)
     if arguments.all:
-        render.steps(invocation.out, told, Labels(reader))
+        render.steps(invocation.out, explanation, Labels(reader))
     return 0
 
 
-def _in_best_log(invocation: Invocation, word: str, times: LocalTime) -> tuple[Invocation, Explanation]:
-    """A name means a task, then a container or the refused request for one, then any other object."""
-    if _TASK.fullmatch(word):
+def _explain(invocation: Invocation, reference: str, times: LocalTime) -> tuple[Invocation, Explanation]:
+    """Explain what a name means: a task, else a container or the refused request for one, else any other object."""
+    if _TASK_NAME.fullmatch(reference):
         with contextlib.suppress(NotFoundError):
-            return invocation.for_swarm, _of_word(invocation.for_swarm, word, times)
+            return invocation.for_swarm, _explain_in_log(invocation.for_swarm, reference, times)
     try:
-        invocation, told = invocation.in_any_log(lambda one: (one, _of_word(one, word, times)))
+        invocation, explanation = invocation.in_any_log(lambda log: (log, _explain_in_log(log, reference, times)))
     except NotFoundError:
-        latest = _latest_refusal(invocation.reader, word)
+        latest = _latest_refusal(invocation.reader, reference)
         if latest is None:
             raise
     else:
-        latest = _latest_refusal(invocation.reader, word)
+        latest = _latest_refusal(invocation.reader, reference)
         if latest is None:
-            return invocation, told
-        if latest.refusal.denied or not told.stream.startswith(("network:", "volume:", "image:")):
-            return invocation, replace(told, facts=(("refused", latest.sentence(times)), *told.facts))
-    label = word.removeprefix("/")
+            return invocation, explanation
+        if latest.refusal.denied or not explanation.stream.startswith(("network:", "volume:", "image:")):
+            return invocation, replace(explanation, facts=(("refused", latest.sentence(times)), *explanation.facts))
+    label = reference.removeprefix("/")
     return invocation, Explanation(stream=latest.last.stream, label=label, verdict=latest.sentence(times), failure=True)
 
 
-def _of_word(invocation: Invocation, word: str, times: LocalTime) -> Explanation:
+def _explain_in_log(invocation: Invocation, reference: str, times: LocalTime) -> Explanation:
     if invocation.reader.is_of_cluster:
-        stories = TaskExplainer(SwarmExplainer(invocation.reader, invocation.sources, times))
-        return stories.why(swarm_objects.find(invocation.reader, word))
-    stream = find_stream(invocation.reader, word)
-    return _of_stream(invocation, stream, times) if stream else _story(invocation, invocation.state_at(), word, times)
+        explainer = TaskExplainer(SwarmExplainer(invocation.reader, invocation.sources, times))
+        return explainer.why(swarm_objects.find(invocation.reader, reference))
+    stream = find_stream(invocation.reader, reference)
+    return (
+        _explain_stream(invocation, stream, times)
+        if stream
+        else _explain_by_prefix(invocation, invocation.state_at(), reference, times)
+    )
 
 
-def _latest_refusal(reader: LogReader, word: str) -> refusals.Refused | None:
+def _latest_refusal(reader: LogReader, reference: str) -> refusals.RefusalGroup | None:
     """Return the latest refused request that named an object."""
-    name = word.removeprefix("/")
-    lately = reader.events(after=max(0, reader.head - LATELY_EVENTS_MAX), kinds=("refusal",))
-    named = (one for one in lately if isinstance(one.event, RequestRefused) and one.event.refusal.subject == name)
-    first = next(named, None)
-    since = reader.events(after=first.position - 1, kinds=refusals.KINDS) if first else ()
-    return next((each for each in reversed(refusals.refused(since)) if each.refusal.subject == name), None)
+    name = reference.removeprefix("/")
+    recent = reader.events(after=max(0, reader.head - RECENT_EVENTS_MAX), kinds=("refusal",))
+    matching = (
+        recorded
+        for recorded in recent
+        if isinstance(recorded.event, RequestRefused) and recorded.event.refusal.subject == name
+    )
+    first = next(matching, None)
+    later_events = reader.events(after=first.position - 1, kinds=refusals.KINDS) if first else ()
+    return next((group for group in reversed(refusals.refused(later_events)) if group.refusal.subject == name), None)
 
 
 def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tuple[tuple[str, str], ...]:
@@ -131,81 +138,94 @@ def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tupl
     if arguments.all:
         return tuple(fact for fact in facts if fact[0] != "more")
     program = "replay " + "".join(f"--log {shlex.quote(path)} " for path in arguments.log_options)
-    # With the user's own word, because the object's name may belong to another one by now.
-    again = f"replay why --all {shlex.quote(arguments.object)}"
-    facts = tuple((name, again if text.startswith("replay why --all ") else text) for name, text in facts)
+    # With the user's own argument, because the object's name may belong to another one by now.
+    command = f"replay why --all {shlex.quote(arguments.object)}"
+    facts = tuple((name, command if text.startswith("replay why --all ") else text) for name, text in facts)
     return tuple((name, program + text.removeprefix("replay ") if name == "more" else text) for name, text in facts)
 
 
 def _what_went_wrong(invocation: Invocation) -> int:
     """Answer `replay why` without an object: list the failures of the last day, or of the log's last day."""
-    log_end, now, since = invocation.log_end, invocation.clock.now_ns(), invocation.arguments.since
-    found: list[Failure] = []
+    log_end = invocation.log_end
+    now = invocation.clock.now_ns()
+    since = invocation.arguments.since
+    failures: list[Failure] = []
     ended: list[str] = []
-    for one in invocation.per_log:
-        reader, where = one.reader, one.log_name and f"{one.log_name}: "
-        first = one.first_position(since) if since else reader.position_at((log_end or now) - LATELY_NS - 1) + 1
+    for log in invocation.per_log:
+        reader = log.reader
+        prefix = log.log_name and f"{log.log_name}: "
+        first = log.first_position(since) if since else reader.position_at((log_end or now) - RECENT_NS - 1) + 1
         events = list(reader.events(after=first - 1) if reader.is_of_cluster else suspects(reader, first))
-        found += [replace(each, text=where + each.text) for each in failures_in(reader, one.sources, events)]
-        lately = reader.events(after=max(first - 1, reader.head - LATELY_EVENTS_MAX), kinds=("container",))
+        failures += [
+            replace(failure, text=prefix + failure.text) for failure in failures_in(reader, log.sources, events)
+        ]
+        recent = reader.events(after=max(first - 1, reader.head - RECENT_EVENTS_MAX), kinds=("container",))
         if not invocation.arguments.json:  # Programs get only failures.
-            ended += [where + text for text in requested_ends(reader, lately, LocalTime(now))]
-    found.sort(key=attrgetter("since_ms"))
+            ended += [prefix + text for text in requested_ends(reader, recent, LocalTime(now))]
+    failures.sort(key=attrgetter("since_ms"))
     if invocation.arguments.json:
-        invocation.print_json([plain(failure) for failure in found])
+        invocation.print_json([plain(failure) for failure in failures])
     else:
-        render.failures(invocation.out, found, LocalTime(now), log_end, since)
-        if len(found) >= FAILURES_MAX:
+        render.failures(invocation.out, failures, LocalTime(now), log_end, since)
+        if len(failures) >= FAILURES_MAX:
             invocation.out.print("These are only the newest failures. `replay report --until MOMENT` has earlier ones.")
         render.requested_ends(invocation.out, ended)
     return 0
 
 
-def _as_json(told: Explanation) -> dict[str, Any]:
-    asked = [
-        {"correlation": step.correlation, "asked_by": step.asked_by, "events": [record(one) for one in step.events]}
-        for step in told.steps
+def _as_json(explanation: Explanation) -> dict[str, Any]:
+    step_documents = [
+        {
+            "correlation": step.correlation,
+            "asked_by": step.asked_by,
+            "events": [record(recorded) for recorded in step.events],
+        }
+        for step in explanation.steps
     ]
     return {
-        "stream": told.stream,
-        "verdict": told.verdict,
-        "failure": told.failure,
-        "output": list(told.output),
-        "before": [{"time": rfc3339(change.time_ns), "what": change.text} for change in told.before],
-        "lately": told.lately,
-        "facts": dict(told.facts),
-        "steps": asked,
+        "stream": explanation.stream,
+        "verdict": explanation.verdict,
+        "failure": explanation.failure,
+        "output": list(explanation.output),
+        "before": [{"time": rfc3339(change.time_ns), "what": change.text} for change in explanation.before],
+        "lately": explanation.lately,
+        "facts": dict(explanation.facts),
+        "steps": step_documents,
     }
 
 
 def _why_rebuilt(invocation: Invocation) -> int:
-    told = why_rebuilt(invocation.reader, invocation.arguments.build, invocation.arguments.step)
-    invocation.print_json(plain(told)) if invocation.arguments.json else render.rebuilt(invocation.out, told)
+    build = why_rebuilt(invocation.reader, invocation.arguments.build, invocation.arguments.step)
+    if invocation.arguments.json:
+        invocation.print_json(plain(build))
+    else:
+        render.rebuilt(invocation.out, build)
     return 0
 
 
-def _story(invocation: Invocation, engine_state: StateAt, word: str, times: LocalTime) -> Explanation:
+def _explain_by_prefix(invocation: Invocation, engine_state: StateAt, reference: str, times: LocalTime) -> Explanation:
     """Explain an object that was found by the beginning of its id, or content by its digest."""
     try:
-        stream = engine_state.find(word, ("container", "image", "network", "volume"))
+        stream = engine_state.find(reference, ("container", "image", "network", "volume"))
     except NotFoundError as error:
         try:
-            return why_content(invocation.reader, engine_state, word)
+            return why_content(invocation.reader, engine_state, reference)
         except UnknownNameError:
             raise error from None
-    return _of_stream(invocation, stream, times)
+    return _explain_stream(invocation, stream, times)
 
 
-def _of_stream(invocation: Invocation, stream: str, times: LocalTime) -> Explanation:
-    reader, log_end = invocation.reader, end_of(invocation.reader)
+def _explain_stream(invocation: Invocation, stream: str, times: LocalTime) -> Explanation:
+    reader = invocation.reader
+    log_end = end_of(invocation.reader)
     if not stream.startswith("container:"):
-        told = _of_shared(reader, stream, times)
+        explanation = _explain_image_network_volume(reader, stream, times)
         end = f"{times.mark(log_end)}; later changes are not in it"
-        return replace(told, facts=(*told.facts, ("log ends", end))) if log_end else told
+        return replace(explanation, facts=(*explanation.facts, ("log ends", end))) if log_end else explanation
     return why(reader, stream, times, reader.path.parent, log_end=log_end)
 
 
-def _of_shared(reader: LogReader, stream: str, times: LocalTime) -> Explanation:
+def _explain_image_network_volume(reader: LogReader, stream: str, times: LocalTime) -> Explanation:
     match stream.partition(":")[0]:
         case "image":
             return why_image(reader, stream, times)

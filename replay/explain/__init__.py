@@ -1,1 +1,1 @@
-"""Writes the sentences of `replay why`."""
+"""Writes the sentences of `replay why`: one package or module for each kind of object."""

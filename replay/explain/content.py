@@ -21,26 +21,30 @@ USERS_MAX = 8
 _ENDS = (image.ImageRemoved, transfer.TransferDone, transfer.TransferFailed, transfer.LeaseReleased)
 
 
-def why_content(reader: LogReader, engine_state: StateAt, word: str) -> Explanation:
-    """Explain a blob or layer. Raises NotFoundError if no image and no transfer ever named it."""
-    digest = _find(reader, engine_state, word)
+def why_content(reader: LogReader, engine_state: StateAt, reference: str) -> Explanation:
+    """Explain a blob or layer.
+
+    Raises:
+        NotFoundError: No image or transfer ever named it, or the digest's beginning is ambiguous.
+    """
+    digest = _find(reader, engine_state, reference)
     streams: set[str] = set()
-    told: list[Recorded] = []
-    same = {digest}
+    related: list[Recorded] = []
+    aliases = {digest}
     for recorded in reader.events(upto=engine_state.position):
         event = recorded.event
         if isinstance(event, image.ImageAdded):
-            same |= {layer.chain_id for layer in event.layers if layer.diff_id == digest}
-        if same & mentioned(event):
+            aliases |= {layer.chain_id for layer in event.layers if layer.diff_id == digest}
+        if aliases & mentioned(event):
             streams.add(recorded.stream)
-            told.append(recorded)
-        elif recorded.stream in streams and isinstance(event, (*_ENDS, *_TURNS)):
-            told.append(recorded)
-    verdict = _of_content(engine_state, digest, told, same)
-    return Explanation(stream=digest, label=f"content {digest}", steps=steps(told), verdict=verdict)
+            related.append(recorded)
+        elif recorded.stream in streams and isinstance(event, (*_ENDS, *_INTERRUPTIONS)):
+            related.append(recorded)
+    verdict = _verdict(engine_state, digest, related, aliases)
+    return Explanation(stream=digest, label=f"content {digest}", steps=steps(related), verdict=verdict)
 
 
-_TURNS = (image.ImageRemoveRequested, transfer.TransferInterrupted)
+_INTERRUPTIONS = (image.ImageRemoveRequested, transfer.TransferInterrupted)
 
 
 def mentioned(event: Event) -> frozenset[str]:
@@ -48,7 +52,7 @@ def mentioned(event: Event) -> frozenset[str]:
     match event:
         case image.ImageAdded():
             parts = [part.digest for part in (event.config, event.manifest) if part is not None]
-            layers = (each for layer in event.layers for each in (layer.diff_id, layer.chain_id, layer.blob.digest))
+            layers = (digest for layer in event.layers for digest in (layer.diff_id, layer.chain_id, layer.blob.digest))
             return frozenset((*parts, *layers))
         case image.ImageIndexed():
             return frozenset((event.index.digest, event.manifest.digest))
@@ -60,41 +64,45 @@ def mentioned(event: Event) -> frozenset[str]:
             return frozenset()
 
 
-def _find(reader: LogReader, engine_state: StateAt, word: str) -> str:
-    wanted = word.removeprefix("sha256:")
-    found: set[str] = set()
-    if len(wanted) >= DIGEST_CHARACTERS_MIN:
+def _find(reader: LogReader, engine_state: StateAt, reference: str) -> str:
+    prefix = reference.removeprefix("sha256:")
+    matches: set[str] = set()
+    if len(prefix) >= DIGEST_CHARACTERS_MIN:
         for recorded in reader.events(upto=engine_state.position):
-            found |= {each for each in mentioned(recorded.event) if each.removeprefix("sha256:").startswith(wanted)}
-    if len(found) > 1:
-        raise AmbiguousNameError(f"{word!r} is the beginning of {len(found)} digests: {', '.join(sorted(found)[:4])}")
-    if not found:
-        raise UnknownNameError(word)
-    return found.pop()
+            matches |= {
+                digest for digest in mentioned(recorded.event) if digest.removeprefix("sha256:").startswith(prefix)
+            }
+    if len(matches) > 1:
+        raise AmbiguousNameError(
+            f"{reference!r} is the beginning of {len(matches)} digests: {', '.join(sorted(matches)[:4])}"
+        )
+    if not matches:
+        raise UnknownNameError(reference)
+    return matches.pop()
 
 
-def _of_content(engine_state: StateAt, digest: str, told: Sequence[Recorded], same: Set[str]) -> str:
-    """same: the content's names in events: its own digest, and the ChainIDs of a layer that is given by its DiffID."""
+def _verdict(engine_state: StateAt, digest: str, related: Sequence[Recorded], aliases: Set[str]) -> str:
+    """Write the verdict. `aliases` are the content's own digest, and the ChainIDs of a layer given by its DiffID."""
     users = list(_users(engine_state, digest))
     if users:
         more = f" and {len(users) - USERS_MAX} more" if len(users) > USERS_MAX else ""
         return f"It is kept by {', '.join(users[:USERS_MAX])}{more}."
-    gone = next((each for each in reversed(told) if same & _discarded(each.event)), None)
-    went = f"It was discarded @{gone.position}" if gone is not None else ""
-    if gone is not None and isinstance(gone.event, content.ContentDiscarded):
-        went += f"; {gone.event.why}"
-    ends = [each for each in told if isinstance(each.event, _ENDS)]
+    discard = next((recorded for recorded in reversed(related) if aliases & _discarded(recorded.event)), None)
+    discard_text = f"It was discarded @{discard.position}" if discard is not None else ""
+    if discard is not None and isinstance(discard.event, content.ContentDiscarded):
+        discard_text += f"; {discard.event.why}"
+    ends = [recorded for recorded in related if isinstance(recorded.event, _ENDS)]
     if not ends:
-        return f"Nothing has ever used it. {went}." if went else "Nothing has used it yet."
+        return f"Nothing has ever used it. {discard_text}." if discard_text else "Nothing has used it yet."
     last = ends[-1]
     who = event_sentences.actor(last.cause.actor)
     label = engine_state.label(last.stream)
-    story = f"It has been unused since @{last.position}: {label} {event_sentences.sentence(last)} ({who})."
-    if gone is None or gone.position < last.position:
-        return f"{story} The next collection discards it."
-    if gone is last:
-        return f"{story} With that it was discarded."
-    return f"{story} {went}."
+    text = f"It has been unused since @{last.position}: {label} {event_sentences.sentence(last)} ({who})."
+    if discard is None or discard.position < last.position:
+        return f"{text} The next collection discards it."
+    if discard is last:
+        return f"{text} With that it was discarded."
+    return f"{text} {discard_text}."
 
 
 def _discarded(event: Event) -> frozenset[str]:
@@ -105,8 +113,10 @@ def _discarded(event: Event) -> frozenset[str]:
 def _users(engine_state: StateAt, digest: str) -> Iterator[str]:
     chains = set()
     for state in engine_state.living("image"):
-        own = {each for layer in state.layers for each in (layer.diff_id, layer.chain_id, layer.blob.digest)}
-        if digest in own | state.blobs:
+        layer_ids = {
+            layer_id for layer in state.layers for layer_id in (layer.diff_id, layer.chain_id, layer.blob.digest)
+        }
+        if digest in layer_ids | state.blobs:
             chains |= {layer.chain_id for layer in state.layers if digest in (layer.diff_id, layer.chain_id)}
             yield engine_state.label(f"image:{state.image_id}")
     for state in engine_state.living("container"):
@@ -115,5 +125,5 @@ def _users(engine_state: StateAt, digest: str) -> Iterator[str]:
     for state in engine_state.living("transfer"):
         if digest in state.blobs | state.layers:
             until = f" until {clock_time(state.kept_until)}" if state.kept_until else ""
-            of = f" of {familiar(state.reference)}" if state.reference else ""
-            yield f"the {state.status.value} {state.kind}{of}{until}"
+            subject = f" of {familiar(state.reference)}" if state.reference else ""
+            yield f"the {state.status.value} {state.kind}{subject}{until}"

@@ -14,7 +14,11 @@ FAILURES_MAX = 50
 
 
 class Change(msgspec.Struct, frozen=True):
-    """weight: its importance; 0 is the highest."""
+    """Something that happened around the explained event.
+
+    Attributes:
+        weight: Its rank when there are too many; 0 is the most important.
+    """
 
     time_ns: int
     text: str
@@ -22,7 +26,11 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """The events that resulted from one request, start-up or exit. asked_by: the first actor."""
+    """The events that resulted from one request, start-up or exit.
+
+    Attributes:
+        asked_by: The actor of the first event.
+    """
 
     correlation: str
     asked_by: str
@@ -30,8 +38,17 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
-    """An answer. output: the container's last lines of output. before: changes shortly before, or, with lately, the
-    latest changes. facts: pairs of name and value. steps: all related events, if they were requested."""
+    """The answer to `replay why OBJECT`.
+
+    Attributes:
+        verdict: The main sentences.
+        failure: Something went wrong.
+        output: The container's last lines of output.
+        before: Changes shortly before the explained event.
+        lately: `before` has the latest changes instead, because the object still exists or runs.
+        facts: Further lines, as pairs of name and value.
+        steps: All related events, if they were requested.
+    """
 
     stream: str
     label: str
@@ -45,7 +62,13 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
-    """position: of the event that shows it. since_ms: the time of the first failure of a restart loop, else time_ms."""
+    """An entry in the list of what went wrong.
+
+    Attributes:
+        position: The position of the event that shows it.
+        time_ms: When it happened, in unix milliseconds.
+        since_ms: When it began, such as the first failure of a restart loop.
+    """
 
     position: int
     time_ms: float

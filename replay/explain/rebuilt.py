@@ -1,7 +1,6 @@
-"""`replay why-rebuilt [BUILD [STEP]]`: why a build repeated steps that an earlier one had done.
+"""Writes the sentences of `replay why-rebuilt`: why a build repeated steps that an earlier one had done.
 
 A step uses the cache if its key is known, so the parts of keys are compared: the operation, and what the step read.
-Owns which earlier step is compared, and the reason as a sentence. Does not know: how it is printed.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ _NAMES_SHOWN = 5
 
 
 class Reason(msgspec.Struct, frozen=True, kw_only=True):
-    """Why a step ran. step: its name for users."""
+    """Why a step ran, with the step's name for users."""
 
     step: str
     why: str
@@ -42,8 +41,15 @@ class Reason(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
-    """A build: the steps that ran, with their reasons, and the number of steps from the cache. error: why it
-    has not finished, or ""."""
+    """The explanation of a build.
+
+    Attributes:
+        names: The names of its images.
+        at: When it started, in ns.
+        done: The steps that ran.
+        found: The number of steps from the cache.
+        error: Why it has not finished, or "".
+    """
 
     build_id: str
     names: tuple[str, ...]
@@ -94,32 +100,49 @@ class _History:
                     lost |= {key_of[part]: why for part in event.parts if part in key_of}
         self.builds = list(builds.values())
 
-    def find(self, word: str) -> int:
+    def find(self, reference: str) -> int:
         """Return the index of a build by its id, a part of it, or an image's name; "" is the last one."""
         for index in range(len(self.builds) - 1, -1, -1):
             build = self.builds[index]
             names = {*build.names, *(name.removesuffix(":latest") for name in build.names)}
-            if (build.steps or build.error) and (build.build_id.startswith(word) or word in names):
+            if (build.steps or build.error) and (build.build_id.startswith(reference) or reference in names):
                 return index
-        raise NotFoundError(f"the log has no build {word!r} with steps" if word else "the log has no build with steps")
+        raise NotFoundError(
+            f"the log has no build {reference!r} with steps" if reference else "the log has no build with steps"
+        )
 
 
-def why_rebuilt(reader: LogReader, word: str = "", step: str = "") -> Rebuilt:
-    """step: part of its name; "" for all that ran. Raises NotFoundError."""
+def why_rebuilt(reader: LogReader, reference: str = "", step: str = "") -> Rebuilt:
+    """Explain the steps that a build ran.
+
+    Args:
+        reader: The log.
+        reference: The beginning of the build's id, or the name of its image; "" for the last build.
+        step: A part of a step's name; "" for all that ran.
+
+    Raises:
+        NotFoundError: There is no such build, or no such step ran.
+    """
     history = _History(reader)
-    index = history.find(word)
-    build, earlier = history.builds[index], history.builds[:index]
-    steps = [(one, is_found) for one, is_found in build.steps if not _text(one).startswith(_LINK)]
-    done = [one for one, is_found in steps if not is_found and step.lower() in one.name.lower()]
+    index = history.find(reference)
+    build = history.builds[index]
+    earlier = history.builds[:index]
+    steps = [(candidate, is_cached) for candidate, is_cached in build.steps if not _text(candidate).startswith(_LINK)]
+    done = [candidate for candidate, is_cached in steps if not is_cached and step.lower() in candidate.name.lower()]
     if step and not done:
-        found = next((one for one, _ in build.steps if step.lower() in one.name.lower()), None)
-        raise NotFoundError(f"{found.name} was not done again" if found else f"the build has no step {step!r}")
+        cached_step = next((candidate for candidate, _ in build.steps if step.lower() in candidate.name.lower()), None)
+        raise NotFoundError(
+            f"{cached_step.name} was not done again" if cached_step else f"the build has no step {step!r}"
+        )
     return Rebuilt(
         build_id=build.build_id,
         names=build.names,
         at=build.at,
-        done=tuple(Reason(step=one.name, why=_why(one, build, earlier), duration_ns=one.duration_ns) for one in done),
-        found=sum(is_found for _, is_found in steps),
+        done=tuple(
+            Reason(step=candidate.name, why=_why(candidate, build, earlier), duration_ns=candidate.duration_ns)
+            for candidate in done
+        ),
+        found=sum(is_cached for _, is_cached in steps),
         error=build.error,
     )
 
@@ -129,14 +152,14 @@ def _why(step: Step, build: _Build, earlier: Sequence[_Build]) -> str:
         return "--no-cache was given"
     if build.lost.get(step.key):
         return build.lost[step.key]
-    if any(step.key == one.key for other in earlier for one, _ in other.steps):
+    if any(step.key == candidate.key for other in earlier for candidate, _ in other.steps):
         return "its result is gone: its base image was removed, or it was in an imported cache"
     related = [other for other in earlier if set(other.names) & set(build.names)]
     for candidates in (related, earlier):
-        before = _last(candidates, lambda one: _text(one) == _text(step))
+        before = _last(candidates, lambda candidate: _text(candidate) == _text(step))
         if before is not None:
             return "; ".join(_differences(*before, step, build, earlier)) or "the step has changed"
-    before = _last(related, lambda one: _place(one) == _place(step) != "")
+    before = _last(related, lambda candidate: _place(candidate) == _place(step) != "")
     # A name shows the values of variables, so the same instruction may have had another one.
     if before is not None and before[0].settings.get(COMMAND) == step.settings.get(COMMAND, ""):
         return "; ".join(_differences(*before, step, build, earlier)) or "the step has changed"
@@ -145,31 +168,41 @@ def _why(step: Step, build: _Build, earlier: Sequence[_Build]) -> str:
     return "no build had this step before"
 
 
-def _differences(before: Step, then: _Build, step: Step, build: _Build, earlier: Sequence[_Build]) -> Iterator[str]:
+def _differences(
+    before: Step, earlier_build: _Build, step: Step, build: _Build, earlier: Sequence[_Build]
+) -> Iterator[str]:
     """Yield the differences from an earlier build."""
     if before.operation != step.operation:
         yield _settings(before, step) or "a variable, an argument, its user, its directory or an option has changed"
     if len(before.inputs) != len(step.inputs):
-        networks = [next((one for one in each.inputs if one.startswith(_NETWORK)), "") for each in (before, step)]
+        networks = [next(filter(_is_network, compared.inputs), "") for compared in (before, step)]
         yield "its network has changed" if networks[0] != networks[1] else "it reads from other stages"
         return
     # Builds that ran beside that one, such as the other services of a Compose file, sent the files that it had.
-    since = [*(each for each in earlier[earlier.index(then) + 1 :] if each.at >= then.last_step_at), build]
+    since = [
+        *(later for later in earlier[earlier.index(earlier_build) + 1 :] if later.at >= earlier_build.last_step_at),
+        build,
+    ]
     for index, (was, now) in enumerate(zip(before.inputs, step.inputs, strict=True)):
         if was == now:
             continue
-        if now.startswith(_NETWORK):
+        if _is_network(now):
             yield "its network has changed"
         elif index < len(step.files) and step.files[index]:
             yield _files(step.files[index].split(" "), step, since)
         else:
-            below = next((one for one, _ in build.steps if now in _identities(one)), None)
+            below = next((candidate for candidate, _ in build.steps if now in _identities(candidate)), None)
             yield f"it depends on `{below.name}`, which has changed" if below else "its base image has changed"
+
+
+def _is_network(step_input: str) -> bool:
+    return step_input.startswith(_NETWORK)
 
 
 def _settings(before: Step, step: Step) -> str:
     """Name the variables and settings that differ; "" if none does, or if a step has none."""
-    was, now = before.settings, step.settings
+    was = before.settings
+    now = step.settings
     names = [name for name in {**was, **now} if was and now and was.get(name) != now.get(name)]
     return f"{', '.join(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
 
@@ -178,19 +211,21 @@ def _identities(step: Step) -> Iterator[str]:
     return (identity(Key(step.key), output, step.run) for output in range(len(step.outputs) or 1))
 
 
-def _files(read: Sequence[str], step: Step, since: Iterable[_Build]) -> str:
-    """Return the files that the client sent again and that the step reads. Only names of files that were sent before
-    are known."""
+def _files(paths: Sequence[str], step: Step, since: Iterable[_Build]) -> str:
+    """Name the files that the client sent again and that the step reads.
+
+    Only names of files that were sent before are known.
+    """
     if stage := regexp.search(r"--from=(\S+)", step.name):
-        return f"what it copies from {stage[1]} has changed: {', '.join(read)}"
+        return f"what it copies from {stage[1]} has changed: {', '.join(paths)}"
     changed = [files for build in since for files in build.changed]
-    folders = tuple(path.strip("/") for path in read)
+    folders = tuple(path.strip("/") for path in paths)
     names = list(dict.fromkeys(name for files in changed for name in files.names if _is_below(name, folders)))
     if not names:
         return "files that it reads have changed"
     more = len(names) - _NAMES_SHOWN
-    all_told = all(len(files.names) == files.count for files in changed)
-    rest = f" and {more} more" if more > 0 and all_told else " and more" if more > 0 or not all_told else ""
+    is_complete = all(len(files.names) == files.count for files in changed)
+    rest = f" and {more} more" if more > 0 and is_complete else " and more" if more > 0 or not is_complete else ""
     return f"files that it reads have changed: {', '.join(names[:_NAMES_SHOWN])}{rest}"
 
 
@@ -205,10 +240,10 @@ def _is_below(name: str, folders: Sequence[str]) -> bool:
     return False
 
 
-def _last(builds: Sequence[_Build], fits: Callable[[Step], bool]) -> tuple[Step, _Build] | None:
+def _last(builds: Sequence[_Build], matches: Callable[[Step], bool]) -> tuple[Step, _Build] | None:
     for build in reversed(builds):
         for step, _ in reversed(build.steps):
-            if fits(step):
+            if matches(step):
                 return step, build
     return None
 
@@ -220,5 +255,5 @@ def _text(step: Step) -> str:
 
 def _place(step: Step) -> str:
     """Return its stage and number."""
-    found = _PLACE.match(step.name)
-    return found[1].partition("/")[0] if found else ""
+    match = _PLACE.match(step.name)
+    return match[1].partition("/")[0] if match else ""

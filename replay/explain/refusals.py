@@ -18,8 +18,12 @@ KINDS = ("refusal", "container", "transfer")
 """The aggregates whose events `refused` reads."""
 
 
-class Refused(msgspec.Struct, kw_only=True):
-    """The same refusal of the same person, once or repeatedly. pull_error: why the missing image was not pulled."""
+class RefusalGroup(msgspec.Struct, kw_only=True):
+    """The same refusal of the same person, once or repeatedly.
+
+    Attributes:
+        pull_error: Why the missing image was not pulled.
+    """
 
     refusal: Refusal
     first: Recorded
@@ -28,34 +32,38 @@ class Refused(msgspec.Struct, kw_only=True):
     pull_error: str = ""
 
     def sentence(self, times: LocalTime) -> str:
-        """`carol could not create web at 03:12:04 CET: container 4f5e2a01bc9d has that name.`"""
-        who, when = person(self.last.cause.actor), times.at(self.last.time_ns)
+        """Describe it, as in `carol could not create web at 03:12:04 CET: container 4f5e2a01bc9d has that name`."""
+        who = person(self.last.cause.actor)
+        when = times.at(self.last.time_ns)
         why = reason(self.refusal) + (f", and its pull failed: {self.pull_error}" if self.pull_error else "")
         again = f" That happened {self.count} times since {times.since(self.first.time_ns)}." if self.count > 1 else ""
         return as_sentences(f"{who} {attempt(self.refusal)} {when}: {why}.{again}")
 
 
-def refused(events: Iterable[Recorded]) -> list[Refused]:
-    """Return the refusals among consecutive events, oldest first. A creation that succeeded later is left out: `docker
-    run` learns that it has to pull an image by being refused."""
-    found: dict[tuple[str, Refusal], Refused] = {}
+def refused(events: Iterable[Recorded]) -> list[RefusalGroup]:
+    """Return the refusals among consecutive events, oldest first.
+
+    A creation that succeeded later is left out: `docker run` learns that it has to pull an image by being refused.
+    """
+    groups: dict[tuple[str, Refusal], RefusalGroup] = {}
     creations: dict[tuple[str, str], list[tuple[str, Refusal]]] = {}
-    pulling: dict[str, Refused] = {}
+    pulling: dict[str, RefusalGroup] = {}
     for recorded in events:
         match recorded.event:
             case RequestRefused(refusal=refusal, unrecorded=unrecorded):
                 key = person(recorded.cause.actor), refusal
-                same = found.setdefault(key, Refused(refusal=refusal, first=recorded, last=recorded))
-                same.last, same.count = recorded, same.count + 1 + unrecorded
+                group = groups.setdefault(key, RefusalGroup(refusal=refusal, first=recorded, last=recorded))
+                group.last = recorded
+                group.count = group.count + 1 + unrecorded
                 if not refusal.denied:
                     creations.setdefault((refusal.subject, "" if refusal.subject else refusal.image), []).append(key)
                 if refusal.message.startswith(NO_IMAGE):
-                    pulling[recorded.cause.actor] = same
+                    pulling[recorded.cause.actor] = group
             case TransferBegun() if recorded.cause.actor in pulling:
                 pulling[recorded.stream] = pulling.pop(recorded.cause.actor)
             case TransferFailed(error=error) if recorded.stream in pulling:
                 pulling.pop(recorded.stream).pull_error = error.rstrip(".")
             case ContainerCreated(name=name, config=config):
                 for key in (*creations.pop((name, ""), ()), *creations.pop(("", config.image), ())):
-                    found.pop(key, None)
-    return sorted(found.values(), key=lambda each: each.last.position)
+                    groups.pop(key, None)
+    return sorted(groups.values(), key=lambda group: group.last.position)

@@ -1,7 +1,6 @@
 """An alternative history in memory, to which transactions can be added.
 
-Owns: executing transactions like the application (all commands or none, on the newest folds), and numbering the events.
-Does not know: the reasons of requests, and their effects on the host.
+They are executed as by the engine's application: all commands or none, on the newest states.
 """
 
 from __future__ import annotations
@@ -35,7 +34,12 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Branch:
-    """`world` advances with each transaction; `events` are the new events, numbered from the moment of the fork."""
+    """A history that continues from a state.
+
+    Attributes:
+        engine_state: Advances with each transaction.
+        events: The new events, numbered from the moment of the fork.
+    """
 
     def __init__(self, engine_state: StateAt) -> None:
         self.engine_state = engine_state
@@ -51,15 +55,23 @@ class Branch:
     def living(self, kind: str, key: str) -> Any:
         """Return the fold of a stream that has not ended, or None."""
         stream = self.engine_state.deciders[kind].stream(key)
-        there = stream in self.engine_state.states and not self.engine_state.ended(stream)
-        return self.engine_state.states[stream] if there else None
+        exists = stream in self.engine_state.states and not self.engine_state.ended(stream)
+        return self.engine_state.states[stream] if exists else None
 
     def execute(self, commands: Iterable[Command], *, cause: Cause, time_ns: int) -> Sequence[Recorded]:
-        """Execute one transaction. Raises Rejected; then nothing has changed."""
+        """Execute one transaction, and return its events.
+
+        Raises:
+            Rejected: A command was refused; nothing has changed.
+        """
         return [self._append(stream, event, cause, time_ns) for stream, event in self.try_out(commands)]
 
     def try_out(self, commands: Iterable[Command]) -> list[tuple[str, Any]]:
-        """Return the streams and events of a transaction without executing it. Raises Rejected."""
+        """Return the streams and events of a transaction without executing it.
+
+        Raises:
+            Rejected: A command was refused.
+        """
         states: dict[str, Any] = {}
         decided: list[tuple[str, Any]] = []
         for command in commands:
@@ -92,14 +104,14 @@ class Branch:
         return views
 
     def used_content(self, *, without: str) -> tuple[frozenset[Digest], frozenset[ChainID]]:
-        """Return the blobs and layers in use. without: an image that is ignored."""
+        """Return the blobs and layers that would be in use without one image."""
         images = (image for image in self.engine_state.living("image") if image.image_id != without)
         return content.used(images, self.engine_state.living("container"), self.engine_state.living("transfer"))
 
-    def find_network(self, word: str) -> NetworkState | None:
+    def find_network(self, reference: str) -> NetworkState | None:
         """Return a network by id or name."""
         for state in self.engine_state.living("network"):
-            if word in (state.network_id, state.settings.name):
+            if reference in (state.network_id, state.settings.name):
                 return state if isinstance(state, NetworkState) else None
         return None
 

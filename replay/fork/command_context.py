@@ -12,70 +12,73 @@ from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.image.manifest import parse_image_config
 from replay.fork.branch import Branch
-from replay.fork.host import Host
+from replay.fork.host import HostModel
 
 Transaction = tuple[Command, ...]
 
 
-class Beside:
-    """Data beside the log in the data root, which a copy of the log lacks."""
+class DataRoot:
+    """Reads what the data root has besides the log, and notes what a copy of the log lacks."""
 
-    def __init__(self, data_root: Path) -> None:
-        self.data_root = data_root
+    def __init__(self, path: Path) -> None:
+        self.path = path
         self.notes: dict[str, None] = {}
         """Sentences for the answer: what could not be known, and warnings of the engine."""
 
     def image_config(self, image: ImageState) -> ContainerConfig | None:
-        """Return the settings that containers inherit from an image, from the same blob that the engine reads; None if
-        it is missing or damaged."""
+        """Return the settings that containers inherit from an image; None if its blob is missing or damaged."""
         if image.config is None:
             return None
         digest = image.config.digest.partition(":")[2]
         try:
-            body = (self.data_root / "content" / "sha256" / digest).read_bytes()
+            body = (self.path / "content" / "sha256" / digest).read_bytes()
         except OSError:
             return None
         return parse_image_config(body).config if hashlib.sha256(body).hexdigest() == digest else None
 
 
-class Scene:
-    """One command. at: its time."""
+class CommandContext:
+    """What one what-if command works with.
 
-    def __init__(self, branch: Branch, host: Host, beside: Beside, at: int, words: str) -> None:
+    Attributes:
+        at: The command's time, in ns.
+    """
+
+    def __init__(self, branch: Branch, host: HostModel, data_root: DataRoot, at: int, command_line: str) -> None:
         self.branch = branch
         self.host = host
-        self.beside = beside
+        self.data_root = data_root
         self.at = at
-        self._seed = f"{branch.engine_state.position} {words}"
-        self._drawn = 0
+        self._seed = f"{branch.engine_state.position} {command_line}"
+        self._id_count = 0
 
     def hex_id(self) -> str:
         """Return a new id with each call, always the same for the same command at the same moment."""
-        self._drawn += 1
-        return hashlib.sha256(f"{self._seed} {self._drawn}".encode()).hexdigest()
+        self._id_count += 1
+        return hashlib.sha256(f"{self._seed} {self._id_count}".encode()).hexdigest()
 
     def below(self, bound: int) -> int:
         """Return a pseudo-random number below a limit."""
         return int(self.hex_id(), 16) % bound
 
     @property
-    def data_root(self) -> str:
+    def engine_data_root(self) -> str:
         """The engine's data root, derived from the containers' volumes; without any, that of the log."""
         for state in self.branch.engine_state.living("container"):
             for point in state.mounts:
-                place = f"/volumes/{point.name}/_data"
-                if point.type == "volume" and point.source.endswith(place):
-                    return str(point.source.removesuffix(place))
-        return str(self.beside.data_root)
+                suffix = f"/volumes/{point.name}/_data"
+                if point.type == "volume" and point.source.endswith(suffix):
+                    return str(point.source.removesuffix(suffix))
+        return str(self.data_root.path)
 
-    def container(self, word: str) -> ContainerState:
-        """Raises NotFoundError."""
-        state = self.branch.engine_state.states[self.branch.engine_state.find(word, ("container",))]
+    def container(self, reference: str) -> ContainerState:
+        """Return a container by its name or id, or raise NotFoundError."""
+        state = self.branch.engine_state.states[self.branch.engine_state.find(reference, ("container",))]
         assert isinstance(state, ContainerState)
         return state
 
-    def network(self, word: str) -> NetworkState:
-        """Raises NotFoundError."""
-        state = self.branch.engine_state.states[self.branch.engine_state.find(word, ("network",))]
+    def network(self, reference: str) -> NetworkState:
+        """Return a network by its name or id, or raise NotFoundError."""
+        state = self.branch.engine_state.states[self.branch.engine_state.find(reference, ("network",))]
         assert isinstance(state, NetworkState)
         return state

@@ -12,12 +12,12 @@ from functools import partial
 
 from replay.fork import creation, images, lifecycle, networks_volumes
 from replay.fork.branch import Branch
-from replay.fork.command_context import Beside, Scene, Transaction
-from replay.fork.fork import Given
-from replay.fork.host import Host
+from replay.fork.command_context import CommandContext, DataRoot, Transaction
+from replay.fork.fork import WhatIf
+from replay.fork.host import HostModel
 from replay.fork.options import Parser, WhatIfError
 
-ELSEWHERE = {
+UNSUPPORTED = {
     "pull": "what a registry would answer is not in the log: take an image that is here, or `tag` one",
     "build": "what a build would make is not in the log: take an image that is here, or `tag` one",
     "load": "what an archive has is not in the log: take an image that is here, or `tag` one",
@@ -28,47 +28,53 @@ ELSEWHERE = {
 """Commands of the CLI that cannot be answered, and why."""
 
 
-def given(words: str, time_ns: int, beside: Beside) -> Sequence[tuple[str, Given]]:
-    """Return the commands in a text, each with the text to show; several for several objects. Raises WhatIfError; the
-    commands raise NotFoundError for an unknown object."""
+def parse_what_if(command_line: str, time_ns: int, data_root: DataRoot) -> Sequence[tuple[str, WhatIf]]:
+    """Parse a what-if command line into one command for each object that it names.
+
+    Returns:
+        Pairs of the text to display and the command, which raises NotFoundError for an unknown object.
+
+    Raises:
+        WhatIfError: The line is invalid, or the log alone cannot decide it.
+    """
     try:
-        tokens = shlex.split(words)
-        if tokens and tokens[0] in ELSEWHERE:
-            raise WhatIfError(ELSEWHERE[tokens[0]])
-        asked = _parser().parse_args(tokens)
+        tokens = shlex.split(command_line)
+        if tokens and tokens[0] in UNSUPPORTED:
+            raise WhatIfError(UNSUPPORTED[tokens[0]])
+        arguments = _parser().parse_args(tokens)
     except ValueError as error:
-        raise WhatIfError(f"{words.partition(' ')[0]}: {error}") from error
-    shown = _shown(words, tokens, getattr(asked, "env", ()))
-    names: Sequence[str] = getattr(asked, "names", ())
+        raise WhatIfError(f"{command_line.partition(' ')[0]}: {error}") from error
+    display_text = _redacted(command_line, tokens, getattr(arguments, "env", ()))
+    names: Sequence[str] = getattr(arguments, "names", ())
     if not names:
-        return [(shown, partial(_made, asked, shown, beside, time_ns))]
-    found: list[tuple[str, Given]] = []
+        return [(display_text, partial(_transactions, arguments, display_text, data_root, time_ns))]
+    commands: list[tuple[str, WhatIf]] = []
     for name in names:
-        one = argparse.Namespace(**{**vars(asked), "name": name})
+        single_arguments = argparse.Namespace(**{**vars(arguments), "name": name})
         others = set(names) - {name}
-        alone = shlex.join(token for token in tokens if token not in others) if others else shown
-        found.append((alone, partial(_made, one, alone, beside, time_ns)))
-    return found
+        single_text = shlex.join(token for token in tokens if token not in others) if others else display_text
+        commands.append((single_text, partial(_transactions, single_arguments, single_text, data_root, time_ns)))
+    return commands
 
 
-def _made(
-    asked: argparse.Namespace, shown: str, beside: Beside, time_ns: int, branch: Branch, host: Host
+def _transactions(
+    arguments: argparse.Namespace, display_text: str, data_root: DataRoot, time_ns: int, branch: Branch, host: HostModel
 ) -> Iterator[Transaction]:
     try:
-        yield from asked.made(asked, Scene(branch, host, beside, time_ns, shown))
+        yield from arguments.handler(arguments, CommandContext(branch, host, data_root, time_ns, display_text))
     except WhatIfError as error:
-        raise WhatIfError(f"{shown.partition(' ')[0]}: {error}") from error
+        raise WhatIfError(f"{display_text.partition(' ')[0]}: {error}") from error
 
 
-def _shown(words: str, tokens: Iterable[str], env: Sequence[str]) -> str:
+def _redacted(command_line: str, tokens: Iterable[str], env: Sequence[str]) -> str:
     """Remove the values of environment variables, because they may be secrets."""
     if not env:
-        return words
-    bare = []
+        return command_line
+    redacted = []
     for token in tokens:
-        said = next((variable for variable in env if token.endswith(variable)), "")
-        bare.append(token.removesuffix(said) + said.partition("=")[0])
-    return shlex.join(bare)
+        assignment = next((variable for variable in env if token.endswith(variable)), "")
+        redacted.append(token.removesuffix(assignment) + assignment.partition("=")[0])
+    return shlex.join(redacted)
 
 
 def _parser() -> Parser:

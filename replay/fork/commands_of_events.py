@@ -27,8 +27,8 @@ from engine.aggregates.values.ids import ContainerID, NetworkID, VolumeName
 from engine.aggregates.volume import CreateVolume, RemoveVolume, VolumeCreated, VolumeRemoveRequested
 from engine.planning import transactions
 from replay.fork.branch import Branch
-from replay.fork.host import Host
-from replay.fork.record import Record
+from replay.fork.host import HostModel
+from replay.fork.recorded_runs import RecordedRuns
 
 DECIDED_AGAIN = frozenset({"container", "network", "volume", "ports"})
 """Aggregates whose events follow from commands, and so do names of their objects. All other events (images, transfers,
@@ -41,12 +41,18 @@ def is_copied(recorded: Recorded) -> bool:
     return kind not in DECIDED_AGAIN
 
 
-def in_the_way(recorded: Recorded, branch: Branch) -> str:
-    """Return why an event cannot be copied: the image is in use here, or the container of an exec does not run here; ""
-    if it can."""
+def copy_obstacle(recorded: Recorded, branch: Branch) -> str:
+    """Return why an event cannot be copied to a branch; "" if it can.
+
+    There, the image may be in use, or the container of an exec may not run.
+    """
     match recorded.event:
         case ImageRemoveRequested():
-            users = [each.name for each in branch.engine_state.living("container") if each.image_id == recorded.key]
+            users = [
+                container.name
+                for container in branch.engine_state.living("container")
+                if container.image_id == recorded.key
+            ]
             return f"image {recorded.key} is used by container {users[0]}" if users else ""
         case ExecCreated() as event if not branch.state("container", event.container_id).alive:
             return f"container {event.container_id} is not running"
@@ -54,13 +60,15 @@ def in_the_way(recorded: Recorded, branch: Branch) -> str:
             return ""
 
 
-def leading(history: Sequence[Recorded]) -> Iterable[Recorded]:
-    """Yield the events that stand for commands, in order, one for each request and container. A removal by force also
-    kills, and a signal also thaws the container."""
+def command_events(history: Sequence[Recorded]) -> Iterable[Recorded]:
+    """Yield the events that stand for commands, in order, one for each request and container.
+
+    A removal by force also kills, and a signal also thaws the container.
+    """
     removals = {
-        (each.cause.correlation, each.stream)
-        for each in history
-        if isinstance(each.event, e.ContainerRemoveRequested) and not each.event.auto
+        (recorded.cause.correlation, recorded.stream)
+        for recorded in history
+        if isinstance(recorded.event, e.ContainerRemoveRequested) and not recorded.event.auto
     }
     seen: set[tuple[str, str]] = set()
     for recorded in history:
@@ -81,15 +89,22 @@ def _from_outside(recorded: Recorded) -> bool:
     return not actor.startswith("reactor:") or actor == "reactor:defaults"
 
 
-def commands_of(recorded: Recorded, branch: Branch, host: Host, record: Record) -> tuple[Command, ...]:
-    """Return the transaction to repeat; nothing for an event without a command. Raises Rejected."""
+def commands_of(
+    recorded: Recorded, branch: Branch, host: HostModel, recorded_runs: RecordedRuns
+) -> tuple[Command, ...]:
+    """Return the transaction to repeat; nothing for an event without a command.
+
+    Raises:
+        Rejected: The container cannot be started in this branch.
+    """
     match recorded.event:
         case NetworkCreateRequested() as event:
-            name, network_id = event.settings.name, NetworkID(recorded.key)
-            make = CreateNetwork(
+            name = event.settings.name
+            network_id = NetworkID(recorded.key)
+            create = CreateNetwork(
                 network_id=network_id, at=event.at, settings=event.settings, predefined=event.predefined
             )
-            return (ReserveName(kind=NameKind.NETWORK, name=name, owner=recorded.key), make)
+            return (ReserveName(kind=NameKind.NETWORK, name=name, owner=recorded.key), create)
         case NetworkRemoveRequested() as event:
             return (RemoveNetwork(network_id=NetworkID(recorded.key), at=event.at),)
         case VolumeCreated() as event:
@@ -103,65 +118,80 @@ def commands_of(recorded: Recorded, branch: Branch, host: Host, record: Record) 
             return (RemoveVolume(name=VolumeName(recorded.key), at=event.at),)
         case _ if recorded.kind == "container":
             state = branch.state("container", recorded.key)
-            return _of_container(recorded, state, host, record)
+            return _of_container(recorded, state, host, recorded_runs)
         case _:
             return ()
 
 
-def _of_container(recorded: Recorded, state: ContainerState, host: Host, record: Record) -> tuple[Command, ...]:
-    of = ContainerID(recorded.key)
+def _of_container(
+    recorded: Recorded, state: ContainerState, host: HostModel, recorded_runs: RecordedRuns
+) -> tuple[Command, ...]:
+    container_id = ContainerID(recorded.key)
     match recorded.event:
         case e.ContainerCreated() as event:
             fields = {name: getattr(event, name) for name in event.__struct_fields__}
-            return transactions.create(c.CreateContainer(container_id=of, **fields))
+            return transactions.create(c.CreateContainer(container_id=container_id, **fields))
         case e.ContainerStartRequested(restart=True) | e.ContainerStopRequested(restart=True) as event:
-            signal, deadline = getattr(event, "signal", SIGTERM), getattr(event, "deadline", 0)
+            signal = getattr(event, "signal", SIGTERM)
+            deadline = getattr(event, "deadline", 0)
             return restart(
-                host, state, c.RestartContainer(container_id=of, at=event.at, signal=signal, deadline=deadline)
+                host,
+                state,
+                c.RestartContainer(container_id=container_id, at=event.at, signal=signal, deadline=deadline),
             )
         case e.ContainerStartRequested() as event:
-            return host.start(state, c.StartContainer(container_id=of, at=event.at, checkpoint=event.checkpoint))
+            return host.start(
+                state, c.StartContainer(container_id=container_id, at=event.at, checkpoint=event.checkpoint)
+            )
         case e.ContainerStopRequested() as event:
             stop = c.StopContainer(
-                container_id=of, at=event.at, signal=event.signal, deadline=event.deadline, shutdown=event.shutdown
+                container_id=container_id,
+                at=event.at,
+                signal=event.signal,
+                deadline=event.deadline,
+                shutdown=event.shutdown,
             )
             return (stop,)
         case e.ContainerKillRequested() as event:
-            return (c.KillContainer(container_id=of, at=event.at, signal=event.signal),)
+            return (c.KillContainer(container_id=container_id, at=event.at, signal=event.signal),)
         case e.ContainerPauseRequested() as event:
-            return (c.PauseContainer(container_id=of, at=event.at),)
+            return (c.PauseContainer(container_id=container_id, at=event.at),)
         case e.ContainerUnpauseRequested() as event:
-            return (c.UnpauseContainer(container_id=of, at=event.at),)
+            return (c.UnpauseContainer(container_id=container_id, at=event.at),)
         case e.ContainerRenamed() as event:
             return transactions.rename(state, event.name)
         case e.ContainerUnlinked() as event:
-            return (c.UnlinkContainer(container_id=of, alias=event.alias),)
+            return (c.UnlinkContainer(container_id=container_id, alias=event.alias),)
         case e.ContainerUpdated() | e.ContainerUpdateRequested() as event:
             policy = event.restart_policy
             return (
                 c.UpdateContainer(
-                    container_id=of, at=recorded.time_ns, resources=event.resources, restart_policy=policy
+                    container_id=container_id, at=recorded.time_ns, resources=event.resources, restart_policy=policy
                 ),
             )
         case e.ContainerConnected() | e.ContainerConnectRequested() as event:
-            return (c.ConnectContainer(container_id=of, at=recorded.time_ns, attachment=event.attachment),)
+            return (c.ConnectContainer(container_id=container_id, at=recorded.time_ns, attachment=event.attachment),)
         case e.ContainerDisconnected() | e.ContainerDisconnectRequested() as event:
             name = getattr(event, "name", "")
             return (
-                c.DisconnectContainer(container_id=of, at=recorded.time_ns, network_id=event.network_id, name=name),
+                c.DisconnectContainer(
+                    container_id=container_id, at=recorded.time_ns, network_id=event.network_id, name=name
+                ),
             )
         case e.ContainerRemoveRequested() as event:
-            return (c.RemoveContainer(container_id=of, at=event.at, force=event.force, volumes=event.volumes),)
+            return (
+                c.RemoveContainer(container_id=container_id, at=event.at, force=event.force, volumes=event.volumes),
+            )
         case e.ContainerExited() as event:
-            if (of, event.run) in record.asked or not state.alive or state.run != event.run:
+            if (container_id, event.run) in recorded_runs.ended_on_request or not state.alive or state.run != event.run:
                 return ()
             return host.exited(state, at=event.at, exit_code=event.exit_code, oom_killed=event.oom_killed)
         case e.ContainerOutOfMemory() as event:
-            return (c.ReportOutOfMemory(container_id=of, run=event.run, at=event.at, count=event.count),)
+            return (c.ReportOutOfMemory(container_id=container_id, run=event.run, at=event.at, count=event.count),)
         case e.ContainerHealthReported() as event:
             return (
                 c.ReportHealth(
-                    container_id=of, run=state.run, at=event.at, status=event.status,
+                    container_id=container_id, run=state.run, at=event.at, status=event.status,
                     failing_streak=event.failing_streak, last=event.last,
                 ),
             )  # fmt: skip
@@ -171,20 +201,21 @@ def _of_container(recorded: Recorded, state: ContainerState, host: Host, record:
 
 def _of_checkpoint(recorded: Recorded, state: ContainerState) -> tuple[Command, ...]:
     """The model of the host has no CRIU, so the outcomes are the recorded ones."""
-    of, pending = state.container_id, state.checkpointing
+    container_id = state.container_id
+    pending = state.checkpointing
     match recorded.event:
         case e.ContainerCheckpointRequested(checkpoint=checkpoint, exits=exits):
-            return (c.CheckpointContainer(container_id=of, checkpoint=checkpoint, exits=exits),)
+            return (c.CheckpointContainer(container_id=container_id, checkpoint=checkpoint, exits=exits),)
         case e.ContainerCheckpointed(checkpoint=checkpoint):
-            return (c.ReportCheckpointed(container_id=of, checkpoint=checkpoint),)
+            return (c.ReportCheckpointed(container_id=container_id, checkpoint=checkpoint),)
         case e.ContainerCheckpointFailed(error=error) if pending:
-            return (c.ReportCheckpointed(container_id=of, checkpoint=pending.checkpoint, error=error),)
+            return (c.ReportCheckpointed(container_id=container_id, checkpoint=pending.checkpoint, error=error),)
         case e.ContainerCheckpointRemoved(checkpoint=checkpoint):
-            return (c.ReportCheckpointRemoved(container_id=of, checkpoint=checkpoint),)
+            return (c.ReportCheckpointRemoved(container_id=container_id, checkpoint=checkpoint),)
         case _:
             return ()
 
 
-def restart(host: Host, state: ContainerState, intent: c.RestartContainer) -> tuple[Command, ...]:
+def restart(host: HostModel, state: ContainerState, intent: c.RestartContainer) -> tuple[Command, ...]:
     """Return the restart of a running or stopped container."""
     return host.start(state, intent) if state.status in STARTABLE else (intent,)

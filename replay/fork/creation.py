@@ -1,7 +1,7 @@
 """`create` and `run`: the options that affect the log, and the resulting transactions.
 
-Owns the syntax of the CLI. The API's own code decides the result (containers.py). `--env` only affects the process, so
-its value is accepted and discarded. The parser refuses all other options.
+The engine's own planner decides the result. `--env` only affects the process, so its value is accepted and discarded.
+The parser refuses all other options.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from engine.planning.container import random_names
 from engine.planning.container.create import ContainerPlanner, Request, checked_name, volumes_of
 from replay.fork import options, specs
 from replay.fork.branch import Views
-from replay.fork.command_context import Scene, Transaction
+from replay.fork.command_context import CommandContext, Transaction
 from replay.fork.lifecycle import started
 from replay.fork.options import Commands, Parser
 
-ENOUGH = RuleFacts(cpus=frozenset(range(8192)), mems=frozenset(range(1024)), cgroup_v2=True)
+UNLIMITED_HOST = RuleFacts(cpus=frozenset(range(8192)), mems=frozenset(range(1024)), cgroup_v2=True)
 """A host that has everything that is requested, because the log does not describe the host."""
 
 
 def add(commands: Commands) -> None:
-    for name, made in (("create", _create), ("run", _run)):
-        parser = options.verb(commands, name, made)
+    for name, handler in (("create", _create), ("run", _run)):
+        parser = options.add_command(commands, name, handler)
         _add_options(parser)
         parser.add_argument("image")
         parser.add_argument("command", nargs=argparse.REMAINDER)
@@ -63,95 +63,94 @@ def _variable(text: str) -> str:
     return text
 
 
-def _create(asked: argparse.Namespace, scene: Scene) -> Iterator[Transaction]:
-    yield _created(asked, scene)
+def _create(arguments: argparse.Namespace, context: CommandContext) -> Iterator[Transaction]:
+    yield _creation(arguments, context)
 
 
-def _run(asked: argparse.Namespace, scene: Scene) -> Iterator[Transaction]:
-    """Like the CLI, create and then start the container. If the start is refused, the container remains, as with
-    Docker."""
-    created = _created(asked, scene)
+def _run(arguments: argparse.Namespace, context: CommandContext) -> Iterator[Transaction]:
+    """Create and then start the container. As with Docker, it remains if the start is refused."""
+    created = _creation(arguments, context)
     yield created
-    yield from started(scene, ContainerID(created[-1].key))
+    yield from started(context, ContainerID(created[-1].key))
 
 
-def _created(asked: argparse.Namespace, scene: Scene) -> Transaction:
-    views = scene.branch.views()
-    name = checked_name(asked.name) if asked.name else ""
-    request = _request(asked)
-    image = views.images.find(asked.image)
-    config = _inherited(request, image, scene)
-    planning = ContainerPlanner(
+def _creation(arguments: argparse.Namespace, context: CommandContext) -> Transaction:
+    views = context.branch.views()
+    name = checked_name(arguments.name) if arguments.name else ""
+    request = _request(arguments)
+    image = views.images.find(arguments.image)
+    config = _inherited_config(request, image, context)
+    planner = ContainerPlanner(
         views,
-        DaemonConfig(data_root=scene.data_root),
-        ENOUGH,
+        DaemonConfig(data_root=context.engine_data_root),
+        UNLIMITED_HOST,
         hostname="",
-        new_name=scene.hex_id,
+        new_name=context.hex_id,
     )
-    plan = planning.plan(request, image, config, ContainerID(scene.hex_id()), name=name, at=scene.at)
-    scene.beside.notes |= dict.fromkeys(plan.warnings)
-    command = replace(plan.command, name=name or _free_name(scene, views, plan.command))
+    plan = planner.plan(request, image, config, ContainerID(context.hex_id()), name=name, at=context.at)
+    context.data_root.notes |= dict.fromkeys(plan.warnings)
+    command = replace(plan.command, name=name or _free_name(context, views, plan.command))
     return (*volumes_of(command), *transactions.create(command))
 
 
-def _inherited(request: Request, image: ImageState, scene: Scene) -> ContainerConfig:
-    configuration = scene.beside.image_config(image)
+def _inherited_config(request: Request, image: ImageState, context: CommandContext) -> ContainerConfig:
+    configuration = context.data_root.image_config(image)
     if configuration is not None:
         return merge(request.config, configuration)
     if request.host.publish_all_ports:
-        words = "which ports the image exposes is in its configuration, and that does not lie beside this log"
-        raise Rejected(Reason.INVALID, f"-P {request.config.image}: {words}")
-    scene.beside.notes[
+        message = "which ports the image exposes is in its configuration, and that does not lie beside this log"
+        raise Rejected(Reason.INVALID, f"-P {request.config.image}: {message}")
+    context.data_root.notes[
         f"The configuration of {request.config.image} does not lie beside this log: the image's command, user, labels, "
         "exposed ports, volumes, stop signal and health check are not in this answer."
     ] = None
     return inherit(request.config, ContainerConfig())
 
 
-def _free_name(scene: Scene, views: Views, command: c.CreateContainer) -> str:
-    taken = {state.name for state in views.containers}
-    drawn = (random_names.generate(scene.below) for _ in range(random_names.ATTEMPTS))
-    return next((name for name in drawn if name not in taken), short(command.container_id))
+def _free_name(context: CommandContext, views: Views, command: c.CreateContainer) -> str:
+    used_names = {state.name for state in views.containers}
+    candidates = (random_names.generate(context.below) for _ in range(random_names.ATTEMPTS))
+    return next((name for name in candidates if name not in used_names), short(command.container_id))
 
 
-# -- from words to a request -------------------------------------------------------------------------------------------
+# -- from options to a request -----------------------------------------------------------------------------------------
 
 
-def _request(asked: argparse.Namespace) -> Request:
-    """Return the CLI's request. Raises WhatIfError."""
-    bindings = specs.published(asked.publish)
-    binds, anonymous = specs.volumes(asked.volume)
-    common = options.endpoint(asked.ip, asked.ip6, asked.network_alias, asked.link)
-    mode, endpoints = specs.endpoints(map(specs.attached, asked.network), common)
-    foreground = not asked.detach
+def _request(arguments: argparse.Namespace) -> Request:
+    """Return the request that the CLI would send."""
+    bindings = specs.parse_ports(arguments.publish)
+    binds, anonymous = specs.volumes(arguments.volume)
+    common = options.endpoint(arguments.ip, arguments.ip6, arguments.network_alias, arguments.link)
+    mode, endpoints = specs.endpoints(map(specs.parse_network, arguments.network), common)
+    foreground = not arguments.detach
     config = ContainerConfig(
-        hostname=asked.hostname,
-        user=asked.user,
-        attach_stdin=foreground and asked.interactive,
+        hostname=arguments.hostname,
+        user=arguments.user,
+        attach_stdin=foreground and arguments.interactive,
         attach_stdout=foreground,
         attach_stderr=foreground,
-        exposed_ports={port: {} for port in (*bindings, *exposed_ports(asked.expose))} or None,
-        tty=asked.tty,
-        open_stdin=asked.interactive,
-        cmd=tuple(asked.command) or None,
-        image=asked.image,
+        exposed_ports={port: {} for port in (*bindings, *exposed_ports(arguments.expose))} or None,
+        tty=arguments.tty,
+        open_stdin=arguments.interactive,
+        cmd=tuple(arguments.command) or None,
+        image=arguments.image,
         volumes=anonymous or None,
-        working_dir=asked.workdir,
-        entrypoint=None if asked.entrypoint is None else (asked.entrypoint,),
-        labels=options.mapping(asked.label) or None,
-        stop_signal=asked.stop_signal,
-        stop_timeout=asked.stop_timeout,
+        working_dir=arguments.workdir,
+        entrypoint=None if arguments.entrypoint is None else (arguments.entrypoint,),
+        labels=options.mapping(arguments.label) or None,
+        stop_signal=arguments.stop_signal,
+        stop_timeout=arguments.stop_timeout,
     )
     host = HostConfig(
-        **options.limits(asked),
+        **options.limits(arguments),
         binds=binds or None,
         network_mode=mode,
         port_bindings=bindings or None,
-        restart_policy=asked.restart or RestartPolicy(),
-        auto_remove=asked.rm,
-        mounts=tuple(map(specs.mounted, asked.mount)) or None,
-        links=tuple(asked.link) or None,
-        publish_all_ports=asked.publish_all,
-        readonly_rootfs=asked.read_only,
+        restart_policy=arguments.restart or RestartPolicy(),
+        auto_remove=arguments.rm,
+        mounts=tuple(map(specs.parse_mount, arguments.mount)) or None,
+        links=tuple(arguments.link) or None,
+        publish_all_ports=arguments.publish_all,
+        readonly_rootfs=arguments.read_only,
     )
     return Request(config=config, host=host, networking=NetworkingConfig(endpoints_config=endpoints or None))

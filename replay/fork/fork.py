@@ -14,68 +14,85 @@ import msgspec
 from engine.aggregates.decider import Cause, Command, Recorded
 from engine.errors import Rejected
 from replay.fork.branch import Branch
-from replay.fork.commands_of_events import commands_of, in_the_way, is_copied, leading
-from replay.fork.host import Host
-from replay.fork.record import Record
+from replay.fork.commands_of_events import command_events, commands_of, copy_obstacle, is_copied
+from replay.fork.host import HostModel
+from replay.fork.recorded_runs import RecordedRuns
 from replay.log.reader import UnknownEvent
 from replay.log.state import StateAt
 
-Given = Callable[[Branch, Host], Iterable[tuple[Command, ...]]]
+WhatIf = Callable[[Branch, HostModel], Iterable[tuple[Command, ...]]]
 """A command: returns its transactions for a given state, one after the other. The next one is requested when all
 effects of the previous one are complete. Raises Rejected."""
 
 
-class Refused(msgspec.Struct, frozen=True, kw_only=True):
-    """A refused request. recorded: the event in the real history, None for a what-if command."""
+class RefusedRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A request that a history refuses.
+
+    Attributes:
+        request: The text of a what-if command; "" for a recorded request.
+        recorded: The event in the real history; None for a what-if command.
+    """
 
     request: str
     message: str
     recorded: Recorded | None = None
 
 
-class Forked(msgspec.Struct, frozen=True, kw_only=True):
-    """events: the events since the fork, numbered from there. refused: requests that are refused."""
+class ForkResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The events since the fork, numbered from there, and the refused requests."""
 
     events: Sequence[Recorded]
-    refused: Sequence[Refused]
+    refused: Sequence[RefusedRequest]
 
 
 def fork(
     engine_state: StateAt,
-    given: Sequence[tuple[str, Given]],
+    what_ifs: Sequence[tuple[str, WhatIf]],
     *,
     time_ns: int,
     rest: Sequence[Recorded] = (),
     without: frozenset[str] = frozenset(),
-) -> Forked:
-    """Continue `world`. given: commands and their texts, at `time_ns`. rest: the recorded history from there. without:
-    correlations of omitted requests."""
-    branch, record = Branch(engine_state), Record(rest)
-    host = Host(branch, record)
-    refused: list[Refused] = []
-    you = Cause(actor="you", correlation="fork")
-    for words, command in given:
+) -> ForkResult:
+    """Continue a state with additional commands, and then with the recorded history.
+
+    Args:
+        engine_state: The state at the fork. It is advanced.
+        what_ifs: The additional commands, each after its text.
+        time_ns: When they are executed.
+        rest: The recorded events after the fork.
+        without: The correlations of recorded requests to omit.
+    """
+    branch = Branch(engine_state)
+    recorded_runs = RecordedRuns(rest)
+    host = HostModel(branch, recorded_runs)
+    refused: list[RefusedRequest] = []
+    user_cause = Cause(actor="you", correlation="fork")
+    for command_line, command in what_ifs:
         host.settle(time_ns)
         try:
             for transaction in command(branch, host):
-                branch.execute(transaction, cause=you, time_ns=time_ns)
+                branch.execute(transaction, cause=user_cause, time_ns=time_ns)
                 host.settle(time_ns)
         except Rejected as error:
-            refused.append(Refused(request=words, message=error.message or "nothing to do"))
-    told = [each for each in rest if each.cause.correlation not in without and not isinstance(each.event, UnknownEvent)]
-    requests = {each.position for each in leading(told)}
-    for recorded in told:
+            refused.append(RefusedRequest(request=command_line, message=error.message or "nothing to do"))
+    repeated = [
+        recorded
+        for recorded in rest
+        if recorded.cause.correlation not in without and not isinstance(recorded.event, UnknownEvent)
+    ]
+    requests = {recorded.position for recorded in command_events(repeated)}
+    for recorded in repeated:
         host.settle(recorded.time_ns)
         if is_copied(recorded):
-            if reason := in_the_way(recorded, branch):
-                refused.append(Refused(request="", message=reason, recorded=recorded))
+            if reason := copy_obstacle(recorded, branch):
+                refused.append(RefusedRequest(request="", message=reason, recorded=recorded))
             else:
                 branch.copy(recorded)
         elif recorded.position in requests:
             try:
-                commands = commands_of(recorded, branch, host, record)
+                commands = commands_of(recorded, branch, host, recorded_runs)
                 branch.execute(commands, cause=recorded.cause, time_ns=recorded.time_ns)
             except Rejected as error:
-                refused.append(Refused(request="", message=error.message or "nothing to do", recorded=recorded))
+                refused.append(RefusedRequest(request="", message=error.message or "nothing to do", recorded=recorded))
         host.settle(recorded.time_ns)
-    return Forked(events=tuple(branch.events), refused=tuple(refused))
+    return ForkResult(events=tuple(branch.events), refused=tuple(refused))

@@ -2,9 +2,6 @@
 
 How a process would behave is unknown. If the log contains a run with the same number, its result is repeated: a failed
 start fails again, an exit has the same code. Other runs start successfully, and end with the signal that they get.
-
-Owns: reporting the outcomes of intents, which the engine's own `plan` derives from states. Does not know: the origin of
-requests, and drivers.
 """
 
 from __future__ import annotations
@@ -35,94 +32,105 @@ from engine.errors import Reason, Rejected
 from engine.planning import transactions
 from engine.reactors.container import plan as effects
 from replay.fork.branch import Branch
-from replay.fork.record import Record
+from replay.fork.recorded_runs import RecordedRuns
 
 SIGKILL = 9
-DEADLY = frozenset({1, 2, 3, 6, SIGKILL, 13, 14, 15})
+FATAL_SIGNALS = frozenset({1, 2, 3, 6, SIGKILL, 13, 14, 15})
 """Signals that end a process without a handler, among those that are sent to containers."""
 _CAUSE = Cause(actor="reactor:model", correlation="fork")
 
 
-class Host:
-    def __init__(self, branch: Branch, record: Record) -> None:
+class HostModel:
+    """Reports the outcome of every effect that the engine's own `plan` derives from the states of a branch."""
+
+    def __init__(self, branch: Branch, recorded_runs: RecordedRuns) -> None:
         self._branch = branch
-        self._record = record
+        self._recorded_runs = recorded_runs
 
     def settle(self, at: int) -> None:
         """Report the outcomes of all intents, including those that result from them. Deadlines up to `at` are due."""
         while True:
-            answers = next(self._answers(at), None)
-            if answers is None:
+            outcome = next(self._outcomes(at), None)
+            if outcome is None:
                 return
-            self._branch.execute(answers, cause=_CAUSE, time_ns=at)
+            self._branch.execute(outcome, cause=_CAUSE, time_ns=at)
 
-    def _answers(self, at: int) -> Iterator[tuple[Command, ...]]:
+    def _outcomes(self, at: int) -> Iterator[tuple[Command, ...]]:
         engine_state = self._branch.engine_state
         for network in engine_state.living("network"):
             match network.status:
                 case NetworkStatus.CREATING:
                     yield (ReportNetworkReady(network_id=network.network_id),)
                 case NetworkStatus.REMOVING:
-                    owner, name = network.network_id, network.settings.name
-                    gone = ReleaseName(kind=NameKind.NETWORK, name=name, owner=owner)
-                    yield (ReportNetworkRemoved(network_id=network.network_id), gone)
+                    owner = network.network_id
+                    name = network.settings.name
+                    release_name = ReleaseName(kind=NameKind.NETWORK, name=name, owner=owner)
+                    yield (ReportNetworkRemoved(network_id=network.network_id), release_name)
         for volume in engine_state.living("volume"):
             if volume.status is VolumeStatus.REMOVING:
                 yield (ReportVolumeRemoved(name=volume.name),)
         for state in engine_state.living("container"):
             for effect in effects.plan(state):
-                if answer := self._answer(state, effect, at):
-                    yield answer
+                if outcome := self._outcome(state, effect, at):
+                    yield outcome
         for exec_ in engine_state.living("exec"):
             container = self._branch.state("container", exec_.container_id)
             if exec_.status is ExecStatus.RUNNING and not container.alive:
                 yield (ReportExecExited(exec_id=exec_.exec_id, at=at, exit_code=128 + SIGKILL),)
 
-    def _answer(self, state: ContainerState, effect: effects.Effect, at: int) -> tuple[Command, ...]:
-        of = state.container_id
+    def _outcome(self, state: ContainerState, effect: effects.Effect, at: int) -> tuple[Command, ...]:
+        container_id = state.container_id
         match effect:
             case effects.Start():
                 return self._start(state, at)
             case effects.Restart():
-                requested_at = self._record.requested_at.get((of, state.run + 1), at)
+                requested_at = self._recorded_runs.requested_at.get((container_id, state.run + 1), at)
                 return (
-                    self.start(state, c.StartContainer(container_id=of, at=requested_at)) if effect.due_at <= at else ()
+                    self.start(state, c.StartContainer(container_id=container_id, at=requested_at))
+                    if effect.due_at <= at
+                    else ()
                 )
             case effects.Stop() | effects.Kill():
                 return self._end(state, effect, at)
             case effects.Freeze():
-                return (c.ReportPaused(container_id=of, at=at),)
+                return (c.ReportPaused(container_id=container_id, at=at),)
             case effects.Thaw():
-                return (c.ReportUnpaused(container_id=of, at=at),)
+                return (c.ReportUnpaused(container_id=container_id, at=at),)
             case effects.CopyUp():
-                return (c.ReportVolumesFilled(container_id=of, at=at),)
+                return (c.ReportVolumesFilled(container_id=container_id, at=at),)
             case effects.Update():
-                return (c.ReportUpdated(container_id=of, update=effect.number),)
+                return (c.ReportUpdated(container_id=container_id, update=effect.number),)
             case effects.JoinNetwork():
                 return self._join(state, NetworkID(effect.network_id))
             case effects.LeaveNetwork():
-                left = c.ReportDisconnected(container_id=of, network_id=effect.network_id)
-                return (left, ReleaseEndpoint(network_id=NetworkID(effect.network_id), container_id=of))
+                disconnected = c.ReportDisconnected(container_id=container_id, network_id=effect.network_id)
+                return (
+                    disconnected,
+                    ReleaseEndpoint(network_id=NetworkID(effect.network_id), container_id=container_id),
+                )
             case effects.Remove():
                 return self._remove(state, at)
             case _:
-                raise AssertionError(f"nobody told the model of {effect}")
+                raise AssertionError(f"the model does not know {effect}")
 
     # -- starts and ends -----------------------------------------------------------------------------------------------
 
     def start(self, state: ContainerState, intent: c.StartContainer | c.RestartContainer) -> tuple[Command, ...]:
-        """Return the transaction of a start, with its failure if a resource is missing. Raises Rejected if the
-        container cannot be started at all."""
+        """Return the transaction of a start, with its failure if a resource is missing.
+
+        Raises:
+            Rejected: The container cannot be started at all.
+        """
         run = (state.container_id, state.run + 1)
         try:
-            self._check_donors(state)
+            self._check_namespace_owners(state)
             commands = transactions.start(
                 state,
                 intent,
                 find_network=self._branch.find_network,
                 endpoint_ids=lambda: "",
                 seed=lambda size: hashlib.sha256(repr(run).encode()).digest()[:size],
-                ephemeral=self._record.ports(run),
+                ephemeral=self._recorded_runs.ports(run),
             )
             named = tuple(self._named(command, run) for command in commands)
             self._branch.try_out(named)
@@ -135,26 +143,26 @@ class Host:
             return (c.StartContainer(container_id=state.container_id, at=intent.at), failed)
         return named
 
-    def _check_donors(self, state: ContainerState) -> None:
+    def _check_namespace_owners(self, state: ContainerState) -> None:
         """Containers whose namespaces are shared must run, as the API checks before a start."""
         for kind, reference in namespace_owners(state.host).items():
-            donor = self._branch.living("container", reference)
-            if donor is None:
-                words = f"joining {kind.value} namespace of container: No such container: {reference}"
-                raise Rejected(Reason.SYSTEM, words)
-            check_namespace_owner(state, donor, kind)
+            owner = self._branch.living("container", reference)
+            if owner is None:
+                message = f"joining {kind.value} namespace of container: No such container: {reference}"
+                raise Rejected(Reason.SYSTEM, message)
+            check_namespace_owner(state, owner, kind)
 
     def _named(self, command: Command, run: tuple[str, int]) -> Command:
-        return self._placed(command, run) if isinstance(command, AllocateEndpoint) else command
+        return self._with_endpoint_id(command, run) if isinstance(command, AllocateEndpoint) else command
 
-    def _placed(self, command: AllocateEndpoint, run: tuple[str, int]) -> Command:
+    def _with_endpoint_id(self, command: AllocateEndpoint, run: tuple[str, int]) -> Command:
         """Use the endpoint id from the log, or else one derived from the endpoint's data."""
-        known = self._record.endpoint_id(run, command.network_id)
-        made = hashlib.sha256(f"{run} {command.network_id}".encode()).hexdigest()
-        return replace(command, endpoint_id=EndpointID(known or made))
+        recorded_id = self._recorded_runs.endpoint_id(run, command.network_id)
+        derived_id = hashlib.sha256(f"{run} {command.network_id}".encode()).hexdigest()
+        return replace(command, endpoint_id=EndpointID(recorded_id or derived_id))
 
     def _start(self, state: ContainerState, at: int) -> tuple[Command, ...]:
-        recorded = self._record.starts.get((state.container_id, state.run))
+        recorded = self._recorded_runs.starts.get((state.container_id, state.run))
         if isinstance(recorded, e.ContainerStartFailed):
             failed = c.ReportStartFailed(
                 container_id=state.container_id, run=state.run, at=recorded.at, error=recorded.error,
@@ -187,8 +195,8 @@ class Host:
 
     def _end(self, state: ContainerState, effect: effects.Stop | effects.Kill, at: int) -> tuple[Command, ...]:
         run = (state.container_id, state.run)
-        recorded = self._record.ends.get(run) if run in self._record.asked else None
-        if recorded is None and effect.signal not in DEADLY:
+        recorded = self._recorded_runs.ends.get(run) if run in self._recorded_runs.ended_on_request else None
+        if recorded is None and effect.signal not in FATAL_SIGNALS:
             if isinstance(effect, effects.Kill):
                 return ()
             return (c.ReportStopOverdue(container_id=state.container_id, run=state.run, at=at),)
@@ -210,26 +218,35 @@ class Host:
 
     def _join(self, state: ContainerState, network_id: NetworkID) -> tuple[Command, ...]:
         """In two steps, like the engine: first an address, then the report."""
-        of, run = state.container_id, (state.container_id, state.run)
+        container_id = state.container_id
+        run = (container_id, state.run)
         network = self._branch.find_network(network_id)
-        if network is not None and of in network.endpoints:
-            return (c.ReportConnected(container_id=of, network_id=network_id, endpoint=network.endpoints[of]),)
+        if network is not None and container_id in network.endpoints:
+            return (
+                c.ReportConnected(
+                    container_id=container_id, network_id=network_id, endpoint=network.endpoints[container_id]
+                ),
+            )
         request = next(request for request in state.connecting if request.network_id == network_id)
-        allocation = self._placed(transactions.allocate(state, request, network_id, EndpointID(""), b"\0" * 6), run)
+        allocation = self._with_endpoint_id(
+            transactions.allocate(state, request, network_id, EndpointID(""), b"\0" * 6), run
+        )
         try:
             self._branch.try_out((allocation,))
         except Rejected as refused:
-            return (c.ReportConnectFailed(container_id=of, network_id=network_id, error=refused.message),)
+            return (c.ReportConnectFailed(container_id=container_id, network_id=network_id, error=refused.message),)
         return (allocation,)
 
     def _remove(self, state: ContainerState, at: int) -> tuple[Command, ...]:
-        mine = frozenset({state.container_id})
+        only_this = frozenset({state.container_id})
         volumes = [self._branch.state("volume", name) for name in transactions.volume_names(state.mounts)]
         anonymous = tuple(
             RemoveVolume(name=volume.name, at=at)
             for volume in volumes
-            if state.remove_volumes and volume.anonymous and volume.references <= mine
+            if state.remove_volumes and volume.anonymous and volume.references <= only_this
         )
-        execs = [each for each in self._branch.engine_state.living("exec") if each.container_id == state.container_id]
-        gone = tuple(RemoveExec(exec_id=each.exec_id) for each in execs)
-        return (*transactions.removed(state, at, self._branch.find_network), *gone, *anonymous)
+        execs = [
+            exec_ for exec_ in self._branch.engine_state.living("exec") if exec_.container_id == state.container_id
+        ]
+        exec_removals = tuple(RemoveExec(exec_id=exec_.exec_id) for exec_ in execs)
+        return (*transactions.removed(state, at, self._branch.find_network), *exec_removals, *anonymous)

@@ -27,13 +27,19 @@ class Parser(argparse.ArgumentParser):
 Commands: TypeAlias = "argparse._SubParsersAction[Parser]"
 
 
-def verb(commands: Commands, name: str, made: object, *positional: str) -> Parser:
-    """Declare a command. made: returns transactions for its arguments and a scene. A positional `names` accepts
-    several, as in the CLI: the command is executed for each, as `name`."""
+def add_command(commands: Commands, name: str, handler: object, *positional: str) -> Parser:
+    """Declare a what-if command, and return its parser.
+
+    Args:
+        commands: The group to which it is added.
+        name: The command's name.
+        handler: Yields its transactions, given the parsed arguments and a context.
+        *positional: Its arguments. `names` accepts several, as in the CLI; the command is executed for each, as `name`.
+    """
     parser = commands.add_parser(name)
-    for each in positional:
-        parser.add_argument(each, nargs="+" if each == "names" else None)
-    parser.set_defaults(made=made)
+    for argument in positional:
+        parser.add_argument(argument, nargs="+" if argument == "names" else None)
+    parser.set_defaults(handler=handler)
     return parser
 
 
@@ -48,12 +54,14 @@ def add_limits(parser: Parser) -> None:
     parser.add_argument("--restart", type=_policy)
 
 
-def limits(asked: argparse.Namespace) -> dict[str, Any]:
+def limits(arguments: argparse.Namespace) -> dict[str, Any]:
     """Return the given fields of Resources."""
-    found = {name: value for name in Resources.__struct_fields__ if (value := getattr(asked, name, None)) is not None}
-    if asked.cpus is not None:
-        found["nano_cpus"] = round(asked.cpus * 1e9)
-    return found
+    fields = {
+        name: value for name in Resources.__struct_fields__ if (value := getattr(arguments, name, None)) is not None
+    }
+    if arguments.cpus is not None:
+        fields["nano_cpus"] = round(arguments.cpus * 1e9)
+    return fields
 
 
 def endpoint(ip: str, ip6: str, aliases: Sequence[str], links: Sequence[str]) -> EndpointConfig:

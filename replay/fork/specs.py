@@ -1,7 +1,7 @@
 """Parses options of `docker run` with their own syntax: `-p`, `--network`, `--mount`, `-v`.
 
-Pure. Converts texts to the CLI's requests, which other modules interpret (values/network/ports.py, mount_rules.py,
-containers.py). Source: docker/cli opts/{port,network,mount}.go, cli/command/container/opts.go; go-connections nat.
+The results are the CLI's requests, and invalid options raise WhatIfError with the CLI's message. Source: docker/cli
+opts/{port,network,mount}.go, cli/command/container/opts.go; go-connections nat.
 """
 
 from __future__ import annotations
@@ -31,40 +31,43 @@ Endpoints = Mapping[str, EndpointConfig | None]
 _LONG_SYNTAX = regexp.compile(r"\w+=")
 
 
-def published(specs: Iterable[str]) -> Mapping[str, tuple[PortBinding, ...]]:
-    """`-p [[IP:][HOST]:]CONTAINER[/PROTOCOL]`, ports or ranges, or `target=80,published=8080`: by container port. With
-    two ranges, each port has its own; a range for one container port means any of it. Raises WhatIfError."""
-    found: dict[str, tuple[PortBinding, ...]] = {}
+def parse_ports(specs: Iterable[str]) -> Mapping[str, tuple[PortBinding, ...]]:
+    """Parse the values of `-p`, and return the bindings by container port.
+
+    A value is `[[IP:][HOST]:]CONTAINER[/PROTOCOL]` or `target=80,published=8080`, with ports or ranges. Two ranges are
+    paired port by port; a range for one container port means any port of it.
+    """
+    bindings: dict[str, tuple[PortBinding, ...]] = {}
     for spec in specs:
-        address, host, container = _parts(_short(spec))
-        inside = _range(container, f"invalid containerPort: {container}")
-        outside = _range(host, f"invalid hostPort: {host}") if host else None
-        length = inside.last - inside.first
-        if outside is not None and length and outside.last - outside.first != length:
+        address, host, container = _parts(_short_syntax(spec))
+        container_range = _range(container, f"invalid containerPort: {container}")
+        host_range = _range(host, f"invalid hostPort: {host}") if host else None
+        length = container_range.last - container_range.first
+        if host_range is not None and length and host_range.last - host_range.first != length:
             raise WhatIfError(f"invalid ranges specified for container and host Ports: {container} and {host}")
-        for number in inside:
-            binding = PortBinding(host_ip=address, host_port=_host_port(outside, inside, number))
-            port = f"{number}/{inside.protocol}"
-            found[port] = (*found.get(port, ()), binding)
-    return found
+        for number in container_range:
+            binding = PortBinding(host_ip=address, host_port=_host_port(host_range, container_range, number))
+            port = f"{number}/{container_range.protocol}"
+            bindings[port] = (*bindings.get(port, ()), binding)
+    return bindings
 
 
-def _host_port(outside: PortRange | None, inside: PortRange, number: int) -> str:
-    if outside is None:
+def _host_port(host_range: PortRange | None, container_range: PortRange, number: int) -> str:
+    if host_range is None:
         return ""
-    if inside.first == inside.last and outside.first != outside.last:
-        return f"{outside.first}-{outside.last}"
-    return str(outside.first + number - inside.first)
+    if container_range.first == container_range.last and host_range.first != host_range.last:
+        return f"{host_range.first}-{host_range.last}"
+    return str(host_range.first + number - container_range.first)
 
 
-def _short(spec: str) -> str:
+def _short_syntax(spec: str) -> str:
     """Convert the long syntax to the short one."""
     if "=" not in spec:
         return spec
-    said = {"published": "", "target": "", "protocol": "tcp", **_fields(spec.split(","), f"publish {spec!r}")}
-    if unknown := said.keys() - {"published", "target", "protocol", "mode"}:
+    fields = {"published": "", "target": "", "protocol": "tcp", **_fields(spec.split(","), f"publish {spec!r}")}
+    if unknown := fields.keys() - {"published", "target", "protocol", "mode"}:
         raise WhatIfError(f"publish {spec!r}: unknown option {sorted(unknown)[0]!r}")
-    return f"{said['published']}:{said['target']}/{said['protocol']}"
+    return f"{fields['published']}:{fields['target']}/{fields['protocol']}"
 
 
 def _parts(spec: str) -> tuple[str, str, str]:
@@ -76,19 +79,22 @@ def _parts(spec: str) -> tuple[str, str, str]:
     return address.removeprefix("[").removesuffix("]"), host, container
 
 
-def _range(text: str, complaint: str) -> PortRange:
+def _range(text: str, message: str) -> PortRange:
     try:
         return parse_port_range(text)
     except Rejected as error:
-        raise WhatIfError(complaint) from error
+        raise WhatIfError(message) from error
 
 
-def attached(spec: str) -> tuple[str, EndpointConfig]:
-    """`--network NAME` or `--network name=NAME,alias=...,ip=...`. Raises WhatIfError."""
+def parse_network(spec: str) -> tuple[str, EndpointConfig]:
+    """Parse `--network NAME` or `--network name=NAME,alias=...,ip=...`."""
     if not _LONG_SYNTAX.match(spec):
         return spec, EndpointConfig()
-    name, aliases, config, addresses = "", [], EndpointConfig(), EndpointIPAMConfig()
-    for field in _row(spec):
+    name = ""
+    aliases = []
+    config = EndpointConfig()
+    addresses = EndpointIPAMConfig()
+    for field in _csv_fields(spec):
         key, _, value = (part.strip() for part in field.partition("="))
         match key.lower():
             case "name":
@@ -113,40 +119,48 @@ def attached(spec: str) -> tuple[str, EndpointConfig]:
 
 
 def endpoints(networks: Iterable[tuple[str, EndpointConfig]], common: EndpointConfig) -> tuple[str, Endpoints]:
-    """Return (network mode, endpoints). common: `--ip`, `--network-alias` and `--link`, for the first network. Raises
-    WhatIfError with the CLI's message."""
-    wished: dict[str, EndpointConfig] = {}
+    """Return the network mode and the endpoints.
+
+    Args:
+        networks: The parsed values of `--network`.
+        common: `--ip`, `--network-alias` and `--link`, which apply to the first network.
+    """
+    configs: dict[str, EndpointConfig] = {}
     for name, config in networks:
-        if name in wished:
+        if name in configs:
             raise WhatIfError(f"network {name!r} is specified multiple times")
-        wished[name] = config
-    mode = next(iter(wished), "default")
-    if len({_is_users(name) for name in wished}) > 1:
+        configs[name] = config
+    mode = next(iter(configs), "default")
+    if len({_is_user_defined(name) for name in configs}) > 1:
         raise WhatIfError("conflicting options: cannot attach both user-defined and non-user-defined network-modes")
-    first = wished.get(mode, EndpointConfig())
-    wished[mode] = _together(first, common if _is_users(mode) else replace(common, links=None))
-    for name, config in wished.items():
-        if config.aliases and not _is_users(name):
+    first = configs.get(mode, EndpointConfig())
+    configs[mode] = _merged(first, common if _is_user_defined(mode) else replace(common, links=None))
+    for name, config in configs.items():
+        if config.aliases and not _is_user_defined(name):
             raise WhatIfError("network-scoped aliases are only supported for user-defined networks")
     # Go writes maps sorted by name, which is the order for an engine.
-    return mode, {name: wished[name] for name in sorted(wished) if len(wished) > 1 or wished[name] != EndpointConfig()}
+    return mode, {
+        name: configs[name] for name in sorted(configs) if len(configs) > 1 or configs[name] != EndpointConfig()
+    }
 
 
-def _is_users(mode: str) -> bool:
+def _is_user_defined(mode: str) -> bool:
     return HostConfig(network_mode=mode).on_user_network
 
 
-def _together(first: EndpointConfig, common: EndpointConfig) -> EndpointConfig:
-    one, other = first.ipam_config or EndpointIPAMConfig(), common.ipam_config or EndpointIPAMConfig()
-    for said, words in (
+def _merged(first: EndpointConfig, common: EndpointConfig) -> EndpointConfig:
+    own_ipam = first.ipam_config or EndpointIPAMConfig()
+    common_ipam = common.ipam_config or EndpointIPAMConfig()
+    for is_conflict, description in (
         (first.aliases and common.aliases, "--network-alias and per-network alias"),
-        (one.ipv4_address and other.ipv4_address, "--ip and per-network IPv4 address"),
-        (one.ipv6_address and other.ipv6_address, "--ip6 and per-network IPv6 address"),
+        (own_ipam.ipv4_address and common_ipam.ipv4_address, "--ip and per-network IPv4 address"),
+        (own_ipam.ipv6_address and common_ipam.ipv6_address, "--ip6 and per-network IPv6 address"),
     ):
-        if said:
-            raise WhatIfError(f"conflicting options: cannot specify both {words}")
+        if is_conflict:
+            raise WhatIfError(f"conflicting options: cannot specify both {description}")
     addresses = EndpointIPAMConfig(
-        ipv4_address=one.ipv4_address or other.ipv4_address, ipv6_address=one.ipv6_address or other.ipv6_address
+        ipv4_address=own_ipam.ipv4_address or common_ipam.ipv4_address,
+        ipv6_address=own_ipam.ipv6_address or common_ipam.ipv6_address,
     )
     return replace(
         first,
@@ -156,11 +170,11 @@ def _together(first: EndpointConfig, common: EndpointConfig) -> EndpointConfig:
     )
 
 
-def mounted(spec: str) -> Mount:
-    """`--mount type=bind,source=/a,target=/b,readonly`; without a type a volume. Raises WhatIfError."""
+def parse_mount(spec: str) -> Mount:
+    """Parse `--mount type=bind,source=/a,target=/b,readonly`. The default type is `volume`."""
     mount = Mount(type="volume")
-    for field in _row(spec):
-        key, given, value = field.partition("=")
+    for field in _csv_fields(spec):
+        key, separator, value = field.partition("=")
         match key.lower():
             case "type" if value in ("bind", "volume", "tmpfs"):
                 mount = replace(mount, type=value)
@@ -169,14 +183,14 @@ def mounted(spec: str) -> Mount:
             case "target" | "dst" | "destination":
                 mount = replace(mount, target=value)
             case "readonly" | "ro":
-                mount = replace(mount, read_only=_boolean(field, given, value))
+                mount = replace(mount, read_only=_boolean(field, separator, value))
             case "bind-propagation":
                 mount = _with_bind(mount, propagation=value)
             case "bind-create-src":
-                mount = _with_bind(mount, create_mountpoint=_boolean(field, given, value))
+                mount = _with_bind(mount, create_mountpoint=_boolean(field, separator, value))
             case "volume-nocopy":
                 options = mount.volume_options or VolumeOptions()
-                mount = replace(mount, volume_options=replace(options, no_copy=_boolean(field, given, value)))
+                mount = replace(mount, volume_options=replace(options, no_copy=_boolean(field, separator, value)))
             case _:
                 raise WhatIfError(f"mount {spec!r}: {field!r} is not known here")
     return mount
@@ -186,14 +200,14 @@ def _with_bind(mount: Mount, **options: Any) -> Mount:
     return replace(mount, bind_options=replace(mount.bind_options or BindOptions(), **options))
 
 
-def _boolean(field: str, given: str, value: str) -> bool:
-    if given and value not in ("1", "true", "0", "false"):
+def _boolean(field: str, separator: str, value: str) -> bool:
+    if separator and value not in ("1", "true", "0", "false"):
         raise WhatIfError(f"invalid value for {field!r}: it is true or false")
-    return not given or value in ("1", "true")
+    return not separator or value in ("1", "true")
 
 
 def volumes(specs: Iterable[str]) -> tuple[tuple[str, ...], Mapping[str, dict[str, Any]]]:
-    """`-v`: (binds and named volumes, mount points of anonymous volumes). Raises WhatIfError."""
+    """Parse the values of `-v`. Return the binds and named volumes, and the mount points of anonymous volumes."""
     binds = tuple(_absolute(spec) for spec in specs if ":" in spec)
     return binds, {spec: {} for spec in specs if ":" not in spec}
 
@@ -206,15 +220,15 @@ def _absolute(source: str) -> str:
     return source
 
 
-def _row(spec: str) -> list[str]:
+def _csv_fields(spec: str) -> list[str]:
     return next(csv.reader([spec]), [])
 
 
 def _fields(fields: Iterable[str], what: str) -> Mapping[str, str]:
-    found = {}
+    values = {}
     for field in fields:
-        name, said, value = field.partition("=")
-        if not said or not name:
+        name, separator, value = field.partition("=")
+        if not separator or not name:
             raise WhatIfError(f"{what}: invalid format (should be name=value but got {field!r})")
-        found[name] = value
-    return found
+        values[name] = value
+    return values

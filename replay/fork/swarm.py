@@ -1,4 +1,4 @@
-"""`replay fork --what-if` for a swarm (WIN-25): which tasks would move where, and which would not fit.
+"""`replay fork --what-if` for a swarm: which tasks would move where, and which would not fit.
 
 The leader's own planners run twice on the swarm's state at a moment, with the change and without it. The model's nodes
 start every task at once, and none fails. Requests that came later are not repeated.
@@ -24,8 +24,15 @@ HORIZON_NS = 12 * HOUR_NS
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True):
-    """One slot that differs. would: `move`, `be replaced`, `start`, `stop` or `not fit`. before, after: ids of nodes,
-    "" for none. detail: why it would not fit, or its new image."""
+    """A slot that differs between the two runs.
+
+    Attributes:
+        task: Its name, such as `web.1`.
+        would: `move`, `be replaced`, `start`, `stop` or `not fit`.
+        before: The id of its node without the change; "" for none.
+        after: The same with the change.
+        detail: Why it would not fit, or its new image.
+    """
 
     task: str
     would: str
@@ -90,12 +97,14 @@ def _settled(model: ClusterModel) -> dict[str, _Slot]:
     }
 
 
-def _moves(told: dict[str, _Slot], changed: dict[str, _Slot]) -> Iterator[Move]:
-    for name in told | changed:
-        old, new = told.get(name), changed.get(name)
-        before, after = (one.task.node_id if one else "" for one in (old, new))
+def _moves(baseline: dict[str, _Slot], changed: dict[str, _Slot]) -> Iterator[Move]:
+    for name in baseline | changed:
+        old = baseline.get(name)
+        new = changed.get(name)
+        before, after = (slot.task.node_id if slot else "" for slot in (old, new))
         if new is None:
-            would, detail = "stop", ""
+            would = "stop"
+            detail = ""
         elif old and (before, old.task.revision, old.task.origin.replaces) == (
             after,
             new.task.revision,
@@ -103,7 +112,8 @@ def _moves(told: dict[str, _Slot], changed: dict[str, _Slot]) -> Iterator[Move]:
         ):
             continue
         elif not after:
-            would, detail = "not fit", new.task.seen.error
+            would = "not fit"
+            detail = new.task.seen.error
         else:
             would = "start" if not before else "be replaced" if before == after else "move"
             detail = f"with {new.image}" if old and old.image != new.image else ""

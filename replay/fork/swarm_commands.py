@@ -19,35 +19,40 @@ from engine.aggregates.values.swarm.cluster import Availability
 from engine.aggregates.values.swarm.service import Amounts, Replicated, ServiceMode, ServiceSpec, UpdatePolicy
 from engine.planning.swarm.model import ClusterModel
 from engine.planning.swarm.specs import checked_spec
-from replay.fork.options import Parser, WhatIfError, mapping, size, verb
+from replay.fork.options import Parser, WhatIfError, add_command, mapping, size
 
 OBJECTS = ("node", "service")
 V = TypeVar("V", bound=msgspec.Struct)
 
 
-def commands_of(words: str, model: ClusterModel) -> list[Command]:
-    """Raises WhatIfError, and Rejected as the engine would."""
+def commands_of(command_line: str, model: ClusterModel) -> list[Command]:
+    """Translate a command line into the commands of the swarm's log.
+
+    Raises:
+        WhatIfError: The line is invalid.
+        Rejected: The engine would refuse it.
+    """
     try:
-        asked = _parser().parse_args(shlex.split(words))
-        return list(asked.made(asked, model))
+        arguments = _parser().parse_args(shlex.split(command_line))
+        return list(arguments.handler(arguments, model))
     except (ValueError, OverflowError) as error:
-        raise WhatIfError(f"{words.partition(' ')[0]}: {error}") from error
+        raise WhatIfError(f"{command_line.partition(' ')[0]}: {error}") from error
 
 
 def _parser() -> Parser:
     root = Parser()
     objects = root.add_subparsers(required=True)
     nodes, services = (objects.add_parser(name).add_subparsers(required=True) for name in OBJECTS)
-    update = verb(nodes, "update", _update_node, "name")
+    update = add_command(nodes, "update", _update_node, "name")
     update.add_argument("--availability", type=Availability)
     for option in ("--label-add", "--label-rm"):
         update.add_argument(option, action="append", default=[])
-    verb(nodes, "rm", _remove_nodes, "names").add_argument("-f", "--force", action="store_true")
-    verb(nodes, "fail", _fail_nodes, "names")
-    verb(services, "scale", _scale, "names")
-    verb(services, "rollback", _roll_back, "name")
-    verb(services, "rm", _remove_services, "names")
-    update = verb(services, "update", _update_service, "name")
+    add_command(nodes, "rm", _remove_nodes, "names").add_argument("-f", "--force", action="store_true")
+    add_command(nodes, "fail", _fail_nodes, "names")
+    add_command(services, "scale", _scale, "names")
+    add_command(services, "rollback", _roll_back, "name")
+    add_command(services, "rm", _remove_services, "names")
+    update = add_command(services, "update", _update_service, "name")
     update.add_argument("--image")
     update.add_argument("--force", action="store_true")
     update.add_argument("--reserve-cpu", type=lambda text: round(float(text) * 1e9))
@@ -68,25 +73,25 @@ def _count(text: str) -> int:
 
 def _with(value: V, **fields: object) -> V:
     """Replace the fields whose options were given."""
-    return replace(value, **{name: given for name, given in fields.items() if given is not None})
+    return replace(value, **{name: option for name, option in fields.items() if option is not None})
 
 
-def _update_node(asked: Namespace, model: ClusterModel) -> Iterator[Command]:
-    state = model.views.nodes.find(asked.name)
-    labels = {**state.spec.labels, **mapping(asked.label_add)}
-    labels = {key: value for key, value in labels.items() if key not in asked.label_rm}
-    spec = _with(state.spec, availability=asked.availability, labels=labels)
+def _update_node(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+    state = model.views.nodes.find(arguments.name)
+    labels = {**state.spec.labels, **mapping(arguments.label_add)}
+    labels = {key: value for key, value in labels.items() if key not in arguments.label_rm}
+    spec = _with(state.spec, availability=arguments.availability, labels=labels)
     yield node.UpdateNode(node_id=state.id, at=model.now, version=state.version, spec=spec)
 
 
-def _remove_nodes(asked: Namespace, model: ClusterModel) -> Iterator[Command]:
-    for name in asked.names:
-        yield node.RemoveNode(node_id=model.views.nodes.find(name).id, at=model.now, force=asked.force)
+def _remove_nodes(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+    for name in arguments.names:
+        yield node.RemoveNode(node_id=model.views.nodes.find(name).id, at=model.now, force=arguments.force)
 
 
-def _fail_nodes(asked: Namespace, model: ClusterModel) -> Iterator[Command]:
+def _fail_nodes(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
     """Not a command of the CLI: the nodes fall silent."""
-    for name in asked.names:
+    for name in arguments.names:
         yield node.ReportNodeDown(node_id=model.views.nodes.find(name).id, at=model.now, message=node.SILENT)
 
 
@@ -103,39 +108,43 @@ def _updated(model: ClusterModel, state: service.ServiceState, spec: ServiceSpec
     return service.UpdateService(service_id=state.id, at=model.now, version=state.version, revision=revision)
 
 
-def _scale(asked: Namespace, model: ClusterModel) -> Iterator[Command]:
-    for name, replicas in mapping(asked.names).items():
+def _scale(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+    for name, replicas in mapping(arguments.names).items():
         state = _service(model, name)
         yield _updated(model, state, state.spec, _count(replicas))
 
 
-def _update_service(asked: Namespace, model: ClusterModel) -> Iterator[Command]:
-    state = _service(model, asked.name)
-    spec = state.spec.with_container(_with(state.spec.container, image=asked.image))
-    template = replace(spec.task_template, force_update=spec.task_template.force_update + asked.force)
+def _update_service(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+    state = _service(model, arguments.name)
+    spec = state.spec.with_container(_with(state.spec.container, image=arguments.image))
+    template = replace(spec.task_template, force_update=spec.task_template.force_update + arguments.force)
     constraints = (
-        one for one in (*spec.placement.constraints, *asked.constraint_add) if one not in asked.constraint_rm
+        constraint
+        for constraint in (*spec.placement.constraints, *arguments.constraint_add)
+        if constraint not in arguments.constraint_rm
     )
-    placement = _with(spec.placement, constraints=tuple(constraints), max_replicas=asked.replicas_max_per_node)
+    placement = _with(spec.placement, constraints=tuple(constraints), max_replicas=arguments.replicas_max_per_node)
     if placement != spec.placement:
         template = replace(template, placement=placement)
-    if (asked.reserve_cpu, asked.reserve_memory) != (None, None):
+    if (arguments.reserve_cpu, arguments.reserve_memory) != (None, None):
         reserved = spec.resources.reservations or Amounts()
-        reserved = _with(reserved, nano_cpus=asked.reserve_cpu, memory_bytes=asked.reserve_memory)
+        reserved = _with(reserved, nano_cpus=arguments.reserve_cpu, memory_bytes=arguments.reserve_memory)
         template = replace(template, resources=replace(spec.resources, reservations=reserved))
     policy = spec.update_config
-    if (asked.update_parallelism, asked.update_order) != (None, None):
+    if (arguments.update_parallelism, arguments.update_order) != (None, None):
         policy = _with(
-            policy or UpdatePolicy(parallelism=1), parallelism=asked.update_parallelism, order=asked.update_order
+            policy or UpdatePolicy(parallelism=1),
+            parallelism=arguments.update_parallelism,
+            order=arguments.update_order,
         )
-    yield _updated(model, state, replace(spec, task_template=template, update_config=policy), asked.replicas)
+    yield _updated(model, state, replace(spec, task_template=template, update_config=policy), arguments.replicas)
 
 
-def _roll_back(asked: Namespace, model: ClusterModel) -> Iterator[Command]:
-    state = _service(model, asked.name)
+def _roll_back(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+    state = _service(model, arguments.name)
     yield service.RollBackService(service_id=state.id, at=model.now, version=state.version)
 
 
-def _remove_services(asked: Namespace, model: ClusterModel) -> Iterator[Command]:
-    for name in asked.names:
+def _remove_services(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+    for name in arguments.names:
         yield service.RemoveService(service_id=_service(model, name).id, at=model.now)

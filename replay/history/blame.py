@@ -24,16 +24,25 @@ class PredicateError(ValueError):
     """The condition is invalid."""
 
 
-class Life(msgspec.Struct, frozen=True, kw_only=True):
-    """An event and the resulting plain state. gone: the object has ended with it."""
+class Version(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of an object after one of its events.
+
+    Attributes:
+        state: As plain values.
+        has_ended: The object has ended with the event.
+    """
 
     recorded: Recorded
     state: dict[str, Any]
-    gone: bool
+    has_ended: bool
 
 
 class Blamed(msgspec.Struct, frozen=True, kw_only=True):
-    """A field, its value, and the event that set it. actor: who asked for it, also if the engine carried it out."""
+    """A field, its value, and the event that set it.
+
+    Attributes:
+        actor: Who asked for it, also if the engine carried it out.
+    """
 
     path: str
     value: Any
@@ -41,10 +50,10 @@ class Blamed(msgspec.Struct, frozen=True, kw_only=True):
     actor: str
 
 
-Predicate = Callable[[Life], bool]
+Predicate = Callable[[Version], bool]
 
 
-def lives(decider: Decider[Any], history: Iterable[Recorded]) -> Iterator[Life]:
+def versions_of(decider: Decider[Any], history: Iterable[Recorded]) -> Iterator[Version]:
     """Yield the states of one stream, in order. Unknown events change nothing."""
     state: Any = None
     for recorded in history:
@@ -52,25 +61,27 @@ def lives(decider: Decider[Any], history: Iterable[Recorded]) -> Iterator[Life]:
             state = decider.initial(recorded.key)
         if not isinstance(recorded.event, UnknownEvent):
             state = decider.evolve(state, recorded.event)
-        yield Life(recorded=recorded, state=plain(state), gone=decider.terminal(state))
+        yield Version(recorded=recorded, state=plain(state), has_ended=decider.terminal(state))
 
 
-def blame(story: Iterable[Life], field: str = "") -> list[Blamed]:
-    """Return every field with a value, or those at and below one path, by path. If the length of a list changes, the
-    whole list is attributed to that event."""
+def blame(versions: Iterable[Version], field: str = "") -> list[Blamed]:
+    """Return every field with a value, or those at and below one path, sorted by path.
+
+    If the length of a list changes, the whole list is attributed to that event.
+    """
     before: dict[str, Any] = {}
     blamed: dict[str, Recorded] = {}
     people: dict[str, str] = {}
     """By correlation: the outcome of a request is recorded by the engine."""
-    for life in story:
-        if is_person(life.recorded.cause.actor):
-            people.setdefault(life.recorded.cause.correlation, life.recorded.cause.actor)
-        for change in fields_between(before, life.state):
+    for version in versions:
+        if is_person(version.recorded.cause.actor):
+            people.setdefault(version.recorded.cause.correlation, version.recorded.cause.actor)
+        for change in fields_between(before, version.state):
             for path in [path for path in blamed if path.startswith(f"{change.path}.")]:
                 del blamed[path]  # the earlier fields below it are gone
             for path, _ in _leaves(change.path, change.after):
-                blamed[path] = life.recorded
-        before = life.state
+                blamed[path] = version.recorded
+        before = version.state
     return [
         Blamed(
             path=path,
@@ -101,23 +112,30 @@ def _is_below(path: str, field: str) -> bool:
 
 
 def predicate(text: str) -> Predicate:
-    """Parse `gone`, `FIELD` (has a value), `FIELD=VALUE`, `FIELD!=VALUE`, `FIELD~REGEX`; fields as `blame` prints them.
-    Raises PredicateError."""
+    """Parse `gone`, `FIELD` (has a value), `FIELD=VALUE`, `FIELD!=VALUE` or `FIELD~REGEX`.
+
+    Fields are written as `blame` prints them.
+
+    Raises:
+        PredicateError: The text has none of these forms, or the regular expression is invalid.
+    """
     if text == "gone":
-        return lambda life: life.gone
+        return lambda version: version.has_ended
     match = regexp.fullmatch(r"(?s)([\w.:/-]+)(?:(!=|=|~)(.*))?", text)
     if match is None:
         raise PredicateError(f"{text!r} is no predicate: gone, FIELD, FIELD=VALUE, FIELD!=VALUE or FIELD~REGEX")
-    path, operator, wanted = match[1], match[2], match[3]
+    path = match[1]
+    operator = match[2]
+    operand = match[3]
     if not operator:
-        return lambda life: _at(life.state, path) not in (None, "", [], {}, False, 0)
+        return lambda version: _at(version.state, path) not in (None, "", [], {}, False, 0)
     if operator == "~":
         try:
-            pattern = compiled(wanted)
+            pattern = compiled(operand)
         except regexp.PatternError as error:
-            raise PredicateError(f"{wanted!r} is no regular expression: {error}") from error
-        return lambda life: pattern.search(_text(_at(life.state, path))) is not None
-    return lambda life: (_text(_at(life.state, path)) == wanted) == (operator == "=")
+            raise PredicateError(f"{operand!r} is no regular expression: {error}") from error
+        return lambda version: pattern.search(_text(_at(version.state, path))) is not None
+    return lambda version: (_text(_at(version.state, path)) == operand) == (operator == "=")
 
 
 def _at(state: Any, path: str) -> Any:
@@ -139,6 +157,6 @@ def _text(value: Any) -> str:
     return value if isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
-def bisect(story: Iterable[Life], holds: Predicate) -> Life | None:
+def bisect(versions: Iterable[Version], holds: Predicate) -> Version | None:
     """Return the first state for which the condition is true after it was false; None if there is none."""
-    return next((life for life in story if holds(life)), None)
+    return next((version for version in versions if holds(version)), None)

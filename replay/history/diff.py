@@ -12,7 +12,7 @@ from replay.output.to_plain import plain
 
 
 class FieldChange(msgspec.Struct, frozen=True, kw_only=True):
-    """One place in a state: `endpoints.0.ipv4_address`, before and after (None: missing)."""
+    """A field that differs, such as `endpoints.0.ipv4_address`. A missing value is None."""
 
     path: str
     before: Any
@@ -20,7 +20,11 @@ class FieldChange(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """The change of one object. kind: `added`, `removed` or `changed`."""
+    """The change of one object.
+
+    Attributes:
+        kind: `added`, `removed` or `changed`.
+    """
 
     kind: str
     stream: str
@@ -29,7 +33,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def living_states(engine_state: StateAt, kinds: frozenset[str] | None) -> dict[str, Any]:
-    """Return plain states of existing objects, by stream; call it before the world advances."""
+    """Return the existing objects as plain values, by stream; with `kinds`, only those of these aggregates."""
     return {
         stream: plain(state)
         for stream, state in engine_state.states.items()
@@ -38,13 +42,13 @@ def living_states(engine_state: StateAt, kinds: frozenset[str] | None) -> dict[s
 
 
 def between(before: StateAt, after: StateAt) -> list[Change]:
-    """Return the changes from one world to a later one, which learns the names of the earlier one."""
+    """Return the changes from one state to a later one, which is given the names of the earlier one."""
     after.names = {**before.names, **after.names}
     return compare(living_states(before, None), living_states(after, None), after)
 
 
 def compare(before: dict[str, Any], after: dict[str, Any], engine_state: StateAt) -> list[Change]:
-    """`world` is only used for names."""
+    """Return the changes between two results of `living_states`. `engine_state` supplies the names."""
     changes = []
     for stream in sorted(before.keys() | after.keys()):
         label = engine_state.label(stream)

@@ -22,7 +22,15 @@ class Objects(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stats(msgspec.Struct, frozen=True, kw_only=True):
-    """Counts, the largest first. days: by UTC date, in order. actors: programs and reactors, without process ids."""
+    """The size of a log.
+
+    Attributes:
+        first: The time of the first event, in RFC 3339.
+        last: That of the last one.
+        names: The number of events by their name, the largest first.
+        actors: The same by program or reactor.
+        days: The same by UTC date, in order.
+    """
 
     events: int
     file_bytes: int
@@ -35,7 +43,7 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def stats(events: Iterable[Recorded], engine_state: StateAt, file_bytes: int) -> Stats:
-    """`world` also folds the counted events, in one pass."""
+    """Count events, and fold them into `engine_state` in the same pass."""
     names: Counter[str] = Counter()
     actors: Counter[str] = Counter()
     days: Counter[str] = Counter()
@@ -45,7 +53,7 @@ def stats(events: Iterable[Recorded], engine_state: StateAt, file_bytes: int) ->
         last = rfc3339(recorded.time_ns)
         first = first or last
         names[name_of(recorded.event)] += 1
-        actors[who(recorded.cause.actor)] += 1
+        actors[_stable_actor(recorded.cause.actor)] += 1
         days[last[:10]] += 1
     ever = Counter(stream.partition(":")[0] for stream in engine_state.states)
     living = Counter(stream.partition(":")[0] for stream in engine_state.states if not engine_state.ended(stream))
@@ -61,9 +69,8 @@ def stats(events: Iterable[Recorded], engine_state: StateAt, file_bytes: int) ->
     )
 
 
-def who(actor: str) -> str:
-    """Return an actor without the parts that change with every connection: `uid=0 exe=/usr/bin/docker`,
-    `tcp:10.0.0.7`."""
+def _stable_actor(actor: str) -> str:
+    """Return an actor without what changes with every connection: `uid=0 exe=/usr/bin/docker`, `tcp:10.0.0.7`."""
     if actor.startswith("tcp:"):
         return actor.rpartition(":")[0]
-    return " ".join(word for word in actor.split() if not word.startswith(("pid=", "gid=")))
+    return " ".join(part for part in actor.split() if not part.startswith(("pid=", "gid=")))

@@ -16,13 +16,22 @@ from engine.aggregates.decider import Recorded
 from replay.log.reader import LogReader, UnknownEvent, name_of, streams_of
 from replay.output.brief import is_notable
 
-SAME_REQUEST = 100
+REQUEST_EVENTS_MAX = 100
+"""The most events that a request records before the creation of its container."""
 
 
 class Filter(msgspec.Struct, frozen=True, kw_only=True):
-    """All given conditions must hold. stream: one object. actor: a part of the actor's text. name: a shell pattern for
-    the stored name (`container.*`). first, last: positions, inclusive; last=None is the end. brief: only notable
-    events."""
+    """Conditions for events, all of which must hold. An empty one always does.
+
+    Attributes:
+        stream: The object that they concern.
+        actor: A part of the actor's text.
+        correlation: The request that led to them.
+        name: A shell pattern for the stored name, such as `container.*`.
+        brief: Only notable events.
+        first: The first position.
+        last: The last position; None for the end.
+    """
 
     stream: str = ""
     actor: str = ""
@@ -55,21 +64,23 @@ def concerns(recorded: Recorded, stream: str) -> bool:
     return key.encode() in msgspec.msgpack.encode(stored)
 
 
-def timeline(reader: LogReader, wanted: Filter, *, limit: int = 0) -> Iterator[Recorded]:
+def timeline(reader: LogReader, event_filter: Filter, *, limit: int = 0) -> Iterator[Recorded]:
     """Yield matching events in order, or the last `limit` of them."""
-    last = reader.head if wanted.last is None else wanted.last
-    if wanted.stream.startswith("container:"):
+    last = reader.head if event_filter.last is None else event_filter.last
+    if event_filter.stream.startswith("container:"):
         # Nothing mentions a container before it is created, but for the events of the same request.
-        created = next(reader.history(wanted.stream), None)
-        wanted = replace(wanted, first=max(wanted.first, (created.position if created else 1) - SAME_REQUEST))
+        created = next(reader.history(event_filter.stream), None)
+        event_filter = replace(
+            event_filter, first=max(event_filter.first, (created.position if created else 1) - REQUEST_EVENTS_MAX)
+        )
     if not limit:
-        events = reader.events(after=wanted.first - 1, upto=last, mentioning=wanted.stream)
-        yield from (recorded for recorded in events if wanted.matches(recorded))
+        events = reader.events(after=event_filter.first - 1, upto=last, mentioning=event_filter.stream)
+        yield from (recorded for recorded in events if event_filter.matches(recorded))
         return
     newest: list[Recorded] = []
     for recorded in reader.newest_first(upto=last):
-        if recorded.position < wanted.first or len(newest) == limit:
+        if recorded.position < event_filter.first or len(newest) == limit:
             break
-        if wanted.matches(recorded):
+        if event_filter.matches(recorded):
             newest.append(recorded)
     yield from reversed(newest)

@@ -11,17 +11,17 @@ from pathlib import Path
 
 from engine.config import rootless
 
-USUAL = Path("/var/lib/ishmael")
+DEFAULT_DATA_ROOT = Path("/var/lib/ishmael")
 CONFIGURATION = Path("/etc/ishmael/daemon.json")
 SOCKET = "unix:///var/run/docker.sock"
-ANSWER_S = 2.0
-BESIDE_DOCKER = "unix:///run/ishmael.sock"
-PATIENT_S = 30.0
+TIMEOUT_S = 2.0
+ALTERNATE_SOCKET = "unix:///run/ishmael.sock"
+LONG_TIMEOUT_S = 30.0
 LENGTH_MAX = 16 << 20
 LOG = "events.db"
 
 
-class RefusedError(http.client.HTTPException):
+class HttpStatusError(http.client.HTTPException):
     """A request has failed with an HTTP status."""
 
     def __init__(self, status: int, message: str) -> None:
@@ -30,28 +30,43 @@ class RefusedError(http.client.HTTPException):
 
 
 def find_log() -> tuple[Path, bool]:
-    """Return the path of `events.db`, by default below /var/lib/ishmael, and whether a file was found that no engine
-    has named."""
-    own = [_configured(Path(rootless.config_file())), Path(rootless.data_root())] if os.geteuid() else []
-    named = _of_engine(os.environ.get("DOCKER_HOST") or SOCKET)
-    for root in (named, *own, _configured(CONFIGURATION)):
-        if root is not None and _is_there(root / LOG):
-            return root / LOG, root != named
-    return USUAL / LOG, _is_there(USUAL / LOG)
+    """Find the log, by default below /var/lib/ishmael.
+
+    Returns:
+        The path of `events.db`, and whether it is a guess: a file that exists, but that no engine has named.
+    """
+    rootless_roots = [_configured(Path(rootless.config_file())), Path(rootless.data_root())] if os.geteuid() else []
+    engine_root = _data_root_of(os.environ.get("DOCKER_HOST") or SOCKET)
+    for root in (engine_root, *rootless_roots, _configured(CONFIGURATION)):
+        if root is not None and _may_exist(root / LOG):
+            return root / LOG, root != engine_root
+    return DEFAULT_DATA_ROOT / LOG, _may_exist(DEFAULT_DATA_ROOT / LOG)
 
 
 def socket_of(log: Path) -> str:
     """Return the path of the socket of the engine that writes this log; "" if none of the usual ones is."""
-    for host in (os.environ.get("DOCKER_HOST") or SOCKET, BESIDE_DOCKER, rootless.host()):
-        root = _of_engine(host, PATIENT_S)
+    for host in (os.environ.get("DOCKER_HOST") or SOCKET, ALTERNATE_SOCKET, rootless.host()):
+        root = _data_root_of(host, LONG_TIMEOUT_S)
         if root is not None and (root / LOG).resolve() == log.resolve():
             return host.removeprefix("unix://")
     return ""
 
 
-def ask(path: str, target: str, timeout_s: float, method: str = "GET", *, client: str = "") -> bytes:
-    """Send a request to the engine at a socket. client: the address for which it is made. Raises RefusedError with the
-    engine's words, OSError or HTTPException."""
+def request_engine(path: str, target: str, timeout_s: float, method: str = "GET", *, client: str = "") -> bytes:
+    """Send a request to an engine, and return the response's body.
+
+    Args:
+        path: The engine's unix socket.
+        target: The path and query.
+        timeout_s: The limit for each operation on the socket.
+        method: The HTTP method.
+        client: The address on whose behalf the request is made.
+
+    Raises:
+        HttpStatusError: The engine answered with an error.
+        OSError: It cannot be reached.
+        HTTPException: Its response is malformed.
+    """
     connection = _UnixConnection(path, timeout_s)
     try:
         connection.request(method, target, headers={"X-Forwarded-For": client} if client else {})
@@ -62,17 +77,17 @@ def ask(path: str, target: str, timeout_s: float, method: str = "GET", *, client
         message = f"the engine answered {response.status}"
         with suppress(ValueError, LookupError, TypeError):
             message = json.loads(body)["message"]
-        raise RefusedError(response.status, message)
+        raise HttpStatusError(response.status, message)
     finally:
         connection.close()
 
 
-def _of_engine(host: str, timeout_s: float = ANSWER_S) -> Path | None:
+def _data_root_of(host: str, timeout_s: float = TIMEOUT_S) -> Path | None:
     """Return the data root of the engine at a socket, or None if no engine answers in time."""
     if not host.startswith("unix://"):
         return None
     try:
-        return _root(json.loads(ask(host.removeprefix("unix://"), "/info", timeout_s)), "DockerRootDir")
+        return _root(json.loads(request_engine(host.removeprefix("unix://"), "/info", timeout_s)), "DockerRootDir")
     except (OSError, ValueError, RecursionError, http.client.HTTPException):
         return None
 
@@ -85,11 +100,11 @@ def _configured(file: Path) -> Path | None:
 
 
 def _root(document: object, key: str) -> Path | None:
-    found = document.get(key) if isinstance(document, dict) else None
-    return Path(found) if isinstance(found, str) and found else None
+    value = document.get(key) if isinstance(document, dict) else None
+    return Path(value) if isinstance(value, str) and value else None
 
 
-def _is_there(path: Path) -> bool:
+def _may_exist(path: Path) -> bool:
     """Return True also for a file that may not be read, so that the error message names the right file."""
     try:
         return path.exists()

@@ -1,6 +1,6 @@
 """Looks up the names of objects one by one.
 
-Use it for a few events of a long log. To print a whole log, a World is quicker, because it reads each event once.
+Use it for a few events of a long log. To print a whole log, a StateAt is quicker, because it reads each event once.
 """
 
 from __future__ import annotations
@@ -12,34 +12,36 @@ from engine.aggregates.values.ids import short
 from replay.log import swarm_objects
 from replay.log.names import container_name, network_name
 from replay.log.reader import Log
-from replay.log.state import PEOPLE_KINDS, SINGLE, familiar
+from replay.log.state import NAMED_KINDS, SINGLETON_LABELS, familiar
 
 FEW_EVENTS = 20_000
 
 
 class Labeller(Protocol):
-    """A World or Labels."""
+    """Gives streams their names for users: a StateAt or Labels."""
 
     def label(self, stream: str) -> str: ...
 
 
 class Labels:
+    """Names streams by reading their events, with a cache."""
+
     def __init__(self, log: Log) -> None:
         self._log = log
-        self._known: dict[str, str] = {}
+        self._cache: dict[str, str] = {}
 
     def label(self, stream: str) -> str:
-        """Return the same as World.label."""
-        if stream not in self._known:
-            self._known[stream] = self._label(stream)
-        return self._known[stream]
+        """Return the same as `StateAt.label`."""
+        if stream not in self._cache:
+            self._cache[stream] = self._label(stream)
+        return self._cache[stream]
 
     def _label(self, stream: str) -> str:
         kind, _, key = stream.partition(":")
-        if kind in SINGLE:
-            return SINGLE[kind]
+        if kind in SINGLETON_LABELS:
+            return SINGLETON_LABELS[kind]
         name = self._name(kind, key)
-        if kind not in PEOPLE_KINDS or name == key:
+        if kind not in NAMED_KINDS or name == key:
             return f"{kind} {key}"
         identifier = short(key.removeprefix("sha256:"))
         return f"{kind} {name} ({identifier})" if name not in ("", identifier) else f"{kind} {identifier}"
@@ -51,7 +53,7 @@ class Labels:
             case "network":
                 return network_name(self._log, key)
             case "image":
-                events = (each.event for each in self._log.history(f"image:{key}"))
+                events = (recorded.event for recorded in self._log.history(f"image:{key}"))
                 return familiar(next((event.reference for event in events if isinstance(event, ImageTagged)), ""))
             case "volume":
                 return key

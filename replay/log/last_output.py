@@ -26,15 +26,17 @@ MARGIN_NS = 2 * SECOND_NS
 
 
 class Line(msgspec.Struct, frozen=True):
-    """time: RFC 3339, UTC."""
+    """A line of output, with its time in RFC 3339 and UTC."""
 
     log: str = ""
     time: str = ""
 
 
 def last_output(data_root: Path, state: ContainerState, *, until_ns: int, count: int) -> tuple[str, ...]:
-    """Return the last lines until a time, oldest first, without empty ones. A repeated line, as in a restart loop, is
-    returned once."""
+    """Return the last `count` lines until a time, oldest first, without empty ones.
+
+    A repeated line, as in a restart loop, is returned once.
+    """
     log = state.host.log_config
     folder = str(data_root / "containers" / state.container_id)
     file = log_file(log.type, cached=reads_from_cache(log), folder=folder, container_id=state.container_id)
@@ -42,10 +44,10 @@ def last_output(data_root: Path, state: ContainerState, *, until_ns: int, count:
         return ()
     decode = _json_lines if file.format == "json-file" else _local_lines
     latest = fixed_time_of(until_ns + MARGIN_NS)
-    found: list[str] = []
+    lines: list[str] = []
     for path in (f"{file.path}.1", file.path):
-        found += [line.log.rstrip() for line in decode(_tail(path)) if line.time <= latest and line.log.strip()]
-    newest = list(dict.fromkeys(text[:LENGTH_MAX] for text in reversed(found)))[:count]
+        lines += [line.log.rstrip() for line in decode(_tail(path)) if line.time <= latest and line.log.strip()]
+    newest = list(dict.fromkeys(text[:LENGTH_MAX] for text in reversed(lines)))[:count]
     return tuple(reversed(newest))
 
 
@@ -82,7 +84,8 @@ def _local_lines(data: bytes) -> Iterator[Line]:
             fields = dict(_fields(entry))
         except IndexError:
             continue
-        time_ns, text = fields.get(2, 0), fields.get(3, b"")
+        time_ns = fields.get(2, 0)
+        text = fields.get(3, b"")
         if isinstance(time_ns, int) and isinstance(text, bytes):
             yield Line(text.decode(errors="replace"), fixed_time_of(time_ns))
 
@@ -91,8 +94,8 @@ def _fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
     """Decode a protobuf message that has numbers and strings."""
     at = 0
     while at < len(message):
-        key, at = _number(message, at)
-        value, at = _number(message, at)
+        key, at = _varint(message, at)
+        value, at = _varint(message, at)
         if key & 7 == 2:
             yield key >> 3, message[at : at + value]
             at += value
@@ -100,12 +103,13 @@ def _fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
             yield key >> 3, value
 
 
-def _number(message: bytes, at: int) -> tuple[int, int]:
+def _varint(message: bytes, at: int) -> tuple[int, int]:
     value = shift = 0
     while True:
         byte = message[at]
         value |= (byte & 0x7F) << shift
-        at, shift = at + 1, shift + 7
+        at = at + 1
+        shift = shift + 7
         if byte < 0x80:
             return value, at
         if shift > NUMBER_BITS:

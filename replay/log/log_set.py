@@ -1,4 +1,4 @@
-"""The logs of one question: those that were named, and the swarm's log that a manager keeps beside its own.
+"""The logs of one invocation: those that were named, and the swarm's log that a manager keeps beside its own.
 
 Events of several logs are ordered by time. Positions of different logs are never compared.
 """
@@ -24,7 +24,12 @@ CLUSTER_FOLDER = "cluster"
 
 
 class Source(NamedTuple):
-    """name: for users, `swarm` or a host; "" if there is no other log. node_id: of the node that wrote it, or ""."""
+    """An open log.
+
+    Attributes:
+        name: `swarm` or the name of its host; "" if there is no other log.
+        node_id: The node that wrote it, or "".
+    """
 
     reader: LogReader
     name: str = ""
@@ -39,20 +44,20 @@ def file_of(path: Path) -> Path:
     return path
 
 
-def swarm_log_beside(path: Path) -> Path | None:
+def swarm_log_of(path: Path) -> Path | None:
     """Return the swarm's log of the manager that has this log of its own."""
-    beside = path.parent / CLUSTER_FOLDER / LOG
+    swarm_log = path.parent / CLUSTER_FOLDER / LOG
     with contextlib.suppress(PermissionError):
-        return beside if path.name == LOG and beside.exists() else None
+        return swarm_log if path.name == LOG and swarm_log.exists() else None
     return None
 
 
 def with_swarm_logs(paths: Sequence[Path]) -> list[Path]:
     """Return the files, followed by the swarm's logs beside them, each once."""
-    found: dict[Path, Path] = {}
-    for path in (*paths, *filter(None, map(swarm_log_beside, paths))):
-        found.setdefault(path.resolve(), path)
-    return list(found.values())
+    unique: dict[Path, Path] = {}
+    for path in (*paths, *filter(None, map(swarm_log_of, paths))):
+        unique.setdefault(path.resolve(), path)
+    return list(unique.values())
 
 
 def full_codec() -> EventCodec:
@@ -62,7 +67,10 @@ def full_codec() -> EventCodec:
 @contextlib.contextmanager
 def opened(paths: Sequence[Path]) -> Iterator[list[Source]]:
     """Open logs; the first stays the first. Of several managers' copies of the swarm's log, the longest is read.
-    Raises LogError."""
+
+    Raises:
+        LogError: A log cannot be read, or two copies of the swarm's log contradict each other.
+    """
     codec = full_codec()
     with contextlib.ExitStack() as stack:
         readers = [stack.enter_context(LogReader(path, codec)) for path in with_swarm_logs(paths)]
@@ -78,13 +86,16 @@ def opened(paths: Sequence[Path]) -> Iterator[list[Source]]:
 
 def _named(readers: Sequence[LogReader]) -> list[Source]:
     sources = [Source(reader, SWARM) if reader.is_of_cluster else _of_node(reader) for reader in readers]
-    taken = Counter(source.name for source in sources)
+    name_counts = Counter(source.name for source in sources)
     return [
-        one._replace(name=f"{one.name}/{short(one.node_id) or number}") if taken[one.name] > 1 else one
-        for number, one in enumerate(sources, 1)
+        source._replace(name=f"{source.name}/{short(source.node_id) or number}")
+        if name_counts[source.name] > 1
+        else source
+        for number, source in enumerate(sources, 1)
     ]
 
 
 def _of_node(reader: LogReader) -> Source:
-    started, joined = reader.latest(DaemonStarted), reader.latest(MembershipJoined)
+    started = reader.latest(DaemonStarted)
+    joined = reader.latest(MembershipJoined)
     return Source(reader, (started.host_name if started else "") or "host", joined.node_id if joined else "")

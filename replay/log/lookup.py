@@ -21,39 +21,45 @@ _DIGEST = regexp.compile(r"(?:sha256:)?[0-9a-f]{6,64}")
 SHOWN_MAX = 4
 
 
-def find_stream(log: LogReader, word: str) -> str | None:
-    """Return the stream of a container, image, network or volume. Return None if the word may be a part of an image's
-    id or a digest, which need the whole log. Raises NotFoundError."""
+def find_stream(log: LogReader, reference: str) -> str | None:
+    """Return the stream of a container, image, network or volume, or of an object in a swarm's log.
+
+    Returns:
+        None if the reference may be a part of an image's id or of a digest, which need the whole log.
+
+    Raises:
+        NotFoundError: No object matches, or several do.
+    """
     if log.is_of_cluster:
-        return swarm_objects.find(log, word)
-    name = word.removeprefix("/")
+        return swarm_objects.find(log, reference)
+    name = reference.removeprefix("/")
     container = owner_of(log, NameKind.CONTAINER, name)
     if container:
         return f"container:{container}"
-    image = owner_of(log, NameKind.IMAGE, _reference(name))
+    image = owner_of(log, NameKind.IMAGE, _full_image_name(name))
     if image:
         return f"image:{image}"
-    if ":" in word:
+    if ":" in reference:
         return None
     network = owner_of(log, NameKind.NETWORK, name)
     if network:
         return f"network:{network}"
     if any(log.history(f"volume:{name}")):
         return f"volume:{name}"
-    return _by_id(log, word)
+    return _by_id(log, reference)
 
 
-def _by_id(log: LogReader, word: str) -> str | None:
-    begun = log.streams(f"container:{word}", f"network:{word}") if _ID.fullmatch(word) else set()
-    if len(begun) == 1:
-        return begun.pop()
-    if begun:
-        some = ", ".join(_label(log, stream) for stream in sorted(begun)[:SHOWN_MAX])
-        more = ", ..." if len(begun) > SHOWN_MAX else ""
-        raise AmbiguousNameError(f"{word!r} is the beginning of {len(begun)} ids: {some}{more}")
-    if _DIGEST.fullmatch(word):
+def _by_id(log: LogReader, reference: str) -> str | None:
+    matches = log.streams(f"container:{reference}", f"network:{reference}") if _ID.fullmatch(reference) else set()
+    if len(matches) == 1:
+        return matches.pop()
+    if matches:
+        examples = ", ".join(_label(log, stream) for stream in sorted(matches)[:SHOWN_MAX])
+        more = ", ..." if len(matches) > SHOWN_MAX else ""
+        raise AmbiguousNameError(f"{reference!r} is the beginning of {len(matches)} ids: {examples}{more}")
+    if _DIGEST.fullmatch(reference):
         return None
-    raise UnknownNameError(word)
+    raise UnknownNameError(reference)
 
 
 def _label(log: LogReader, stream: str) -> str:
@@ -63,10 +69,10 @@ def _label(log: LogReader, stream: str) -> str:
     )
 
 
-def _reference(word: str) -> str:
+def _full_image_name(name: str) -> str:
     """Return `docker.io/library/redis:latest` for `redis`, or "" for an invalid reference."""
     try:
-        reference = parse(word)
+        parsed = parse(name)
     except Rejected:
         return ""
-    return f"{reference.repository}:{reference.tag or DEFAULT_TAG}"
+    return f"{parsed.repository}:{parsed.tag or DEFAULT_TAG}"

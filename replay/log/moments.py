@@ -18,7 +18,7 @@ from replay.log.reader import LogReader
 
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _UNIT_NS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6} | {unit: n * SECOND_NS for unit, n in _SECONDS.items()}
-_WORDS = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d", "week": "w"}
+_UNIT_NAMES = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d", "week": "w"}
 _DURATION = regexp.compile(r"(?:\d+(?:\.\d+)?(?:ns|us|µs|ms|s|m|h|d|w))+")
 _PART = regexp.compile(r"(\d+(?:\.\d+)?)(ns|us|µs|ms|s|m|h|d|w)")
 _SPOKEN = regexp.compile(r"(?P<amount>\d+|an?) (?P<unit>sec|second|min|minute|hour|day|week)s? ago")
@@ -39,8 +39,13 @@ class MomentError(ValueError):
 
 
 class Moment(msgspec.Struct, frozen=True, kw_only=True):
-    """The state after `position`. time_ns: the requested time, or the time of the event at the position.
-    is_now: the text was `now`."""
+    """A point in a log: the state after the event at `position`.
+
+    Attributes:
+        time_ns: The requested time, or the time of the event at a requested position.
+        by_position: The user gave a position.
+        is_now: The user wrote `now`.
+    """
 
     position: int
     time_ns: int
@@ -49,7 +54,17 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_moment(text: str, reader: LogReader, clock: Clock, *, edge: int | None = None) -> Moment:
-    """Return the last position at a moment. edge: 0 for the beginning of a range, 1 for its end. Raises MomentError."""
+    """Parse a moment, and find the last position at it.
+
+    Args:
+        text: The moment as the user wrote it.
+        reader: The log.
+        clock: The source of the present time.
+        edge: 0 for the beginning of a range, 1 for its end, None for a single moment.
+
+    Raises:
+        MomentError: The text is invalid, or lies in the future or past the log's end.
+    """
     head = reader.head
     text = text.strip()
     if text in ("now", "head", "end"):
@@ -62,19 +77,28 @@ def parse_moment(text: str, reader: LogReader, clock: Clock, *, edge: int | None
 
 
 def parse_time(text: str, now_ns: int, *, zone: tzinfo | None = None, edge: int | None = None) -> int:
-    """Return UTC nanoseconds. zone: None is the zone of the environment. edge: see `parse_moment`. Raises
-    MomentError."""
-    found = _back_from_now(text, now_ns)
-    if found is None:
-        found = _spoken(text.lower(), now_ns, zone, edge)
-    if found is None:
-        found = _written(text, zone)
-    if found - now_ns >= SECOND_NS:  # scripts may round up
+    """Parse a time, and return unix nanoseconds.
+
+    Args:
+        text: The time as the user wrote it.
+        now_ns: The present time.
+        zone: The zone of times that name none; None for that of the environment.
+        edge: As for `parse_moment`.
+
+    Raises:
+        MomentError: The text is invalid, or lies in the future.
+    """
+    time_ns = _parse_relative(text, now_ns)
+    if time_ns is None:
+        time_ns = _parse_day_and_time(text.lower(), now_ns, zone, edge)
+    if time_ns is None:
+        time_ns = _parse_timestamp(text, zone)
+    if time_ns - now_ns >= SECOND_NS:  # scripts may round up
         raise MomentError(f"{text!r} is in the future")
-    return found
+    return time_ns
 
 
-def _back_from_now(text: str, now_ns: int) -> int | None:
+def _parse_relative(text: str, now_ns: int) -> int | None:
     """Parse `1h30m`, `10m ago` and `2 hours ago`."""
     back = text.removesuffix("ago").strip()
     if _DURATION.fullmatch(back):
@@ -85,10 +109,10 @@ def _back_from_now(text: str, now_ns: int) -> int | None:
     if spoken is None:
         return None
     amount = int(spoken["amount"]) if spoken["amount"].isdecimal() else 1
-    return now_ns - amount * _UNIT_NS[_WORDS[spoken["unit"]]]
+    return now_ns - amount * _UNIT_NS[_UNIT_NAMES[spoken["unit"]]]
 
 
-def _spoken(text: str, now_ns: int, zone: tzinfo | None, edge: int | None) -> int | None:
+def _parse_day_and_time(text: str, now_ns: int, zone: tzinfo | None, edge: int | None) -> int | None:
     """Parse `03:00` (the latest one), `yesterday`, `monday 14:30` and `last night`."""
     now = datetime.fromtimestamp(now_ns // SECOND_NS, UTC).astimezone(zone)
     today = now.date()
@@ -97,28 +121,29 @@ def _spoken(text: str, now_ns: int, zone: tzinfo | None, edge: int | None) -> in
             raise MomentError(f"{text!r} is no single moment: say when, as in 'yesterday 23:00'")
         night = datetime.combine(today if edge else today - timedelta(days=1), NIGHT[edge])
         return min(_nanoseconds(night, zone), now_ns)
-    found = _DAY_TIME.fullmatch(text)
-    if found is None or not text:
+    match = _DAY_TIME.fullmatch(text)
+    if match is None or not text:
         return None
-    day, clock = found["day"], found["clock"]
-    back = 0
+    day = match["day"]
+    clock = match["clock"]
+    days_back = 0
     if day in _DAYS:
-        back = (today.weekday() - _DAYS.index(day)) % 7 or 7
+        days_back = (today.weekday() - _DAYS.index(day)) % 7 or 7
     elif day == "yesterday":
-        back = 1
+        days_back = 1
     try:
         at = time.fromisoformat(clock.zfill(5 if clock.count(":") == 1 else 8)) if clock else time()
     except ValueError as error:
         raise MomentError(f"{clock!r} is no time of a day") from error
-    fraction = int((found["fraction"] or "")[1:].ljust(9, "0"))
-    when = datetime.combine(today - timedelta(days=back), at)
+    fraction = int((match["fraction"] or "")[1:].ljust(9, "0"))
+    when = datetime.combine(today - timedelta(days=days_back), at)
     if not day and _nanoseconds(when, zone) + fraction > now_ns:
         when -= timedelta(days=1)
     return _nanoseconds(when, zone) + fraction
 
 
-def _written(text: str, zone: tzinfo | None) -> int:
-    """Parse unix seconds, or a date and time of ISO 8601. Raises MomentError."""
+def _parse_timestamp(text: str, zone: tzinfo | None) -> int:
+    """Parse unix seconds, or a date and time of ISO 8601."""
     if _UNIX.fullmatch(text):
         seconds, _, fraction = text.partition(".")
         return int(seconds) * SECOND_NS + int(fraction.ljust(9, "0") or 0)

@@ -1,8 +1,5 @@
 """Reads a log file without an engine, root or keys, and never writes anything beside it.
 
-Owns: opening `events.db` read-only in any folder, and converting rows to `Recorded`. Does not know: the meaning of
-events.
-
 The log of a running engine is read with its write-ahead log. A copied file, or one in a read-only directory, is opened
 as immutable. A copied pair of file and write-ahead log is read from a private copy.
 """
@@ -72,7 +69,10 @@ class Log(Protocol):
 
 
 class LogReader:
-    """An open log file; a context manager. Raises LogError if it is not a log."""
+    """A log file with its archive, open as a context manager.
+
+    Entering it and all reads raise LogError if the file is not a log or is damaged, or if a segment is missing.
+    """
 
     def __init__(self, path: Path, codec: EventCodec) -> None:
         self.path = path
@@ -113,8 +113,11 @@ class LogReader:
 
     @property
     def head(self) -> int:
-        """The last position; 0 for an empty log. In a cluster's log, the last one that this manager has recorded as
-        committed, because later ones may be replaced."""
+        """The last position; 0 for an empty log.
+
+        In a swarm's log it is the last one that this manager has recorded as committed, because later ones may be
+        replaced.
+        """
         if self.is_of_cluster:
             return int(next(self._query(COMMITTED), (0,))[0])
         return int(next(self._query("SELECT MAX(rowid) FROM stored_events"))[0] or self.archive.floor)
@@ -122,19 +125,26 @@ class LogReader:
     def events(
         self, *, after: int = 0, upto: int | None = None, kinds: Collection[str] | None = None, mentioning: str = ""
     ) -> Iterator[Recorded]:
-        """Yield events after a position, in order, up to and including another one. kinds: only of these aggregates.
-        mentioning: only those of this stream, or with its key in their bytes."""
+        """Yield events in order.
+
+        Args:
+            after: The position before the first.
+            upto: The last position; None for the head.
+            kinds: Only events of these aggregates.
+            mentioning: Only events of this stream, or with its key in their bytes.
+        """
         last = upto if upto is not None else self.head
         rows = self.rows(after=after, upto=last)
         if kinds is not None:
             rows = (row for row in rows if row[1].partition(":")[0] in kinds)
         if mentioning:
-            key, own = mentioning.partition(":")[2].encode(), streams_of(mentioning)
-            rows = (row for row in rows if row[1] in own or key in row[4])
+            key = mentioning.partition(":")[2].encode()
+            own_streams = streams_of(mentioning)
+            rows = (row for row in rows if row[1] in own_streams or key in row[4])
         yield from map(self._recorded, rows)
 
     def rows(self, *, after: int, upto: int) -> Iterator[Row]:
-        """Yield rows as stored. Raises LogError if a segment is damaged, or was not copied with the file."""
+        """Yield rows as they are stored."""
         floor = self.archive.floor
         yield from self.archive.rows(after + 1, min(upto, floor))
         yield from self._query(f"{SELECT} WHERE rowid>? AND rowid<=? ORDER BY rowid", max(after, floor), upto)
@@ -143,7 +153,9 @@ class LogReader:
         """Yield (first position, last position, leaves) of all commits up to a position, sealed or not."""
         floor = self.archive.floor
         for file, place in self.archive.places(1, min(upto, floor)):
-            yield from ((one.first, one.last, one.leaves) for one in file.commits(place) if one.last <= upto)
+            yield from (
+                (commit.first, commit.last, commit.leaves) for commit in file.commits(place) if commit.last <= upto
+            )
         statement = "SELECT first, last, leaves FROM chain WHERE first>? AND last<=? ORDER BY first"
         yield from self._query(statement, floor, upto)
 
@@ -163,35 +175,37 @@ class LogReader:
 
     def latest(self, kind: type[E]) -> E | None:
         """Return the newest event of a type."""
-        aggregate, topic = kind.NAME.partition(".")[0], f"{kind.NAME}@"
+        aggregate = kind.NAME.partition(".")[0]
+        topic = f"{kind.NAME}@"
         statement = f"{SELECT} WHERE originator_id>? AND originator_id<? AND topic GLOB ? ORDER BY +rowid DESC LIMIT 1"
-        sealed = (row for row in self.archive.rows_backwards(self.archive.floor) if row[3].startswith(topic))
-        row = next(self._query(statement, f"{aggregate}:", f"{aggregate};", f"{topic}*"), None) or next(sealed, None)
+        archived = (row for row in self.archive.rows_backwards(self.archive.floor) if row[3].startswith(topic))
+        row = next(self._query(statement, f"{aggregate}:", f"{aggregate};", f"{topic}*"), None) or next(archived, None)
         event = self._recorded(row).event if row else None
         return event if isinstance(event, kind) else None
 
-    def streams(self, *beginnings: str) -> set[str]:
+    def streams(self, *prefixes: str) -> set[str]:
         """Return the streams whose names begin with one of these texts."""
-        found = {stream for stream in self.archive.streams() if stream.startswith(beginnings)}
-        for beginning in beginnings:
+        streams = {stream for stream in self.archive.streams() if stream.startswith(prefixes)}
+        for prefix in prefixes:
             statement = "SELECT DISTINCT originator_id FROM stored_events WHERE originator_id>=? AND originator_id<?"
-            found.update(row[0] for row in self._query(statement, beginning, f"{beginning}\U0010ffff"))
-        return found
+            streams.update(row[0] for row in self._query(statement, prefix, f"{prefix}\U0010ffff"))
+        return streams
 
     def event(self, position: int) -> Recorded | None:
         return next(self.events(after=position - 1, upto=position), None)
 
     def position_at(self, time_ns: int) -> int:
         """Return the last position recorded at or before a time; 0 if there is none."""
-        low, high = 0, self.head
+        low = 0
+        high = self.head
         while low < high:
             middle = (low + high + 1) // 2
             # Retention leaves gaps, in which the next event is used.
-            found = next(self.events(after=middle - 1, upto=high), None)
-            if found is None:
+            recorded = next(self.events(after=middle - 1, upto=high), None)
+            if recorded is None:
                 high = middle - 1
-            elif found.time_ns <= time_ns:
-                low = found.position
+            elif recorded.time_ns <= time_ns:
+                low = recorded.position
             else:
                 high = middle - 1
         return low

@@ -1,7 +1,4 @@
-"""The whole state of an engine at a position, folded from the log by the engine's own functions.
-
-Owns: folding, and finding an object by an id, a part of one, or a name. Does not know: how states are printed.
-"""
+"""The whole state of an engine at a position, folded from the log by the engine's own functions."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ from engine.eventlog.archive import states
 from engine.eventlog.codec import LogError
 from replay.log.reader import LogReader, UnknownEvent
 
-PEOPLE_KINDS = (
+NAMED_KINDS = (
     "container",
     "image",
     "network",
@@ -43,7 +40,7 @@ PEOPLE_KINDS = (
 )
 """Aggregates whose objects users name, in the order of the search. The others are ledgers."""
 
-SINGLE = {
+SINGLETON_LABELS = {
     "cluster": "swarm",
     "membership": "engine",
     "daemon": "engine",
@@ -70,7 +67,13 @@ class AmbiguousNameError(NotFoundError):
 
 
 class StateAt:
-    """States by stream, including ended ones, with every name that each ever had."""
+    """The states of all objects at a position, including ended ones, with every name that each ever had.
+
+    Attributes:
+        position: That of the last folded event.
+        states: By stream.
+        names: By stream, in the order in which the object got them.
+    """
 
     def __init__(self, deciders: Mapping[str, Decider[Any]], *, tolerant: bool = False) -> None:
         self.deciders = deciders
@@ -82,7 +85,11 @@ class StateAt:
         """Events that are not in the states: unknown to this version, or, if tolerant, impossible at their position."""
 
     def advance(self, events: Iterable[Recorded]) -> StateAt:
-        """Fold further events. Raises LogError if one does not match the earlier ones."""
+        """Fold further events.
+
+        Raises:
+            LogError: An event does not match the earlier ones, and the fold is not tolerant.
+        """
         for recorded in events:
             self.position = recorded.position
             decider = self.deciders.get(recorded.kind)
@@ -120,53 +127,67 @@ class StateAt:
     def label(self, stream: str) -> str:
         """Return a stream's name for users: `container web (4f5e2a01bc9d)`."""
         kind, _, key = stream.partition(":")
-        if kind in SINGLE:
-            return SINGLE[kind]
+        if kind in SINGLETON_LABELS:
+            return SINGLETON_LABELS[kind]
         name = next(reversed(self.names.get(stream, {})), "")
-        if kind not in PEOPLE_KINDS or name == key:
+        if kind not in NAMED_KINDS or name == key:
             return f"{kind} {key}"
         identifier = key.removeprefix("sha256:")[:12]
         return f"{kind} {name} ({identifier})" if name else f"{kind} {identifier}"
 
-    def find(self, word: str, kinds: Iterable[str] = PEOPLE_KINDS) -> str:
-        """Return the stream for a word: `container:4f5e...`, an id or its beginning, or a name. If several objects had
-        the name, existing ones are preferred, then containers before images as in `docker inspect`, then the latest.
-        Raises NotFoundError."""
+    def find(self, reference: str, kinds: Iterable[str] = NAMED_KINDS) -> str:
+        """Return the stream for `container:4f5e...`, an id or its beginning, or a name.
+
+        If several objects had the name, existing ones are preferred, then containers before images as in `docker
+        inspect`, then the latest.
+
+        Raises:
+            UnknownNameError: No object matches.
+            AmbiguousNameError: Several ids begin with the reference.
+        """
         kinds = tuple(kinds)
-        if word in self.states:
-            return word
+        if reference in self.states:
+            return reference
         candidates = [stream for kind in kinds for stream in self.states if stream.startswith(f"{kind}:")]
-        kind, _, rest = word.partition(":")
+        kind, _, rest = reference.partition(":")
         if kind in self.deciders and rest:
             return self.find(rest, (kind,))
-        exact = [stream for stream in candidates if _key(stream) in (word, f"sha256:{word}")]
-        named = exact or [stream for stream in candidates if _spelled(word) & self.names.get(stream, {}).keys()]
+        exact = [stream for stream in candidates if _key(stream) in (reference, f"sha256:{reference}")]
+        named = exact or [stream for stream in candidates if _spellings(reference) & self.names.get(stream, {}).keys()]
         if named:
             return max(
                 reversed(named), key=lambda stream: (not self.ended(stream), -kinds.index(stream.partition(":")[0]))
             )
-        begun = [stream for stream in candidates if _key(stream).removeprefix("sha256:").startswith(word)]
-        if len(begun) == 1:
-            return begun[0]
-        if not begun:
-            raise UnknownNameError(word)
-        some = ", ".join(self.label(stream) for stream in begun[:4])
-        raise AmbiguousNameError(f"{word!r} is the beginning of {len(begun)} ids: {some}{', ...' if begun[4:] else ''}")
+        by_prefix = [stream for stream in candidates if _key(stream).removeprefix("sha256:").startswith(reference)]
+        if len(by_prefix) == 1:
+            return by_prefix[0]
+        if not by_prefix:
+            raise UnknownNameError(reference)
+        examples = ", ".join(self.label(stream) for stream in by_prefix[:4])
+        raise AmbiguousNameError(
+            f"{reference!r} is the beginning of {len(by_prefix)} ids: {examples}{', ...' if by_prefix[4:] else ''}"
+        )
 
 
 def state_at(reader: LogReader, deciders: Iterable[Decider[Any]], position: int, *, tolerant: bool = False) -> StateAt:
-    """Fold everything up to and including a position. tolerant: for names only; events that cannot be folded are
-    skipped."""
+    """Fold everything up to and including a position.
+
+    With `tolerant`, events that cannot be folded are skipped; use that only to find names.
+    """
     engine_state = StateAt({decider.name: decider for decider in deciders}, tolerant=tolerant)
     return engine_state.advance(reader.events(upto=position))
 
 
 def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int) -> StateAt:
-    """Like `state_at`, but only with these aggregates, and with objects that existed then (or ended after the last
-    state snapshot before), so that earlier events need not be folded. Names are those at that moment."""
+    """Like `state_at`, but start from the last state snapshot, so that earlier events need not be folded.
+
+    The result has only these aggregates, and lacks the objects that ended before the snapshot, and former names.
+    """
     # Snapshots have only the aggregates of their own kind of log. Asking for another one would fold the whole archive.
-    own = CLUSTER_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
-    living = states.live_states_at(reader.archive, [each for each in deciders if each in own], position)
+    log_deciders = CLUSTER_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
+    living = states.live_states_at(
+        reader.archive, [candidate for candidate in deciders if candidate in log_deciders], position
+    )
     engine_state = StateAt({decider.name: decider for decider in deciders})
     engine_state.states = living.states
     engine_state.names = {
@@ -205,6 +226,6 @@ def _key(stream: str) -> str:
     return stream.partition(":")[2]
 
 
-def _spelled(word: str) -> set[str]:
+def _spellings(name: str) -> set[str]:
     """Return the possible spellings of a name: `/web` for `web`, `alpine` for `alpine:latest`."""
-    return {word, word.removeprefix("/"), f"{word}:latest", familiar(word)}
+    return {name, name.removeprefix("/"), f"{name}:latest", familiar(name)}

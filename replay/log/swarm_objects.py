@@ -56,44 +56,55 @@ def tasks_made(log: LogReader, key: str, *, after: int = 0) -> Iterator[tuple[st
 
 
 def swarm_stream(log: Log) -> str:
-    """Return the stream of the swarm itself, which begins every such log. Raises NotFoundError."""
+    """Return the stream of the swarm itself, which begins every such log.
+
+    Raises:
+        NotFoundError: The log is empty.
+    """
     first = next(log.events(), None)
     if first is None:
         raise NotFoundError("this manager has not received the swarm's log yet")
     return first.stream
 
 
-def find(log: LogReader, word: str) -> str:
-    """Return the stream for a name, an id or its beginning, `KIND:` with one of these, or `swarm`. Raises
-    NotFoundError."""
-    kind, _, rest = word.partition(":")
-    kinds, name = ((kind,), rest) if kind in KINDS and rest else (KINDS, word)
-    found = next((streams for kind in kinds if (streams := _called(log, kind, name))), [])
-    if not found and word in ("swarm", "leader"):
+def find(log: LogReader, reference: str) -> str:
+    """Return the stream for a name, an id or its beginning, `KIND:` with one of these, or `swarm`.
+
+    Raises:
+        UnknownNameError: No object matches.
+        AmbiguousNameError: Several do, or the name is that of a stack.
+    """
+    kind, _, rest = reference.partition(":")
+    kinds, name = ((kind,), rest) if kind in KINDS and rest else (KINDS, reference)
+    matches = next((streams for kind in kinds if (streams := _streams_named(log, kind, name))), [])
+    if not matches and reference in ("swarm", "leader"):
         return swarm_stream(log)
-    found = found or sorted(log.streams(*(f"{kind}:{name}" for kind in kinds)))
-    if not found and (stack := log.streams(f"name:service/{word.lower()}_")):
+    matches = matches or sorted(log.streams(*(f"{kind}:{name}" for kind in kinds)))
+    if not matches and (stack := log.streams(f"name:service/{reference.lower()}_")):
         services = ", ".join(sorted(stream.partition("/")[2] for stream in stack))
-        raise AmbiguousNameError(f"{word!r} is a stack; name one of its services: {services}")
-    if not found:
-        raise UnknownNameError(word)
-    if found[1:]:
-        some = ", ".join(f"{kind} {short(key)}" for kind, _, key in (one.partition(":") for one in found[:SHOWN_MAX]))
-        raise AmbiguousNameError(f"{word!r} may mean {len(found)} objects; name one by its id: {some}")
-    return found[0]
+        raise AmbiguousNameError(f"{reference!r} is a stack; name one of its services: {services}")
+    if not matches:
+        raise UnknownNameError(reference)
+    if matches[1:]:
+        examples = ", ".join(
+            f"{kind} {short(key)}" for kind, _, key in (match.partition(":") for match in matches[:SHOWN_MAX])
+        )
+        raise AmbiguousNameError(f"{reference!r} may mean {len(matches)} objects; name one by its id: {examples}")
+    return matches[0]
 
 
-def _called(log: LogReader, kind: str, name: str) -> list[str]:
+def _streams_named(log: LogReader, kind: str, name: str) -> list[str]:
     if kind in _LEDGERS:
         owner = owner_of(log, _LEDGERS[kind], name) or owner_of(log, _LEDGERS[kind], name.lower())
         return [f"{kind}:{owner}"] if owner else []
     if kind == "task":  # `web.1` is the wanted task of a slot, or else its newest; `web.1.<id>` is one task
         service, slot, key, *_ = *name.split("."), "", ""
         owner = owner_of(log, NameKind.SERVICE, service.lower()) if slot else ""
-        made = tasks_made(log, owner) if owner else ()
-        newest = [one for one, event in made if event.slot == slot and one.startswith(key)][-SHOWN_MAX:]
-        wanted = [one for one in newest if state_of(log, task.DECIDER, one).is_wanted]
-        return [f"task:{one}" for one in (wanted or newest)[-1:]]
+        created = tasks_made(log, owner) if owner else ()
+        newest = [task_id for task_id, event in created if event.slot == slot and task_id.startswith(key)][-SHOWN_MAX:]
+        desired = [task_id for task_id in newest if state_of(log, task.DECIDER, task_id).is_wanted]
+        return [f"task:{task_id}" for task_id in (desired or newest)[-1:]]
     nodes = (state_of(log, node.DECIDER, stream.partition(":")[2]) for stream in log.streams("node:"))
-    named = sorted((one for one in nodes if one.name == name), key=lambda one: one.created_at)
-    return [f"node:{one.id}" for one in [one for one in named if one.status in node.LIVING] or named[-1:]]
+    named = sorted((state for state in nodes if state.name == name), key=lambda state: state.created_at)
+    living = [state for state in named if state.status in node.LIVING]
+    return [f"node:{state.id}" for state in living or named[-1:]]

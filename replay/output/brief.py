@@ -42,7 +42,7 @@ def is_notable(recorded: Recorded) -> bool:
 
 
 def sentence(recorded: Recorded) -> str:
-    """Like `words.sentence`, without numbers of runs and deadlines."""
+    """Like `event_sentences.sentence`, without numbers of runs and deadlines."""
     match recorded.event:
         case c.ContainerStartRequested():
             return "asked to start"

@@ -1,7 +1,6 @@
 """Describes events and actors as sentences.
 
-Owns: the wording. An event without its own sentence is described by its stored name and its fields, so that every event
-appears.
+An event without its own sentence is described by its stored name and its fields, so that every event appears.
 """
 
 from __future__ import annotations
@@ -70,8 +69,8 @@ def _of_container(event: Event) -> str:
         case c.ContainerStartRequested():
             return f"asked to start (run {event.run})"
         case c.ContainerStarted():
-            begun = f"started with pid {event.pid}" if event.pid else "started"
-            return ", ".join((begun, *map(_joined, event.endpoints), *_once(_published, event.ports)))
+            start = f"started with pid {event.pid}" if event.pid else "started"
+            return ", ".join((start, *map(_joined, event.endpoints), *_once(_published, event.ports)))
         case c.ContainerStartFailed():
             return f"failed to start with {event.exit_code}: {event.error}"
         case c.ContainerStopRequested():
@@ -82,7 +81,7 @@ def _of_container(event: Event) -> str:
             return f"sent {signal_name(event.signal)}" + ", to remove it by force" * event.removes
         case c.ContainerExited():
             how = ", which was not observed" if event.lost else ", out of memory" if event.oom_killed else ""
-            return f"exited with {exit_words(event.exit_code)}{how}"
+            return f"exited with {describe_exit_code(event.exit_code)}{how}"
         case c.ContainerKillOverdue():
             return f"outlived SIGKILL: {event.blocked}"
         case c.ContainerOutOfMemory():
@@ -101,8 +100,8 @@ def _of_container(event: Event) -> str:
         case c.ContainerHealthReported():
             return f"found {event.status.value} (probe exit {event.last.exit_code}, streak {event.failing_streak})"
         case c.ContainerNoted():
-            said = ", ".join(f"{key} {value}" for key, value in event.attributes.items())
-            return f"{event.action}{f' ({said})' if said else ''}, by a client"
+            attributes = ", ".join(f"{key} {value}" for key, value in event.attributes.items())
+            return f"{event.action}{f' ({attributes})' if attributes else ''}, by a client"
         case c.ContainerRenamed():
             return f"renamed from {event.old_name!r} to {event.name!r}"
         case c.ContainerUnlinked():
@@ -125,7 +124,7 @@ def _of_others(event: Event) -> str:
         case x.ExecStarted():
             return f"started with pid {event.pid}"
         case x.ExecExited():
-            return f"ended with {exit_words(event.exit_code)}" + (f": {event.error}" if event.error else "")
+            return f"ended with {describe_exit_code(event.exit_code)}" + (f": {event.error}" if event.error else "")
         case image.ImageAdded():
             return f"added{f' by {event.origin}' if event.origin else ''}, layers: {len(event.layers)}"
         case image.ImageBuilt():
@@ -226,13 +225,13 @@ def _of_engine(event: Event) -> str:
         case conditions.ConditionCleared():
             return f"no longer so: {event.condition.cause}"
         case drift.DriftFound():
-            return "differs from the log: " + "; ".join(each.sentence for each in event.differences)
+            return "differs from the log: " + "; ".join(difference.sentence for difference in event.differences)
         case drift.DriftMended():
             return f"repaired: {event.difference.sentence}"
         case drift.DriftLeft():
             return f"not repaired: {event.difference.sentence} ({event.error.partition(chr(10))[0]})"
         case drift.DriftEnded():
-            return "no longer so: " + "; ".join(each.sentence for each in event.differences)
+            return "no longer so: " + "; ".join(difference.sentence for difference in event.differences)
         case _:
             return ""
 
@@ -251,15 +250,15 @@ def _of_segment(event: segment.SegmentRecorded) -> str:
 
 def _of_any(event: Event) -> str:
     verb = name_of(event).partition(".")[2]
-    said = ", ".join(f"{key} {_brief(value)}" for key, value in payload(event).items() if key != "at")
-    return verb.replace("_", " ") + (f": {said}" if said else "")
+    fields = ", ".join(f"{key} {_brief(value)}" for key, value in payload(event).items() if key != "at")
+    return verb.replace("_", " ") + (f": {fields}" if fields else "")
 
 
 def _settings(event: c.ContainerUpdated | c.ContainerUpdateRequested) -> str:
     """Return the values that are set after an update: `Memory 67108864, restart always`."""
-    told = [f"{name} {value}" for name, value in (plain(event.resources) or {}).items() if value]
+    settings = [f"{name} {value}" for name, value in (plain(event.resources) or {}).items() if value]
     policy = event.restart_policy
-    return ", ".join(told + ([f"restart {policy.name}"] if policy and policy.name else []))
+    return ", ".join(settings + ([f"restart {policy.name}"] if policy and policy.name else []))
 
 
 def _brief(value: object) -> str:
@@ -275,7 +274,7 @@ def signal_name(number: int) -> str:
         return f"signal {number}"
 
 
-def exit_words(code: int) -> str:
+def describe_exit_code(code: int) -> str:
     """`0`; `137, SIGKILL`; `127, command not found`."""
     meanings = {125: "the engine failed", 126: "not executable", 127: "command not found"}
     meaning = meanings.get(code) or (signal_name(code - 128) if 128 < code < 128 + 65 else "")
@@ -290,9 +289,9 @@ def _address(endpoint: Endpoint) -> str:
     return " ".join(filter(None, (endpoint.ipv4_address, endpoint.ipv6_address))) or "(none)"
 
 
-def _once(told: Callable[[PublishedPort], str], ports: Iterable[PublishedPort]) -> Iterable[str]:
+def _once(describe: Callable[[PublishedPort], str], ports: Iterable[PublishedPort]) -> Iterable[str]:
     """A port of the host with both address families is described once."""
-    return dict.fromkeys(map(told, ports))
+    return dict.fromkeys(map(describe, ports))
 
 
 def _published(port: PublishedPort) -> str:

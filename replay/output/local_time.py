@@ -9,8 +9,13 @@ from engine.gocompat.duration import human_duration
 
 
 class LocalTime:
-    """now_ns: the reader's time. zone: None is the zone of the environment (TZ, /etc/localtime). yesterday: whether
-    that word may be used; it must not be in a text that is read later."""
+    """Formats times relative to the reader's present.
+
+    Args:
+        now_ns: The reader's time.
+        zone: None for that of the environment (TZ, /etc/localtime).
+        yesterday: Whether that word may be used. It must not be in a text that is read later.
+    """
 
     def __init__(self, now_ns: int, zone: tzinfo | None = None, *, yesterday: bool = True) -> None:
         self._zone = zone
@@ -18,8 +23,7 @@ class LocalTime:
         self._now = self._local(now_ns)
 
     def at(self, time_ns: int) -> str:
-        """Format a time in a sentence: `at 03:12:04 CET`, `yesterday at 03:12:04 CET`, `on 17 December at 03:12:04
-        CET`."""
+        """Format a time for a sentence: `at 03:12:04 CET`, `yesterday at ...`, `on 17 December at ...`."""
         when = self._local(time_ns)
         return f"{self._day(when)}at {when:%H:%M:%S} {zone_name(when)}"
 

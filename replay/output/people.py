@@ -23,7 +23,7 @@ def person(actor: str) -> str:
     """Return a short name for an actor."""
     peer = PEER.fullmatch(actor)
     if peer is None:
-        return _stranger(actor)
+        return _name_without_peer(actor)
     account = peer["user"] or f"user {peer['uid']}"
     program = (peer["exe"] or "").removesuffix(" (deleted)").rpartition("/")[2][:PROGRAM_LENGTH_MAX]
     how = [f"as {account}"] if peer["login"] else []
@@ -47,10 +47,10 @@ def process_of(actor: str) -> str:
 
 def as_sentences(text: str) -> str:
     """Capitalise descriptions at the beginning of a sentence. Names are not changed."""
-    return _BEGINNING.sub(lambda found: found[1] + found[2].capitalize(), text)
+    return _BEGINNING.sub(lambda match: match[1] + match[2].capitalize(), text)
 
 
-def _stranger(actor: str) -> str:
+def _name_without_peer(actor: str) -> str:
     kind, _, rest = actor.partition(":")
     match kind:
         case "reactor":

@@ -19,8 +19,8 @@ def attempt(refusal: Refusal) -> str:
 
 def reason(refusal: Refusal) -> str:
     """Return the message, with plain words for the most common ones."""
-    if taken := _NAME_TAKEN.match(refusal.message):
-        return f"container {taken[1]} has that name"
+    if conflict := _NAME_TAKEN.match(refusal.message):
+        return f"container {conflict[1]} has that name"
     if refusal.message.startswith(NO_IMAGE):
         return f"the image {refusal.image} is not on the host"
     return with_short_ids(refusal.message).removeprefix("authorization denied: ").rstrip(".")

@@ -16,7 +16,7 @@ BOOKKEEPING = (
 )  # fmt: skip
 """Other events say the same."""
 _NODE = regexp.compile(r"\bnode ([0-9a-z]{25})\b")
-_PLAIN: Mapping[type[Event], str] = {
+_FIXED_SENTENCES: Mapping[type[Event], str] = {
     cluster.ClusterCreated: "created",
     cluster.ClusterUpdated: "settings updated",
     cluster.ClusterTokensRotated: "join token replaced",
@@ -30,20 +30,20 @@ _PLAIN: Mapping[type[Event], str] = {
 
 
 def with_node_names(text: str, label: Callable[[str], str]) -> str:
-    """label: returns a stream's name for users."""
-    return _NODE.sub(lambda found: label(f"node:{found[1]}"), text)
+    """Replace each `node ID` in a text by what `label` returns for that node's stream."""
+    return _NODE.sub(lambda match: label(f"node:{match[1]}"), text)
 
 
 def of_swarm(event: Event) -> str:
-    """Return "" for other events."""
+    """Describe an event of a swarm; "" for other events."""
     match event:
         case cluster.ClusterLed():
             return f"led by node {event.node_id}, term {event.term}"
         case cluster.ClusterForked():
-            lost = ", ".join(f"node {each}" for each in event.lost) or "no manager"
-            kept = f", and kept events from @{event.uncertain_from} on that no majority had confirmed"
+            lost = ", ".join(f"node {node_id}" for node_id in event.lost) or "no manager"
+            unconfirmed = f", and kept events from @{event.uncertain_from} on that no majority had confirmed"
             uncertain = 0 < event.uncertain_from <= event.position
-            return f"made a new cluster by force after @{event.position}; it lost {lost}{kept * uncertain}"
+            return f"made a new cluster by force after @{event.position}; it lost {lost}{unconfirmed * uncertain}"
         case cluster.ClusterUnlockKeyChanged():
             return "managers locked with a new key" if event.unlock_key else "managers no longer locked"
         case node.NodeAdmitted():
@@ -80,7 +80,7 @@ def of_swarm(event: Event) -> str:
         case task_file.FileUpdated():
             return f"updated{_labels(event.labels)}"
         case _:
-            return _PLAIN.get(type(event)) or _of_services(event) or _of_volumes(event)
+            return _FIXED_SENTENCES.get(type(event)) or _of_services(event) or _of_volumes(event)
 
 
 def _of_services(event: Event) -> str:
@@ -128,9 +128,9 @@ def _of_volumes(event: Event) -> str:
             return f"updated: availability {event.availability}"
         case volume.ClusterVolumeFailed():
             return f"failed: {event.error}"
-        case volume.PublicationChanged(publication=now):
-            error = f": {now.error}" if now and now.error else ""
-            return f"{now.state.value if now else 'unpublished'} on node {event.node_id}{error}"
+        case volume.PublicationChanged(publication=publication):
+            error = f": {publication.error}" if publication and publication.error else ""
+            return f"{publication.state.value if publication else 'unpublished'} on node {event.node_id}{error}"
         case _:
             return ""
 

@@ -21,19 +21,19 @@ def _nodes(engine_state: StateAt, _now_ns: int) -> Table:
     states: list[NodeState] = sorted(engine_state.living("node"), key=lambda state: state.name)
     rows = tuple(
         (
-            one.id,
-            one.name,
-            one.status.value.title(),
-            one.spec.availability.value.title(),
-            _managing(one, leader),
-            one.address,
+            node.id,
+            node.name,
+            node.status.value.title(),
+            node.spec.availability.value.title(),
+            _manager_status(node, leader),
+            node.address,
         )
-        for one in states
+        for node in states
     )
     return Table(columns=("ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER STATUS", "ADDRESS"), rows=rows)
 
 
-def _managing(state: NodeState, leader: str) -> str:
+def _manager_status(state: NodeState, leader: str) -> str:
     if not state.peer:
         return ""
     if state.is_silent or state.unreachable:
@@ -43,30 +43,28 @@ def _managing(state: NodeState, leader: str) -> str:
 
 def _files(kind: str, engine_state: StateAt, now_ns: int) -> Table:
     rows = tuple(
-        (one.id, one.name, *(f"{human_duration(now_ns - at)} ago" for at in (one.created_at, one.updated_at)))
-        for one in sorted(engine_state.living(kind), key=lambda state: state.name)
+        (file.id, file.name, *(f"{human_duration(now_ns - at)} ago" for at in (file.created_at, file.updated_at)))
+        for file in sorted(engine_state.living(kind), key=lambda state: state.name)
     )
     return Table(columns=("ID", "NAME", "CREATED", "UPDATED"), rows=rows)
 
 
 def _services(engine_state: StateAt, _now_ns: int) -> Table:
-    wanted: list[TaskState] = [one for one in engine_state.living("task") if one.is_wanted]
-    slots, running = (
-        Counter(one.service_id for one in wanted),
-        Counter(one.service_id for one in wanted if one.is_running),
-    )
+    tasks: list[TaskState] = [task for task in engine_state.living("task") if task.is_wanted]
+    slots = Counter(task.service_id for task in tasks)
+    running = Counter(task.service_id for task in tasks if task.is_running)
     states: list[ServiceState] = sorted(engine_state.living("service"), key=lambda state: state.name)
     rows = tuple(
         (
-            short(one.id),
-            one.name,
-            one.spec.mode.name,
-            f"{running[one.id]}/{slots[one.id] if one.spec.mode.is_global else one.spec.mode.slots}",
-            image_of(one.spec),
-            ", ".join(f"*:{port.published_port}->{port.target_port}/{port.protocol}" for port in one.ports),
+            short(service.id),
+            service.name,
+            service.spec.mode.name,
+            f"{running[service.id]}/{slots[service.id] if service.spec.mode.is_global else service.spec.mode.slots}",
+            image_of(service.spec),
+            ", ".join(f"*:{port.published_port}->{port.target_port}/{port.protocol}" for port in service.ports),
         )
-        for one in states
-        if one.is_present
+        for service in states
+        if service.is_present
     )
     return Table(columns=("ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"), rows=rows)
 
@@ -74,12 +72,14 @@ def _services(engine_state: StateAt, _now_ns: int) -> Table:
 def _tasks(engine_state: StateAt, now_ns: int) -> Table:
     rows = []
     states: list[TaskState] = engine_state.living("task")
-    for one in sorted(states, key=lambda one: (one.service_id, one.slot_number, one.slot, -one.serial)):
-        service, node = engine_state.states[f"service:{one.service_id}"], engine_state.states.get(f"node:{one.node_id}")
-        name, image = f"{service.name}.{one.slot}", image_of(service.revisions[one.revision].spec)
-        current = f"{one.seen.phase.value.title()} {human_duration(now_ns - one.seen_at).lower()} ago"
-        where = node.name if node else one.node_id
-        rows.append((short(one.id), name, image, where, one.desired.value.title(), current, one.seen.error))
+    for task in sorted(states, key=lambda task: (task.service_id, task.slot_number, task.slot, -task.serial)):
+        service = engine_state.states[f"service:{task.service_id}"]
+        node = engine_state.states.get(f"node:{task.node_id}")
+        name = f"{service.name}.{task.slot}"
+        image = image_of(service.revisions[task.revision].spec)
+        current = f"{task.seen.phase.value.title()} {human_duration(now_ns - task.seen_at).lower()} ago"
+        node_name = node.name if node else task.node_id
+        rows.append((short(task.id), name, image, node_name, task.desired.value.title(), current, task.seen.error))
     return Table(columns=("ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR"), rows=tuple(rows))
 
 

@@ -36,7 +36,7 @@ def containers(engine_state: StateAt, now_ns: int, *, all_: bool) -> Table:
             state.config.image or short(state.image_id),
             _command(state),
             f"{human_duration(now_ns - state.created_at)} ago",
-            status_words(state, now_ns),
+            _status(state, now_ns),
             ", ".join(_port(port.host_ip, port.host_port, port.container_port, port.protocol) for port in state.ports),
             state.name,
         )
@@ -77,7 +77,7 @@ def volumes(engine_state: StateAt) -> Table:
     return Table(columns=("DRIVER", "VOLUME NAME", "CONTAINERS"), rows=rows)
 
 
-def status_words(state: ContainerState, now_ns: int) -> str:
+def _status(state: ContainerState, now_ns: int) -> str:
     """Docker's STATUS column (moby container/state.go String)."""
     up = f"Up {human_duration(now_ns - state.started_at)}"
     over = f"({state.exit_code}) {human_duration(now_ns - state.finished_at)} ago"

@@ -1,8 +1,4 @@
-"""Converts values for output as text and JSON.
-
-Owns: converting states and events to plain dicts (encrypted values become `<sealed>`), and times and durations to text.
-Does not know: the aggregate of a value.
-"""
+"""Converts states and events to plain values for JSON, and times to text. Encrypted values become `<sealed>`."""
 
 from __future__ import annotations
 
@@ -27,8 +23,10 @@ _SEALED_FIELDS = {"owner", "box"}
 
 
 def plain(value: Any) -> Any:
-    """Return a copy for JSON: structs by their stored field names, sets sorted, bytes as base64, encrypted values
-    masked."""
+    """Return a copy for JSON.
+
+    Structs get their stored field names, sets are sorted, bytes become base64, and encrypted values are masked.
+    """
     match value:
         case EncryptedValue():
             return SEALED
@@ -97,4 +95,4 @@ def clock_time(time_ns: int) -> str:
 
 def with_short_ids(text: str) -> str:
     """Shorten each id of 64 digits to its first twelve."""
-    return _ID.sub(lambda found: short(found[0]), text)
+    return _ID.sub(lambda match: short(match[0]), text)

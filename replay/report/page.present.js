@@ -1,4 +1,4 @@
-// The section "Containers now" of `replay serve` (present.py). Cards are updated in place, so that they stay open and focused.
+// The section "Containers now" of `replay serve` (container_monitor.py). Cards are updated in place, so that they stay open and focused.
 (async () => {
   if (!location.protocol.startsWith("http")) return;
   const section = document.getElementById("present"), list = section.querySelector("div"), cards = new Map();

@@ -10,17 +10,17 @@ from importlib.resources import files
 import msgspec
 
 from engine.printable import shown_in_json
-from replay.report.model import Picture
+from replay.report.page_data import PageData
 
 SCRIPTS = ("page.chart.js", "page.js", "page.present.js")
 
 
-def data(picture: Picture) -> str:
+def data(page_data: PageData) -> str:
     """Return the data as JSON. Characters that are not printable are escaped, so that a name cannot reverse a line."""
-    return shown_in_json(msgspec.json.encode(picture).decode())
+    return shown_in_json(msgspec.json.encode(page_data).decode())
 
 
-def page(picture: Picture) -> str:
+def page(page_data: PageData) -> str:
     """Return the HTML. Text from the log is data in it, never markup or script."""
     parts = files(__package__)
     html = parts.joinpath("page.html").read_text("utf-8")
@@ -28,7 +28,7 @@ def page(picture: Picture) -> str:
         ("/*CSS*/", parts.joinpath("page.css").read_text("utf-8")),
         ("/*JS*/", "".join(parts.joinpath(name).read_text("utf-8") for name in SCRIPTS)),
         # JSON in which every `<` is escaped cannot contain `</script>` and `<!--`.
-        ("/*DATA*/", data(picture).replace("<", "\\u003c")),
+        ("/*DATA*/", data(page_data).replace("<", "\\u003c")),
     ):
         html = html.replace(mark, text, 1)
     return html

@@ -26,17 +26,20 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 
 from engine.eventlog.codec import LogError
-from replay.log.find_log import RefusedError
+from replay.log.find_log import HttpStatusError
 from replay.log.log_set import Source, full_codec
 from replay.log.reader import LogReader
-from replay.report.gallery import Gallery
-from replay.report.model import Picture
+from replay.report.container_monitor import ENGINE_ERRORS, ContainerMonitor
 from replay.report.page import data, page
-from replay.report.present import UNANSWERED, Present
+from replay.report.page_builder import PageBuilder
+from replay.report.page_data import PageData
 
-CLIENT_S, CLIENTS_MAX = 30.0, 64
+CLIENT_S = 30.0
+CLIENTS_MAX = 64
 HEAD_BYTES_MAX = 64 << 10
-HTML, JSON, TEXT = "text/html; charset=utf-8", "application/json", "text/plain; charset=utf-8"
+HTML = "text/html; charset=utf-8"
+JSON = "application/json"
+TEXT = "text/plain; charset=utf-8"
 _HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "frame-ancestors 'none'",
@@ -51,7 +54,7 @@ class LivePage:
 
     def __init__(self, sources: Sequence[Source], events_max: int) -> None:
         after = [max(0, source.reader.head - events_max) if events_max else 0 for source in sources]
-        self._gallery = Gallery(sources, after, events_max)
+        self._builder = PageBuilder(sources, after, events_max)
         self._sources = sources
         self._codec = full_codec()
         self._events_max = events_max
@@ -63,17 +66,19 @@ class LivePage:
     def data(self, after: int) -> bytes:
         return data(self._picture(after=after)).encode()
 
-    def _picture(self, *, after: int = 0, events_max: int = 0) -> Picture:
+    def _picture(self, *, after: int = 0, events_max: int = 0) -> PageData:
         with self._lock, contextlib.ExitStack() as stack:
             # The swarm's log goes when its node leaves.
-            present = [one for one in self._sources if one is self._sources[0] or one.reader.path.exists()]
-            readers = [stack.enter_context(LogReader(one.reader.path, self._codec)) for one in present]
-            self._gallery.read([one._replace(reader=reader) for one, reader in zip(present, readers, strict=True)])
-            return self._gallery.picture(after=after, events_max=events_max)
+            existing = [source for source in self._sources if source is self._sources[0] or source.reader.path.exists()]
+            readers = [stack.enter_context(LogReader(source.reader.path, self._codec)) for source in existing]
+            self._builder.read(
+                [source._replace(reader=reader) for source, reader in zip(existing, readers, strict=True)]
+            )
+            return self._builder.page_data(after=after, events_max=events_max)
 
 
-class _Stranger(NamedTuple):
-    """A connection that has not shown the password. deadline: on the monotonic clock."""
+class _AnonymousClient(NamedTuple):
+    """A connection that has not shown the password. Its deadline is on the monotonic clock."""
 
     host: str
     deadline: float
@@ -84,53 +89,64 @@ class _Connections:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._strangers: dict[socket.socket, _Stranger] = {}
+        self._anonymous: dict[socket.socket, _AnonymousClient] = {}
         self._trusted: set[socket.socket] = set()
 
     def admit(self, connection: socket.socket, host: str) -> bool:
-        """Return whether there is room. If necessary, end the oldest stranger of the host that has most."""
+        """Return whether there is room, and make it by closing the oldest anonymous connection of the busiest host."""
         with self._lock:
             if len(self._trusted) >= CLIENTS_MAX:
                 return False
-            if len(self._strangers) >= CLIENTS_MAX:
-                counts = Counter(stranger.host for stranger in self._strangers.values())
-                self._end(max(self._strangers, key=lambda other: counts[self._strangers[other].host]))
-            self._strangers[connection] = _Stranger(host, time.monotonic() + CLIENT_S)
+            if len(self._anonymous) >= CLIENTS_MAX:
+                counts = Counter(client.host for client in self._anonymous.values())
+                self._end(max(self._anonymous, key=lambda other: counts[self._anonymous[other].host]))
+            self._anonymous[connection] = _AnonymousClient(host, time.monotonic() + CLIENT_S)
             return True
 
     def trust(self, connection: socket.socket) -> None:
         with self._lock:
-            self._strangers.pop(connection, None)
+            self._anonymous.pop(connection, None)
             self._trusted.add(connection)
 
     def release(self, connection: socket.socket) -> None:
         with self._lock:
-            self._strangers.pop(connection, None)
+            self._anonymous.pop(connection, None)
             self._trusted.discard(connection)
 
     def end_overdue(self) -> None:
         """A socket's timeout is not enough: it begins again with each byte."""
         with self._lock:
-            for connection, stranger in list(self._strangers.items()):
-                if stranger.deadline < time.monotonic():
+            for connection, client in list(self._anonymous.items()):
+                if client.deadline < time.monotonic():
                     self._end(connection)
 
     def _end(self, connection: socket.socket) -> None:
-        del self._strangers[connection]
+        del self._anonymous[connection]
         with contextlib.suppress(OSError):
             socket.socket.shutdown(connection, socket.SHUT_RDWR)  # SSLSocket's own would disturb its thread
 
 
 class PageServer(ThreadingHTTPServer):
-    """Bound, but not yet serving. present: None without an engine. Raises OSError."""
+    """The HTTP server of `replay serve`, bound but not yet serving.
+
+    Args:
+        address: The host and port to listen on.
+        live: The page.
+        monitor: None if no engine runs on the log.
+        tls: None for plain HTTP.
+
+    Raises:
+        OSError: The address cannot be bound.
+    """
 
     request_queue_size = 128
 
     def __init__(
-        self, address: tuple[str, int], live: LivePage, present: Present | None, tls: ssl.SSLContext | None
+        self, address: tuple[str, int], live: LivePage, monitor: ContainerMonitor | None, tls: ssl.SSLContext | None
     ) -> None:
         super().__init__(address, _Handler)
-        self.live, self.present = live, present
+        self.live = live
+        self.monitor = monitor
         self.connections = _Connections()
         self.password = secrets.token_urlsafe(16)
         self.scheme = "https" if tls else "http"
@@ -185,11 +201,15 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         try:
-            status, content_type, body = self._answer()
-        except RefusedError as error:
-            status, content_type, body = error.status, TEXT, str(error).encode()
-        except (LogError, *UNANSWERED) as error:
-            status, content_type, body = 503, TEXT, str(error).encode()
+            status, content_type, body = self._respond()
+        except HttpStatusError as error:
+            status = error.status
+            content_type = TEXT
+            body = str(error).encode()
+        except (LogError, *ENGINE_ERRORS) as error:
+            status = 503
+            content_type = TEXT
+            body = str(error).encode()
         self.send_response(status)
         for name, value in {"Content-Type": content_type, "Content-Length": str(len(body)), **_HEADERS}.items():
             self.send_header(name, value)
@@ -199,33 +219,37 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self.do_GET()
 
-    def _answer(self) -> tuple[int, str, bytes]:
-        server, target, host = self.server, urlsplit(self.path), self.headers.get("Host", "")
+    def _respond(self) -> tuple[int, str, bytes]:
+        server = self.server
+        target = urlsplit(self.path)
+        host = self.headers.get("Host", "")
         password, slash, path = target.path[1:].partition("/")
         if server.is_local and host.partition(":")[0] not in server.local_names:
-            raise RefusedError(403, "this is not a name of the host")  # DNS rebinding
+            raise HttpStatusError(403, "this is not a name of the host")  # DNS rebinding
         if not slash or not hmac.compare_digest(password.encode(), server.password.encode()):
             return 403, HTML, files(__package__).joinpath("page.login.html").read_bytes()
         server.connections.trust(self.connection)
         if self.command == "POST" and self.headers.get("Origin") != f"{server.scheme}://{host}":
-            raise RefusedError(403, "only the page itself may ask for a change")
-        return self._routed(path, dict(parse_qsl(target.query)))
+            raise HttpStatusError(403, "only the page itself may ask for a change")
+        return self._route(path, dict(parse_qsl(target.query)))
 
-    def _routed(self, path: str, query: Mapping[str, str]) -> tuple[int, str, bytes]:
-        live, present, after = self.server.live, self.server.present, query.get("after", "")
+    def _route(self, path: str, query: Mapping[str, str]) -> tuple[int, str, bytes]:
+        live = self.server.live
+        monitor = self.server.monitor
+        after = query.get("after", "")
         match self.command, path:
             case "GET", "":
                 return 200, HTML, live.page()
             case "GET", "data":
                 return 200, JSON, live.data(int(after) if after.isdecimal() and len(after) < 20 else 0)
             case "GET", "present":
-                return (200, JSON, msgspec.json.encode(present.containers)) if present else (204, JSON, b"")
-            case "GET", "output" if present:
-                return 200, JSON, msgspec.json.encode(present.output(query.get("id", "")))
-            case "POST", action if present:
-                present.change(query.get("id", ""), action, self.client_address[0])
-                return 200, JSON, msgspec.json.encode(present.containers)
-        raise RefusedError(404, "page not found")
+                return (200, JSON, msgspec.json.encode(monitor.containers)) if monitor else (204, JSON, b"")
+            case "GET", "output" if monitor:
+                return 200, JSON, msgspec.json.encode(monitor.output(query.get("id", "")))
+            case "POST", action if monitor:
+                monitor.change(query.get("id", ""), action, self.client_address[0])
+                return 200, JSON, msgspec.json.encode(monitor.containers)
+        raise HttpStatusError(404, "page not found")
 
     def log_message(self, format: str, *args: object) -> None:
         """Do not log requests: they have the password."""

@@ -92,7 +92,7 @@ def _query_error_message(error: Exception) -> str:
 
 
 def _write_tables(connection: sqlite3.Connection, logs: Sequence[LogRange]) -> None:
-    import sqlite_utils
+    import sqlite_utils  # noqa: PLC0415 - it would add a sixth to the start of other commands
 
     database = sqlite_utils.Database(connection)
     collector = RowCollector()

@@ -20,7 +20,7 @@ from engine.aggregates.swarm import task
 from engine.aggregates.swarm.catalog import EVERY_DECIDER
 from engine.aggregates.system.refusal import RequestRefused
 from engine.clock import SECOND_NS
-from replay.explain.container.runs import asked_to_end, past_of
+from replay.explain.container.runs import end_request, history_of
 from replay.log.reader import name_of
 from replay.log.state import StateAt, familiar
 from replay.output import event_sentences
@@ -194,7 +194,7 @@ class RowCollector:
                 row.removed_at = sql_time(recorded.time_ns)
 
     def _runs(self) -> Iterator[RunRow]:
-        runs = (run for history in self._container_histories.values() for run in past_of(history).runs)
+        runs = (run for history in self._container_histories.values() for run in history_of(history).runs)
         for run_id, run in enumerate(runs, 1):
             start_request = run.request.event
             assert isinstance(start_request, c.ContainerStartRequested), "a run begins with one"
@@ -206,7 +206,7 @@ class RowCollector:
                 started_at=sql_time(started.time_ns) if started else None,
                 started_by=self._requested_by(run.request),
                 ended_at=sql_time(run.ended_at) if run.end else None,
-                ended_by=self._requested_by(asked_to_end(run)),
+                ended_by=self._requested_by(end_request(run)),
             )
             match run.end and run.end.event:
                 case c.ContainerExited() as exited:

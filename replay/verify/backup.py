@@ -1,9 +1,8 @@
 """`replay backup FOLDER`: a consistent copy of the log and its archive, also while an engine writes.
 
-Owns: the order of copying, and verifying the copy. A plain copy of `events.db` is not consistent: newer pages are in
-the write-ahead log beside it, and both change in the meantime. SQLite copies one transaction's view of the file. The
-manifest in that copy names the segments, whose files never change. Does not know: images, volumes and layers, which are
-not part of the log.
+A plain copy of `events.db` is not consistent: newer pages are in the write-ahead log beside it, and both change in the
+meantime. SQLite copies one transaction's view of the file. The manifest in that copy names the segments, whose files
+never change. Images, volumes and layers are not part of the log.
 """
 
 from __future__ import annotations
@@ -21,25 +20,36 @@ from replay.log.reader import UNREADABLE, open_read_only
 from replay.verify.hash_chain import Verification, verify
 from replay.verify.rewind import rewind
 
-TRIES = 3
+ATTEMPTS = 3
 """Retention may replace a segment after the manifest was copied."""
 
 
 def backup(log: Path, folder: Path, *, keys: bool, processes: int = 1, until: int = 0) -> Verification:
-    """Copy a log to an empty or new folder, and verify the copy. keys: also copy the keys of encrypted values. until:
-    cut the copy of a swarm's log at this position. Raises LogError, OSError; then the folder is unchanged."""
-    made = not folder.exists()
+    """Copy a log, and verify the copy. After an error the folder is unchanged.
+
+    Args:
+        log: The path of `events.db`.
+        folder: An empty or new folder.
+        keys: Also copy the keys of encrypted values.
+        processes: How many may share the verification.
+        until: Cut the copy of a swarm's log at this position; 0 keeps all of it.
+
+    Raises:
+        LogError: The folder is not empty, or the log cannot be read.
+        OSError: A file cannot be copied.
+    """
+    is_new_folder = not folder.exists()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if any(folder.iterdir()):
         raise LogError(f"{folder} is not empty: a backup goes into a folder of its own")
     try:
-        for attempt in range(TRIES):
+        for attempt in range(ATTEMPTS):
             _copy_database(log, folder / "events.db")
             try:
                 _copy_archive(log.parent / FOLDER, folder)
                 break
             except FileNotFoundError:
-                if attempt == TRIES - 1:
+                if attempt == ATTEMPTS - 1:
                     raise
         if until:
             rewind(folder / "events.db", until)
@@ -50,7 +60,7 @@ def backup(log: Path, folder: Path, *, keys: bool, processes: int = 1, until: in
         return verify(folder / "events.db", processes=processes)
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
-        if not made:
+        if not is_new_folder:
             folder.mkdir(mode=0o700, exist_ok=True)
         raise
 
@@ -61,16 +71,21 @@ def _copy_database(source: Path, target: Path) -> None:
     os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600))
     try:
         with contextlib.ExitStack() as stack:
-            read = stack.enter_context(contextlib.closing(open_read_only(source, stack)))
-            written = stack.enter_context(contextlib.closing(sqlite3.connect(target)))
-            read.backup(written)
+            source_connection = stack.enter_context(contextlib.closing(open_read_only(source, stack)))
+            target_connection = stack.enter_context(contextlib.closing(sqlite3.connect(target)))
+            source_connection.backup(target_connection)
     except UNREADABLE as error:
         raise LogError(f"{source} can not be copied: {error} (see `replay verify`)") from error
     _sync(target)
 
 
 def _copy_archive(archive: Path, folder: Path) -> None:
-    """Copy the segments in the copied manifest, with their state snapshots. Raises FileNotFoundError, LogError."""
+    """Copy the segments in the copied manifest, with their state snapshots.
+
+    Raises:
+        FileNotFoundError: Retention has replaced a segment in the meantime.
+        LogError: The manifest is damaged.
+    """
     with contextlib.closing(sqlite3.connect(f"file:{folder / 'events.db'}?mode=ro&immutable=1", uri=True)) as copied:
         try:
             segments = manifest(copied)

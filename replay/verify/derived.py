@@ -1,8 +1,7 @@
-"""Verifies derived data for `replay verify`: state snapshots beside segments, and views.db, compared with the log.
+"""Compares derived data with the log: the state snapshots beside segments, and views.db.
 
-Owns: folding the whole log once, and comparing the states at the positions of snapshots and projections. The hashes in
-the log prove that a snapshot is the file that the engine wrote; only the fold proves that its content is right. Does
-not know: the chain. It is only used for a log whose chain is valid.
+The whole log is folded once. The hashes in the log prove that a snapshot is the file that the engine wrote; only the
+fold proves that its content is right. This is only done for a log whose chain is valid.
 
 Data from other code would not be used by this version, so it is reported and not compared.
 """
@@ -50,7 +49,7 @@ class SavedView(NamedTuple):
 
 
 class SavedViews(NamedTuple):
-    """position: of the newest checkpoint."""
+    """The contents of views.db, with the position at which they were last saved."""
 
     position: int = 0
     views: Sequence[SavedView] = ()
@@ -58,16 +57,22 @@ class SavedViews(NamedTuple):
 
 
 def feed_of(path: Path, saved: SavedViews, stack: contextlib.ExitStack) -> FeedComparison | None:
-    """Return the messages beside views.db if the engine would use them, which requires that this code created them.
-    Open them before the log."""
-    told = any(row.name == EventsFeed.name and row.fingerprint == fingerprint_of(EventsFeed) for row in saved.views)
+    """Open the messages beside views.db, if the engine would use them, which requires that this code created them.
+
+    Call it before the log is opened.
+    """
+    is_current = any(
+        row.name == EventsFeed.name and row.fingerprint == fingerprint_of(EventsFeed) for row in saved.views
+    )
     file = path.with_name("views-events.db")
-    return FeedComparison(file, stack) if told and file.exists() else None
+    return FeedComparison(file, stack) if is_current and file.exists() else None
 
 
 def read_views(path: Path) -> SavedViews:
-    """Return the contents of views.db; nothing if it cannot be read, because the engine would not use it either. Read
-    it before the log, which an engine writes first."""
+    """Return the contents of views.db; nothing if it cannot be read, because the engine would not use it either.
+
+    Call it before the log is opened, which an engine writes first.
+    """
     with contextlib.ExitStack() as stack, contextlib.suppress(*UNREADABLE, OSError, TypeError, ValueError):
         connection = stack.enter_context(contextlib.closing(open_read_only(path, stack)))
         connection.execute("BEGIN")
@@ -78,7 +83,10 @@ def read_views(path: Path) -> SavedViews:
         return SavedViews(
             position=position,
             views=[SavedView(*row) for row in views],
-            streams=[SavedView(stream, position, mark, data, version) for stream, mark, data, version in streams],
+            streams=[
+                SavedView(stream, position, fingerprint, data, version)
+                for stream, fingerprint, data, version in streams
+            ],
         )
     return SavedViews()
 
@@ -95,10 +103,10 @@ def check(path: Path, saved: SavedViews, find: Find, note: Note, feed: FeedCompa
         find(0, "states", f"the events can not be folded, so nothing derived is proven: {error}")
 
 
-class _World:
+class _AllStates:
     """States of all existing objects, like catching_up.OfStates; the order of the streams does not matter here."""
 
-    name = "world"
+    name = "all-states"
     kinds: frozenset[str] = frozenset()
 
     def __init__(self) -> None:
@@ -118,7 +126,7 @@ class _World:
             self.states[kind][key] = state
 
     def apply(self, recorded: Recorded) -> None:
-        raise NotImplementedError("it is told of states only")
+        raise NotImplementedError("it receives only states")
 
     def dump(self) -> object:
         return self.states
@@ -139,9 +147,9 @@ class _Comparison:
         self._codec = codec
         self._find = find
         self._note = note
-        self._engine_state = _World()
+        self._all_states = _AllStates()
         self._position = 0
-        self._marks = {decider.name: fingerprint_of(decider) for decider in EVERY_DECIDER}
+        self._fingerprints = {decider.name: fingerprint_of(decider) for decider in EVERY_DECIDER}
 
     def run(self, saved: SavedViews) -> None:
         archive = self._reader.archive
@@ -155,8 +163,8 @@ class _Comparison:
         if self._feed is not None:
             self._advance(self._reader.head)
             self._feed.finish()
-            if self._feed.wrong is not None:
-                self._find(self._feed.wrong[0], "views", self._feed.wrong[1])
+            if self._feed.mismatch is not None:
+                self._find(self._feed.mismatch[0], "views", self._feed.mismatch[1])
             elif self._feed.gap:
                 self._note(f"views-events.db is compared up to @{self._feed.gap}, where retention has removed events")
 
@@ -177,7 +185,7 @@ class _Comparison:
                 self._feed.see(rows)
             return rows
 
-        followers: list[tuple[Projection, int]] = [(self._engine_state, 0)]
+        followers: list[tuple[Projection, int]] = [(self._all_states, 0)]
         if self._feed is not None:
             followers.append((self._feed, 0))
         catch_up(followers, EventMapper(self._codec), lambda after: map(to_notifications, batches(after)))
@@ -191,29 +199,31 @@ class _Comparison:
         if snapshot is None:
             self._find(segment.last, "states", f"archive/{segment.states_name} is not what the log has recorded")
             return
-        for kind, own in snapshot.states.items():
-            if snapshot.fingerprints.get(kind) == self._marks.get(kind):
-                self._compare(kind, dict(own), "states", f"archive/{segment.states_name}")
+        for kind, saved_states in snapshot.states.items():
+            if snapshot.fingerprints.get(kind) == self._fingerprints.get(kind):
+                self._compare(kind, dict(saved_states), "states", f"archive/{segment.states_name}")
 
-    def _compare(self, kind: str, own: Mapping[str, msgspec.Raw | bytes], label: str, where: str) -> None:
+    def _compare(
+        self, kind: str, saved_states: Mapping[str, msgspec.Raw | bytes], finding_kind: str, origin: str
+    ) -> None:
         """Compare all states of an aggregate's existing objects."""
-        decoder = msgspec.msgpack.Decoder(type(self._engine_state.deciders[kind].initial("")))
-        actual = self._engine_state.states[kind]
-        for key in own.keys() | actual.keys():
+        decoder = msgspec.msgpack.Decoder(type(self._all_states.deciders[kind].initial("")))
+        actual = self._all_states.states[kind]
+        for key in saved_states.keys() | actual.keys():
             try:
-                said = decoder.decode(own[key]) if key in own else None
+                saved_state = decoder.decode(saved_states[key]) if key in saved_states else None
             except msgspec.MsgspecError:
-                said = None
-            if said != actual.get(key):
-                self._find(self._position, label, f"{where} does not have {kind} {key} as the log yields it")
+                saved_state = None
+            if saved_state != actual.get(key):
+                self._find(self._position, finding_kind, f"{origin} does not have {kind} {key} as the log yields it")
                 return
 
     def _compare_views(self, saved: SavedViews) -> None:
         self._advance(saved.position)
         views = ClusterViews.empty() if self._reader.is_of_cluster else Views.empty(EventsFeed())
-        own = {view.name: view for view in views.all() if isinstance(view, States)}
+        views_by_name = {view.name: view for view in views.all() if isinstance(view, States)}
         for row in saved.views:
-            view = own.get(row.name)
+            view = views_by_name.get(row.name)
             if view is None or row.position != saved.position or row.fingerprint != fingerprint_of(type(view)):
                 continue
             (kind,) = view.kinds
@@ -229,22 +239,22 @@ class _Comparison:
     def _compare_live(self, row: SavedView) -> None:
         with contextlib.suppress(msgspec.MsgspecError):
             for kind, keys in msgspec.msgpack.decode(row.data, type=dict[str, list[str]]).items():
-                if kind in self._engine_state.states and set(keys) != self._engine_state.states[kind].keys():
+                if kind in self._all_states.states and set(keys) != self._all_states.states[kind].keys():
                     self._find(self._position, "views", f"views.db ({row.name}) has others of {kind} than the log")
 
     def _compare_stream(self, row: SavedView) -> None:
         """Compare the state of one stream, which was stored at its last event or earlier."""
         kind, _, key = row.name.partition(":")
-        if row.fingerprint != self._marks.get(kind):
+        if row.fingerprint != self._fingerprints.get(kind):
             return
-        decider = self._engine_state.deciders[kind]
+        decider = self._all_states.deciders[kind]
         with contextlib.suppress(msgspec.MsgspecError):
-            said = msgspec.msgpack.decode(row.data, type=type(decider.initial("")))
-            if said == self._engine_state.states[kind].get(key):
+            saved_state = msgspec.msgpack.decode(row.data, type=type(decider.initial("")))
+            if saved_state == self._all_states.states[kind].get(key):
                 return
             state = decider.initial(key)
             for recorded in self._reader.history(row.name, upto=self._position):
                 if recorded.version <= row.version:
                     state = decider.evolve(state, recorded.event)
-            if said != state:
+            if saved_state != state:
                 self._find(self._position, "views", f"views.db does not have {row.name} as the log yields it")

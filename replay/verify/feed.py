@@ -1,7 +1,4 @@
-"""Verifies views-events.db for `replay verify`: the messages of `/events`, compared with the log.
-
-Owns: creating the log's messages again during the fold of the whole log, and comparing them. Does not know: their
-meaning.
+"""Compares views-events.db with the log: the messages of `/events` are created again while the log is folded.
 
 The file keeps messages of events that retention has removed, and later messages may contain names from those events.
 After the first gap in the log, messages can therefore not be created again, and nothing is compared.
@@ -32,24 +29,28 @@ END = FeedMessage(cursor=1 << 62, time_ns=0, type="", action="", actor_id="", at
 
 
 class FeedComparison:
-    """A projection that receives the whole log. Open it before the log, which an engine writes first. wrong: the
-    position and the reason of the first wrong message. gap: the first missing position, or 0."""
+    """A projection that receives the whole log. Create it before the log is opened, which an engine writes first.
+
+    Attributes:
+        mismatch: The position and the description of the first wrong message.
+        gap: The first missing position, or 0.
+    """
 
     name = "feed"
     kinds = MESSAGE_KINDS
     chosen: Sequence[type[Event]] = tuple(MESSAGE_MAKERS)
 
     def __init__(self, path: Path, stack: contextlib.ExitStack) -> None:
-        self._narrator = EventTranslator()
+        self._translator = EventTranslator()
         self._last = self.gap = 0
-        self.wrong: tuple[int, str] | None = None
+        self.mismatch: tuple[int, str] | None = None
         self._stored: Iterator[FeedMessage] = iter(())
         self._next = END
         with contextlib.suppress(*UNREADABLE, OSError):
             connection = stack.enter_context(contextlib.closing(open_read_only(path, stack)))
             connection.execute("BEGIN")
             self._stored = stored_messages(connection)
-            self._step()
+            self._read_next()
 
     def see(self, rows: Sequence[Row]) -> None:
         """Check the next rows for gaps, which are removed events."""
@@ -59,29 +60,31 @@ class FeedComparison:
             self._last = row[0]
 
     def apply(self, recorded: Recorded) -> None:
-        if self.wrong is not None or 0 < self.gap <= recorded.position:
+        if self.mismatch is not None or 0 < self.gap <= recorded.position:
             return
-        for message in self._narrator.messages_of(recorded):
+        for message in self._translator.messages_of(recorded):
             if self._next is END:
                 return
             if self._next != message:
-                self._find(recorded.position, "does not have what the log tells")
+                self._record_mismatch(recorded.position, "does not have what the log tells")
                 return
-            self._step()
+            self._read_next()
 
     def finish(self) -> None:
         if self._next is not END and not self.gap:
-            self._find(self._next.cursor // MESSAGES_PER_EVENT_MAX, "has a message that the log does not tell")
+            self._record_mismatch(
+                self._next.cursor // MESSAGES_PER_EVENT_MAX, "has a message that the log does not tell"
+            )
 
-    def _step(self) -> None:
+    def _read_next(self) -> None:
         try:
             self._next = next(self._stored, END)
         except (sqlite3.Error, ValueError, msgspec.MsgspecError) as error:
             self._next = END
-            self._find(self._last, f"can not be read: {error}")
+            self._record_mismatch(self._last, f"can not be read: {error}")
 
-    def _find(self, position: int, words: str) -> None:
-        self.wrong = self.wrong or (position, f"views-events.db {words}")
+    def _record_mismatch(self, position: int, message: str) -> None:
+        self.mismatch = self.mismatch or (position, f"views-events.db {message}")
 
     def dump(self) -> object:
         raise NotImplementedError

@@ -1,11 +1,9 @@
-"""`replay verify`: checks the log's hashes.
+"""`replay verify`: computes the log's hash chain again from the stored bytes, and reports differences by position.
 
-Owns: computing the chain (engine/eventlog/chain.py) from the stored bytes again, and reporting differences by position.
-Does not know: the meaning of events. A row is bytes here, so that damaged ones can be checked, too.
-
-Every event's hash is compared with its leaf, and every commit's with its seal. If they differ, the seal shows whether
-the event or the leaf was changed. If an event matches another leaf, it was moved. SQLite's own structures (pages,
-indexes) are also checked. If SQLite reports a malformed file, rows are read one by one.
+Rows are not decoded, so that damaged ones can be checked too. Every event's hash is compared with its leaf, and every
+commit's with its seal. If they differ, the seal shows whether the event or the leaf was changed. If an event matches
+another leaf, it was moved. SQLite's own structures (pages, indexes) are also checked. If SQLite reports a malformed
+file, rows are read one by one.
 """
 
 from __future__ import annotations
@@ -40,15 +38,19 @@ _CHAIN = (
 
 
 _RECORDS = f"{KIND}:".encode()
-_OF_COPIES = frozenset({"file", "chain", "lost", "tail"})
+_SIGNS_OF_A_BAD_COPY = frozenset({"file", "chain", "lost", "tail"})
 """Findings that occur in an inconsistent copy."""
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """A difference. position: the first affected event, 0 if unknown. kind: `changed`, `lost`, `inserted`, `moved`
-    (events), `chain` (the hashes themselves), `tail` (the end is missing), `file` (SQLite), `segment` (a file of the
-    archive), `manifest` (the list of these files), `removed` (missing events without a record of retention), `states`,
-    `views` (derived state that differs from the log)."""
+    """A piece of damage.
+
+    Attributes:
+        position: The first affected event; 0 if unknown.
+        kind: For events `changed`, `lost`, `inserted` or `moved`; `chain` for the hashes themselves; `tail` for a
+            missing end; `file` for SQLite's structures; `segment` and `manifest` for the archive's files and their
+            list; `removed` for missing events without a record of retention; `states` and `views` for derived data.
+    """
 
     position: int
     kind: str
@@ -56,8 +58,13 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Verification(msgspec.Struct, frozen=True, kw_only=True):
-    """The result. seal: hexadecimal, of the last commit; store it elsewhere to detect a rewritten chain. notes: what
-    was not or could not be proven, and what was removed after a head was signed."""
+    """The result of verifying a log.
+
+    Attributes:
+        position: That of the last event.
+        seal: The last commit's, in hexadecimal. Store it elsewhere to detect a rewritten chain.
+        notes: What could not be proven, and what was removed after a head was signed.
+    """
 
     events: int
     commits: int
@@ -81,13 +88,21 @@ class _Commit(NamedTuple):
 def verify(
     path: Path, *, expect: Sequence[tuple[int, str]] = (), views: Path | None = None, processes: int = 1
 ) -> Verification:
-    """Check a log file. expect: (position, seal) of stored heads. views: a views.db whose seal is compared. processes:
-    the number for a long archive. They are forked, so a caller with threads must use one. Raises OSError if there is no
-    file; damage never raises an exception."""
+    """Check a log file. Damage is reported in the result, and never raises an exception.
+
+    Args:
+        path: The path of `events.db`.
+        expect: The position and seal of each head that was stored elsewhere.
+        views: A views.db to compare with the log.
+        processes: How many may share a long archive. They are forked, so a caller with threads must pass 1.
+
+    Raises:
+        OSError: The file cannot be opened.
+    """
     # Read first, because the views.db of a running engine never contains more than its log.
-    remembered = _head_of(views) if views is not None else None
+    views_head = _head_of(views) if views is not None else None
     saved = derived.read_views(views) if views is not None else derived.SavedViews()
-    wanted = frozenset(position for position, _ in (*expect, *((remembered,) if remembered else ())))
+    head_positions = frozenset(position for position, _ in (*expect, *((views_head,) if views_head else ())))
     with contextlib.ExitStack() as stack:
         feed = derived.feed_of(views, saved, stack) if views is not None else None
         checker = _Checker()
@@ -96,7 +111,7 @@ def verify(
             connection.text_factory = bytes
             # Chain and events are read from one snapshot, because an engine may append in the meantime.
             connection.execute("BEGIN")
-            checker.check_archive(Archive(path.parent / FOLDER), connection, wanted, processes)
+            checker.check_archive(Archive(path.parent / FOLDER), connection, head_positions, processes)
             checker.check(connection)
             checker.check_removals([position for position, _ in expect])
         except (*UNREADABLE, TypeError, ValueError, OverflowError) as error:
@@ -104,8 +119,8 @@ def verify(
             checker.find(0, "file", f"the log can not be read as one: {error}")
         for position, seal in expect:
             checker.compare_head(position, seal, origin="the expected head")
-        if remembered is not None:
-            checker.compare_head(*remembered, origin="views.db")
+        if views_head is not None:
+            checker.compare_head(*views_head, origin="views.db")
         checker.check_derived(path, saved, feed)
         checker.explain(path)
         return checker.result()
@@ -125,7 +140,8 @@ class _Checker:
         self._of_cluster = False
         self._segments: Sequence[SegmentEntry] = ()
         self._missing: Mapping[int, int] = {}
-        self._floor, self._floor_seal = 0, chain.GENESIS
+        self._floor = 0
+        self._floor_seal = chain.GENESIS
         self._sealed_events = self._sealed_commits = 0
 
     def find(self, position: int, kind: str, message: str) -> None:
@@ -133,7 +149,7 @@ class _Checker:
             self._findings.append(Finding(position=position, kind=kind, message=message))
 
     def check_archive(
-        self, archive: Archive, connection: sqlite3.Connection, wanted: frozenset[int], processes: int
+        self, archive: Archive, connection: sqlite3.Connection, head_positions: frozenset[int], processes: int
     ) -> None:
         """Check the archive first: the chain in the file continues from its end."""
         try:
@@ -141,11 +157,14 @@ class _Checker:
         except SegmentError as error:
             self.find(0, "segment", str(error))
             return
-        walked = segments.walk(archive, self.find, wanted=wanted, processes=processes)
-        self._floor, self._floor_seal = archive.floor, archive.chain_hash
-        self._sealed_events, self._sealed_commits = walked.events, walked.commits
+        walked = segments.walk(archive, self.find, head_positions=head_positions, processes=processes)
+        self._floor = archive.floor
+        self._floor_seal = archive.chain_hash
+        self._sealed_events = walked.events
+        self._sealed_commits = walked.commits
         self._seals.update(walked.seals)
-        self._segments, self._missing = archive.segments, walked.missing
+        self._segments = archive.segments
+        self._missing = walked.missing
         self._records += walked.records
         self._of_cluster = connection.execute(IS_CLUSTER).fetchone() is not None
 
@@ -170,11 +189,10 @@ class _Checker:
             derived.check(path, saved, self.find, self._notes.append, feed)
 
     def explain(self, path: Path) -> None:
-        """Report what a copied file may lack, because the usual cause of damage is a copy with `cp` while an engine
-        wrote."""
-        if _OF_COPIES.isdisjoint(finding.kind for finding in self._findings):
+        """Note what a copied file may lack, because the usual cause of damage is `cp` while an engine wrote."""
+        if _SIGNS_OF_A_BAD_COPY.isdisjoint(finding.kind for finding in self._findings):
             return
-        lacking = _lacking(path)
+        lacking = _missing_wal_note(path)
         if lacking:
             self._notes.append(
                 f"{lacking}. If this file was copied from a running engine, the log itself may be whole: copy it with"
@@ -194,11 +212,11 @@ class _Checker:
 
     def compare_head(self, position: int, seal: str, *, origin: str) -> None:
         """Check that the position of a stored head is still the end of a commit with the same seal."""
-        here = self._seals.get(position)
+        actual_seal = self._seals.get(position)
         last = self._commits[-1].last if self._commits else self._floor
         if position > last:
             self.find(last + 1, "tail", f"{origin} has seen position {position}; the log ends at {last}")
-        elif here is None or here.hex() != seal:
+        elif actual_seal is None or actual_seal.hex() != seal:
             self.find(position, "changed", f"history up to here was rewritten: its seal is not that of {origin}")
 
     def _read_commits(self, connection: sqlite3.Connection) -> None:
@@ -238,8 +256,7 @@ class _Checker:
         self.find(position, "chain", f"SQLite can not read the chain's row: {error}")
 
     def _check_seals(self) -> None:
-        """Decide whether event, leaf or seal was changed; afterwards `self._commits` has the leaves that the seals
-        confirm."""
+        """Decide whether event, leaf or seal was changed, and keep in `_commits` the leaves that the seals confirm."""
         # A changed seal would also invalidate the next commit, so the expected seal is tried as well.
         candidates: tuple[bytes, ...] = (self._floor_seal,)
         for index, commit in enumerate(self._commits):
@@ -289,21 +306,23 @@ class _Checker:
         }
         positions = sorted((expected.keys() | self._actual.keys()) - self._unproven)
         wrong = [position for position in positions if expected.get(position) != self._actual.get(position)]
-        belongs = {expected[p]: p for p in wrong if p in expected}
-        found = {self._actual[p]: p for p in wrong if p in self._actual}
+        expected_positions = {expected[p]: p for p in wrong if p in expected}
+        actual_positions = {self._actual[p]: p for p in wrong if p in self._actual}
         for position in wrong:
-            self._judge(position, expected.get(position), self._actual.get(position), belongs, found)
+            self._classify(
+                position, expected.get(position), self._actual.get(position), expected_positions, actual_positions
+            )
 
-    def _judge(
+    def _classify(
         self,
         position: int,
         expected: bytes | None,
         actual: bytes | None,
-        belongs: dict[bytes, int],
-        found: dict[bytes, int],
+        expected_positions: dict[bytes, int],
+        actual_positions: dict[bytes, int],
     ) -> None:
-        origin = belongs.get(actual) if actual is not None else None
-        moved_to = found.get(expected) if expected is not None else None
+        origin = expected_positions.get(actual) if actual is not None else None
+        moved_to = actual_positions.get(expected) if expected is not None else None
         if actual is None:
             where = f"; it is now at {moved_to}" if moved_to is not None else ""
             self.find(position, "moved" if where else "lost", f"the event recorded here is gone{where}")
@@ -319,14 +338,14 @@ class _Checker:
     def _check_structure(self, connection: sqlite3.Connection) -> None:
         """Check SQLite's pages and the index by stream, because damage there hides rows from some readers."""
         try:
-            said = [row[0].decode(errors="replace") for row in connection.execute("PRAGMA integrity_check(10)")]
+            messages = [row[0].decode(errors="replace") for row in connection.execute("PRAGMA integrity_check(10)")]
         except UNREADABLE as error:
-            said = [str(error)]
-        if said == ["ok"]:
+            messages = [str(error)]
+        if messages == ["ok"]:
             return
         for position in self._lost_from_index(connection):
             self.find(position, "file", "the index by stream does not lead to this event")
-        for message in said:
+        for message in messages:
             self.find(0, "file", f"SQLite: {message}")
 
     def _lost_from_index(self, connection: sqlite3.Connection) -> Iterator[int]:
@@ -337,7 +356,7 @@ class _Checker:
                     yield position
 
 
-def _rows(connection: sqlite3.Connection, statement: str, key: str, unreadable: Any) -> Iterator[tuple[Any, ...]]:
+def _rows(connection: sqlite3.Connection, statement: str, key: str, on_error: Any) -> Iterator[tuple[Any, ...]]:
     """Yield all rows in order of their key. After an error of SQLite, continue with the next key that can be found."""
     last = 0
     cursor = connection.execute(f"{statement} ORDER BY {key}")
@@ -345,8 +364,8 @@ def _rows(connection: sqlite3.Connection, statement: str, key: str, unreadable: 
         try:
             row = cursor.fetchone()
         except UNREADABLE as error:
-            unreadable(last + 1, str(error))
-            yield from _one_by_one(connection, statement, key, last + 2, unreadable)
+            on_error(last + 1, str(error))
+            yield from _one_by_one(connection, statement, key, last + 2, on_error)
             return
         if row is None:
             return
@@ -355,29 +374,30 @@ def _rows(connection: sqlite3.Connection, statement: str, key: str, unreadable: 
 
 
 def _one_by_one(
-    connection: sqlite3.Connection, statement: str, key: str, start: int, unreadable: Any
+    connection: sqlite3.Connection, statement: str, key: str, start: int, on_error: Any
 ) -> Iterator[tuple[Any, ...]]:
     """Yield the remaining rows one by one, until a long range has no readable one."""
-    position, silent = start, 0
-    while silent < FINDINGS_MAX:
+    position = start
+    misses = 0
+    while misses < FINDINGS_MAX:
         try:
             row = connection.execute(f"{statement} WHERE {key}=?", (position,)).fetchone()
         except UNREADABLE as error:
-            unreadable(position, str(error))
+            on_error(position, str(error))
             row = None
-        silent = 0 if row is not None else silent + 1
+        misses = 0 if row is not None else misses + 1
         if row is not None:
             yield row
         position += 1
 
 
-def _lacking(path: Path) -> str:
+def _missing_wal_note(path: Path) -> str:
     """Return the files that should be beside a log's file, according to its header."""
     journal = Path(f"{path}-wal")
     try:
         with path.open("rb") as file:
-            written_ahead = file.read(20)[18:] == b"\x02\x02"  # SQLite's file format, 1.3: journal mode
-        if not written_ahead:
+            uses_wal = file.read(20)[18:] == b"\x02\x02"  # SQLite's file format, 1.3: journal mode
+        if not uses_wal:
             return ""
         if not journal.exists() or journal.stat().st_size == 0:
             return f"{journal.name} is not beside the file: the newest events are there while an engine runs"

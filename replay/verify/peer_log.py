@@ -16,8 +16,14 @@ from replay.log.reader import LogReader
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
-    """compared: the last position that both logs have. position: the first event that differs, 0 for equal logs. here,
-    there: the event in each log (`secret:4f... secret.created@1`), "" if it is missing."""
+    """The result of comparing two logs.
+
+    Attributes:
+        compared: The last position that both have.
+        position: The first event that differs; 0 for equal logs.
+        here: That event in the first log, such as `secret:4f... secret.created@1`; "" if it is missing.
+        there: The same in the second log.
+    """
 
     compared: int
     position: int = 0
@@ -32,26 +38,35 @@ class _Commit(NamedTuple):
 
 
 def compare(path: Path, other: Path) -> Comparison:
-    """Raises LogError for a file that cannot be read."""
-    with LogReader(path, EventCodec(())) as here, LogReader(other, EventCodec(())) as there:
-        compared = min(here.head, there.head)
+    """Compare the hash chains of two logs.
+
+    Raises:
+        LogError: One of them cannot be read.
+    """
+    with LogReader(path, EventCodec(())) as reader, LogReader(other, EventCodec(())) as other_reader:
+        compared = min(reader.head, other_reader.head)
         try:
-            for one, another in zip(here.commits(compared), there.commits(compared), strict=False):
-                if one != another:
-                    at = _first_difference(_Commit(*one), _Commit(*another))
-                    return Comparison(compared=compared, position=at, here=_event(here, at), there=_event(there, at))
+            for commit, other_commit in zip(reader.commits(compared), other_reader.commits(compared), strict=False):
+                if commit != other_commit:
+                    position = _first_difference(_Commit(*commit), _Commit(*other_commit))
+                    return Comparison(
+                        compared=compared,
+                        position=position,
+                        here=_event(reader, position),
+                        there=_event(other_reader, position),
+                    )
         except (TypeError, ValueError) as error:
             raise LogError(f"the logs can not be compared: {error} (see `replay verify`)") from error
     return Comparison(compared=compared)
 
 
-def _first_difference(one: _Commit, another: _Commit) -> int:
+def _first_difference(commit: _Commit, other_commit: _Commit) -> int:
     """If all events of the commits are equal, they have other bounds."""
-    leaves = zip(chain.split_leaves(one.leaves), chain.split_leaves(another.leaves), strict=False)
-    for position, (here, there) in enumerate(leaves, one.first):
-        if here != there:
+    leaves = zip(chain.split_leaves(commit.leaves), chain.split_leaves(other_commit.leaves), strict=False)
+    for position, (leaf, other_leaf) in enumerate(leaves, commit.first):
+        if leaf != other_leaf:
             return position
-    return min(one.last, another.last) + 1 if one.last != another.last else one.first
+    return min(commit.last, other_commit.last) + 1 if commit.last != other_commit.last else commit.first
 
 
 def _event(reader: LogReader, position: int) -> str:

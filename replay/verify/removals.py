@@ -1,12 +1,9 @@
 """Checks whether the log explains the events that are missing from the archive.
 
-Owns: comparing the manifest and the number of missing events with the log's records about its own segments
-(engine/aggregates/system/segment.py), and the consequences for a stored head. Does not know: files.
-
 Retention removes events from old segments and keeps their hashes, so the chain is valid, regardless of who removed
-them. The record, which is an event in the chain, distinguishes retention from a forgery. A record that a head covers
-existed when the head was signed. A later one can be forged with everything else after that head: it is reported, but
-not judged.
+them. The log's record of the removal (engine/aggregates/system/segment.py), which is an event in the chain,
+distinguishes retention from a forgery. A record that a head covers existed when the head was signed. A later one can be
+forged with everything else after that head: it is reported, but not judged.
 """
 
 from __future__ import annotations
@@ -33,17 +30,20 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read(rows: Iterable[Row]) -> tuple[Record, ...]:
-    """Parse the records in stored rows. Unreadable ones are skipped; then the newest manifest or a count does not
-    match."""
-    found = []
+    """Parse the records in stored rows.
+
+    Unreadable ones are skipped; then the newest manifest or a count does not match.
+    """
+    parsed = []
     for position, stream, _, topic, state in rows:
         try:
-            event, first = RECORD_CODEC.decode(topic, state)[2], int(stream.partition(":")[2])
+            event = RECORD_CODEC.decode(topic, state)[2]
+            first = int(stream.partition(":")[2])
         except (LogError, ValueError):
             continue
         if isinstance(event, SegmentRecorded):
-            found.append(Record(position=position, first=first, event=event))
-    return tuple(found)
+            parsed.append(Record(position=position, first=first, event=event))
+    return tuple(parsed)
 
 
 def check(
@@ -54,8 +54,16 @@ def check(
     find: Find,
     note: Note,
 ) -> None:
-    """missing: the number of events by the first position of each readable segment. heads: positions of heads that are
-    stored elsewhere."""
+    """Compare the archive with the log's records about it.
+
+    Args:
+        segments: The manifest.
+        missing: The number of missing events, by the first position of each readable segment.
+        recorded: The log's records, in order.
+        heads: The positions of heads that are stored elsewhere.
+        find: Receives the findings.
+        note: Receives what cannot be proven.
+    """
     if not segments:
         return
     heads = sorted(heads)
@@ -81,25 +89,27 @@ def check_complete(missing: Mapping[int, int], find: Find) -> None:
 
 
 def _check_unrecorded(missing: Mapping[int, int], heads: Sequence[int], find: Find, note: Note) -> None:
-    """Check a log of release 0.1.0, which removed events without a record."""
+    """Check a log from before removals were recorded."""
     note("the log has no record of its segments, as release 0.1.0 left it: the next start of the engine begins one")
     for first, count in missing.items():
         if not count:
             continue
-        said = f"{count} events of the segment that begins at @{first} are missing, and no record says that retention"
+        message = (
+            f"{count} events of the segment that begins at @{first} are missing, and no record says that retention"
+        )
         if heads and heads[-1] >= first:
-            find(first, "removed", f"{said} has removed them: the head only proves that they were there")
+            find(first, "removed", f"{message} has removed them: the head only proves that they were there")
         else:
-            note(f"{said} has removed them; their hashes are there, so all others are proven")
+            note(f"{message} has removed them; their hashes are there, so all others are proven")
 
 
 def _check_found(recorded: Sequence[Record], find: Find) -> None:
     """An archive is registered once, by the first engine that keeps records."""
-    known = recorded[0].event.manifest
+    previous_manifest = recorded[0].event.manifest
     for record in recorded:
-        if record.event.change is SegmentChange.FOUND and record.event.manifest != known:
+        if record.event.change is SegmentChange.FOUND and record.event.manifest != previous_manifest:
             find(record.position, "manifest", "the engine found other segments here than those that it had recorded")
-        known = record.event.manifest
+        previous_manifest = record.event.manifest
 
 
 def _check_counts(
@@ -109,12 +119,14 @@ def _check_counts(
     for record in recorded:
         removed[record.first] = removed.get(record.first, 0) + record.event.removed
     for segment in segments:
-        gone, said = missing.get(segment.first), removed.get(segment.first, 0)
-        if gone is not None and gone != said:
+        missing_count = missing.get(segment.first)
+        recorded_count = removed.get(segment.first, 0)
+        if missing_count is not None and missing_count != recorded_count:
             find(
                 segment.first,
                 "removed",
-                f"{gone} events are missing from here to @{segment.last}, and the log records the removal of {said}",
+                f"{missing_count} events are missing from here to @{segment.last},"
+                f" and the log records the removal of {recorded_count}",
             )
 
 
@@ -125,16 +137,16 @@ def _compare_heads(recorded: Sequence[Record], heads: Sequence[int], find: Find,
         covered = [head for head in heads if head >= record.first]
         if not event.removed or not covered or covered[-1] >= record.position:
             continue
-        said = f"{event.removed} events between @{record.first} and @{event.last}"
+        subject = f"{event.removed} events between @{record.first} and @{event.last}"
         if event.change is SegmentChange.FOUND:
             find(
                 record.first,
                 "removed",
-                f"{said} were missing when the log began to record removals, at @{record.position}: the head at"
+                f"{subject} were missing when the log began to record removals, at @{record.position}: the head at"
                 f" @{covered[-1]} only proves that they were there",
             )
         else:
             note(
-                f"{said} were removed by retention, as recorded at @{record.position}: the head at @{covered[-1]} is"
+                f"{subject} were removed by retention, as recorded at @{record.position}: the head at @{covered[-1]} is"
                 " older, and proves that they were there, not who removed them"
             )

@@ -23,8 +23,13 @@ from replay.log.reader import LogReader
 
 
 def rewind(path: Path, position: int) -> None:
-    """Keep the whole commits up to a position. Raises LogError and OSError."""
-    archive = _sealed(path, position)
+    """Keep only the whole commits up to a position.
+
+    Raises:
+        LogError: The swarm was not complete by then, or the file cannot be read or written.
+        OSError: A segment cannot be written.
+    """
+    archive = _archived_until(path, position)
     if not archive.segments:
         raise LogError(f"the swarm was not complete at @{position}")
     snapshot = Snapshot(1, 1, Configuration(), snapshot_rows.head_of(archive.segments[-1]))
@@ -38,7 +43,7 @@ def rewind(path: Path, position: int) -> None:
     tidy(archive)
 
 
-def _sealed(path: Path, position: int) -> store.Archive:
+def _archived_until(path: Path, position: int) -> store.Archive:
     """Return the archive of the segments before a position, with a new one for the commits after them."""
     with LogReader(path, EventCodec(())) as reader:
         archive = store.Archive(reader.archive.folder)

@@ -1,8 +1,7 @@
-"""Verifies the archive for `replay verify`: every segment against the manifest, every event against the chain.
+"""Verifies the archive: every segment against the manifest, every event against the chain.
 
-Owns: reading the archive, in several processes if it is long: the manifest contains the seal before each segment, so
-that a process can begin at any of them. Findings are reported by position. An unreadable block is reported with its
-positions, and the seal in the next block is used to continue.
+A long archive is divided among several processes; the manifest contains the seal before each segment, so each can begin
+anywhere. An unreadable block is reported with its positions, and the seal in the next block is used to continue.
 """
 
 from __future__ import annotations
@@ -22,14 +21,21 @@ from engine.eventlog.archive.store import Archive, SegmentEntry, digest_of
 Find = Callable[[int, str, str], None]
 """(position, kind, message)."""
 
-SHARED_FROM = 16
+PARALLEL_SEGMENTS_MIN = 16
 """From this number of segments on, several processes share the work, which takes about two seconds."""
 
 
-class Walked(msgspec.Struct, frozen=True, kw_only=True):
-    """events, commits: the number of each; seals: of the requested positions at which a commit ends, and at the end of
-    each segment; findings: (position, kind, message); missing: the number of missing events by the first position of
-    each readable segment; records: the log's records about segments, as stored."""
+class WalkResult(msgspec.Struct, frozen=True, kw_only=True):
+    """What was found in a range of segments.
+
+    Attributes:
+        events: Their number.
+        commits: Their number.
+        seals: By position: at the requested ones at which a commit ends, and at the end of each segment.
+        findings: Tuples of position, kind and message.
+        missing: The number of missing events, by the first position of each readable segment.
+        records: The log's records about segments, as stored.
+    """
 
     events: int = 0
     commits: int = 0
@@ -39,26 +45,33 @@ class Walked(msgspec.Struct, frozen=True, kw_only=True):
     records: tuple[Row, ...] = ()
 
 
-def walk(archive: Archive, find: Find, *, wanted: frozenset[int], processes: int) -> Walked:
-    """Check the whole archive. wanted: positions whose seals are needed. Blocking; damage never raises an exception."""
+def walk(archive: Archive, find: Find, *, head_positions: frozenset[int], processes: int) -> WalkResult:
+    """Check the whole archive. Blocks; damage never raises an exception.
+
+    Args:
+        archive: The archive, with its manifest read.
+        find: Receives the findings.
+        head_positions: The positions whose seals are needed.
+        processes: How many may share a long archive.
+    """
     segments = archive.segments
-    parts = processes if len(segments) >= SHARED_FROM else 1
+    parts = processes if len(segments) >= PARALLEL_SEGMENTS_MIN else 1
     bounds = [len(segments) * part // parts for part in range(parts + 1)]
     shares = [segments[begin:end] for begin, end in itertools.pairwise(bounds)]
     seals = [chain.GENESIS, *(share[-1].chain_hash for share in shares[:-1])]
-    work = partial(_walk, archive.folder, wanted)
+    work = partial(_walk, archive.folder, head_positions)
     if parts == 1:
         walked = [work(segments, chain.GENESIS)]
     else:
-        import multiprocessing  # here, because loading it takes longer than checking a short archive
-        from concurrent.futures import ProcessPoolExecutor
+        import multiprocessing  # noqa: PLC0415 - loading it takes longer than checking a short archive
+        from concurrent.futures import ProcessPoolExecutor  # noqa: PLC0415 - as above
 
         with ProcessPoolExecutor(parts, mp_context=multiprocessing.get_context("fork")) as pool:
             walked = list(pool.map(work, shares, seals))
     for part in walked:
         for finding in part.findings:
             find(*finding)
-    return Walked(
+    return WalkResult(
         events=sum(part.events for part in walked),
         commits=sum(part.commits for part in walked),
         seals={position: seal for part in walked for position, seal in part.seals.items()},
@@ -67,11 +80,11 @@ def walk(archive: Archive, find: Find, *, wanted: frozenset[int], processes: int
     )
 
 
-def _walk(folder: Path, wanted: frozenset[int], segments: Sequence[SegmentEntry], seal: bytes) -> Walked:
-    walk = _Walk(Archive(folder), wanted)
+def _walk(folder: Path, head_positions: frozenset[int], segments: Sequence[SegmentEntry], seal: bytes) -> WalkResult:
+    walk = _Walk(Archive(folder), head_positions)
     for segment in segments:
         seal = walk.segment(segment, seal)
-    return Walked(
+    return WalkResult(
         events=walk.events,
         commits=walk.commits,
         seals=walk.seals,
@@ -84,9 +97,9 @@ def _walk(folder: Path, wanted: frozenset[int], segments: Sequence[SegmentEntry]
 class _Walk:
     """Reads successive segments."""
 
-    def __init__(self, archive: Archive, wanted: frozenset[int]) -> None:
+    def __init__(self, archive: Archive, head_positions: frozenset[int]) -> None:
         self._archive = archive
-        self._wanted = wanted
+        self._head_positions = head_positions
         self.events = 0
         self.commits = 0
         self.seals: dict[int, bytes] = {}
@@ -98,15 +111,17 @@ class _Walk:
         """Return the seal after it, according to the manifest."""
         span = f"positions {segment.first} to {segment.last} are in archive/{segment.name}"
         try:
-            whole = digest_of(self._archive.path(segment)) == segment.digest
+            is_unchanged = digest_of(self._archive.path(segment)) == segment.digest
             file = self._archive.file(segment)
         except FileNotFoundError:
             self._find(segment.first, "lost", f"{span}, which is not there")
-            return self._bridge(segment)
+            return self._trust_manifest(segment)
         except (OSError, SegmentError) as error:
             self._find(segment.first, "segment", f"{span}, which can not be read: {error}")
-            return self._bridge(segment)
-        commits, events, findings = self.commits, self.events, len(self.findings)
+            return self._trust_manifest(segment)
+        commits = self.commits
+        events = self.events
+        findings = len(self.findings)
         for number, place in enumerate(file.index.blocks):
             after = (
                 file.index.blocks[number + 1].chain_hash if place is not file.index.blocks[-1] else segment.chain_hash
@@ -119,14 +134,14 @@ class _Walk:
             self._find(segment.last, "chain", f"the seal at {segment.last} is not the one that the manifest has")
         if len(self.findings) == findings:
             self.missing[segment.first] = segment.last - segment.first + 1 - (self.events - events)
-        if not whole:
+        if not is_unchanged:
             self._find(segment.first, "segment", f"{span}, which is not the file that was sealed")
-        return self._bridge(segment)
+        return self._trust_manifest(segment)
 
     def _find(self, position: int, kind: str, message: str) -> None:
         self.findings.append((position, kind, message))
 
-    def _bridge(self, segment: SegmentEntry) -> bytes:
+    def _trust_manifest(self, segment: SegmentEntry) -> bytes:
         self.seals[segment.last] = segment.chain_hash
         return segment.chain_hash
 
@@ -138,7 +153,7 @@ class _Walk:
             return after
         for first, last, leaves in proof.commits:
             seal = chain.next_hash(seal, first, last, leaves)
-            if last in self._wanted:
+            if last in self._head_positions:
                 self.seals[last] = seal
         self.events += proof.events
         self.records += proof.records

@@ -1,7 +1,6 @@
-"""Signed heads: a line with the position and the seal of the log's end, which cannot be created later.
+"""Signed heads: a line with the position and the seal of the log's end, and an ed25519 signature.
 
-Owns: the line, its signature (ed25519), and the key file. A head that is stored elsewhere proves every later change of
-the events before it: `replay verify --head` compares them. Does not know: how the log is verified.
+A head that is stored elsewhere proves every later change of the events before it: `replay verify --head` compares them.
 
     ishmael-head:1:POSITION:SEAL:TIME_NS:PUBLIC_KEY:SIGNATURE        numbers decimal, the rest hexadecimal
 """
@@ -10,17 +9,16 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from engine.gocompat import regexp
 
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
-_LINE = regexp.compile(r"(ishmael-head:1:(\d+):([0-9a-f]{64}):(\d+):([0-9a-f]{64})):([0-9a-f]{128})")
-_PLAIN = regexp.compile(r"(\d+):([0-9a-f]{64})")
+_SIGNED_LINE = regexp.compile(r"(ishmael-head:1:(\d+):([0-9a-f]{64}):(\d+):([0-9a-f]{64})):([0-9a-f]{128})")
+_UNSIGNED_LINE = regexp.compile(r"(\d+):([0-9a-f]{64})")
 
 
 class HeadError(ValueError):
@@ -28,7 +26,12 @@ class HeadError(ValueError):
 
 
 class Head(msgspec.Struct, frozen=True, kw_only=True):
-    """seal, signer: hexadecimal. signer: the public key, "" for an unsigned head."""
+    """The end of a log at some time.
+
+    Attributes:
+        seal: In hexadecimal.
+        signer: The public key in hexadecimal; "" for an unsigned head.
+    """
 
     position: int
     seal: str
@@ -43,16 +46,22 @@ def sign(head: Head, key: Ed25519PrivateKey) -> str:
 
 
 def read(text: str, signer: str = "") -> Head:
-    """Parse a line, or POSITION:SEAL. signer: the required public key, "" for any. Raises HeadError."""
+    """Parse a signed line, or POSITION:SEAL.
+
+    Args:
+        text: The line.
+        signer: The public key that must have signed it; "" for any, or none.
+
+    Raises:
+        HeadError: The line or its signature is invalid, or another key has signed it.
+    """
     text = text.strip()
-    plain = _PLAIN.fullmatch(text)
-    if plain is not None and not signer:
-        return Head(position=int(plain[1]), seal=plain[2])
-    match = _LINE.fullmatch(text)
+    unsigned = _UNSIGNED_LINE.fullmatch(text)
+    if unsigned is not None and not signer:
+        return Head(position=int(unsigned[1]), seal=unsigned[2])
+    match = _SIGNED_LINE.fullmatch(text)
     if match is None:
-        raise HeadError(f"{text[:80]!r} is no {'signed ' if plain else ''}head")
-    from cryptography.exceptions import InvalidSignature
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+        raise HeadError(f"{text[:80]!r} is no {'signed ' if unsigned else ''}head")
 
     try:
         Ed25519PublicKey.from_public_bytes(bytes.fromhex(match[5])).verify(bytes.fromhex(match[6]), match[1].encode())
@@ -64,21 +73,29 @@ def read(text: str, signer: str = "") -> Head:
 
 
 def read_all(value: str, signer: str = "") -> list[Head]:
-    """Return the heads in a file with one per line (empty lines and those with `#` are ignored), or the one in the
-    value. Raises HeadError, OSError."""
-    if _LINE.fullmatch(value.strip()) or _PLAIN.fullmatch(value.strip()):
+    """Parse the value of `--head`: one head, or the path of a file with one per line.
+
+    Empty lines, and those that begin with `#`, are ignored.
+
+    Raises:
+        HeadError: A head is invalid, or the file has none.
+        OSError: The file cannot be read.
+    """
+    if _SIGNED_LINE.fullmatch(value.strip()) or _UNSIGNED_LINE.fullmatch(value.strip()):
         return [read(value, signer)]
     lines = [line.strip() for line in Path(value).read_text().splitlines()]
-    found = [read(line, signer) for line in lines if line and not line.startswith("#")]
-    if not found:
+    heads = [read(line, signer) for line in lines if line and not line.startswith("#")]
+    if not heads:
         raise HeadError(f"there is no head in {value}")
-    return found
+    return heads
 
 
 def new_key(path: Path) -> Ed25519PrivateKey:
-    """Create a key and write it with mode 0600 (PKCS #8, PEM). Raises OSError; never replaces a file."""
-    from cryptography.hazmat.primitives import serialization
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+    """Create a key, and write it to a new file with mode 0600 (PKCS #8, PEM).
+
+    Raises:
+        OSError: The file exists, or cannot be written.
+    """
 
     key = Ed25519PrivateKey.generate()
     data = key.private_bytes(
@@ -90,12 +107,15 @@ def new_key(path: Path) -> Ed25519PrivateKey:
 
 
 def load_key(path: Path) -> Ed25519PrivateKey:
-    """Raises HeadError, OSError."""
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+    """Read a private key.
+
+    Raises:
+        HeadError: The file has no ed25519 key.
+        OSError: It cannot be read.
+    """
 
     try:
-        key = load_pem_private_key(path.read_bytes(), password=None)
+        key = serialization.load_pem_private_key(path.read_bytes(), password=None)
     except (ValueError, TypeError) as error:
         raise HeadError(f"{path} is no private key: {error}") from error
     if not isinstance(key, Ed25519PrivateKey):

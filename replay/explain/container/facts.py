@@ -1,6 +1,6 @@
-"""Collects the answer to `replay why CONTAINER`: the verdict, and the few facts that explain it.
+"""Assembles the explanation of a container: the verdict, and the facts that are listed below it.
 
-The sentences are written in state_sentences.py, exit_sentences.py and recent_changes.py, and printed by render.py.
+The verdict is written in state_sentences.py and exit_sentences.py.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from engine.aggregates.container import events as c
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import short
 from replay.explain.container.exit_sentences import Formatter
-from replay.explain.container.host_events import host_news
+from replay.explain.container.host_events import host_events_around
 from replay.explain.container.recent_changes import recent_changes
-from replay.explain.container.runs import Past, asked_to_end, past_of
-from replay.explain.container.start_error_sentences import stripped
+from replay.explain.container.runs import ContainerHistory, end_request, history_of
+from replay.explain.container.start_error_sentences import without_preamble
 from replay.explain.container.state_sentences import Verdict, verdict
 from replay.explain.explanation import Explanation
 from replay.log.last_output import last_output
@@ -33,58 +33,69 @@ NAMING = c.ContainerCreated | c.ContainerRenamed
 
 
 def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, *, log_end: int = 0) -> Explanation:
-    """Explain a container. data_root: the directory with its output. log_end: see Formatter."""
-    past = past_of(with_probe_output(log.history(stream), data_root))
-    name = past.state.name or short(past.state.container_id)
+    """Explain a container.
 
-    named = partial(network_name, log)
-    found = verdict(past, partial(host_news, log), named, Formatter(name, times, log_end))
-    missing = log_end > 0 and data_root is not None and not (data_root / "containers").is_dir()
+    Args:
+        log: The log of its host.
+        stream: The container's stream.
+        times: Formats the times.
+        data_root: Where its output and keys are looked for.
+        log_end: The time (ns) of the last event of a log that no longer grows, else 0.
+    """
+    history = history_of(with_probe_output(log.history(stream), data_root))
+    name = history.state.name or short(history.state.container_id)
+
+    name_of_network = partial(network_name, log)
+    result = verdict(history, partial(host_events_around, log), name_of_network, Formatter(name, times, log_end))
+    is_output_missing = log_end > 0 and data_root is not None and not (data_root / "containers").is_dir()
     return Explanation(
         stream=stream,
         label=name,
-        verdict=as_sentences(found.text),
-        failure=found.failure,
-        output=_output(past, data_root),
-        before=recent_changes(log, past, found, named),
-        lately=past.state.alive,
-        facts=(*(_instead_of_output(past) if missing and past.runs else ()), *_facts(past, found, times)),
+        verdict=as_sentences(result.text),
+        failure=result.failure,
+        output=_output(history, data_root),
+        before=recent_changes(log, history, result, name_of_network),
+        lately=history.state.alive,
+        facts=(
+            *(_instead_of_output(history) if is_output_missing and history.runs else ()),
+            *_facts(history, result, times),
+        ),
     )
 
 
-def _output(past: Past, data_root: Path | None) -> tuple[str, ...]:
-    if data_root is None or not past.runs:
+def _output(history: ContainerHistory, data_root: Path | None) -> tuple[str, ...]:
+    if data_root is None or not history.runs:
         return ()
-    end = past.runs[-1].exited
-    newest = past.own[-1].time_ns if end is None else end.at
-    return last_output(data_root, past.state, until_ns=newest if end else 1 << 62, count=OUTPUT_LINES)
+    end = history.runs[-1].exited
+    newest = history.events[-1].time_ns if end is None else end.at
+    return last_output(data_root, history.state, until_ns=newest if end else 1 << 62, count=OUTPUT_LINES)
 
 
-def _instead_of_output(past: Past) -> Iterator[tuple[str, str]]:
+def _instead_of_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:
     """Yield what a copy of the log has about the program."""
     yield "last output", "its output is not in this copy"
-    config = past.state.config
+    config = history.state.config
     command = shlex.join((*(config.entrypoint or ()), *(config.cmd or ())))
     if command:
         yield "command", command if len(command) <= COMMAND_LENGTH_MAX else f"{command[: COMMAND_LENGTH_MAX - 1]}…"
 
 
-def _facts(past: Past, found: Verdict, times: LocalTime) -> Iterator[tuple[str, str]]:
-    state: ContainerState = past.state
-    run = past.runs[-1] if past.runs else None
-    asked = asked_to_end(run) if run is not None else None
-    if asked is not None and (process := process_of(asked.cause.actor)):
+def _facts(history: ContainerHistory, result: Verdict, times: LocalTime) -> Iterator[tuple[str, str]]:
+    state: ContainerState = history.state
+    run = history.runs[-1] if history.runs else None
+    request = end_request(run) if run is not None else None
+    if request is not None and (process := process_of(request.cause.actor)):
         yield "asked by", process
     if run is not None and run.exited is not None and run.state.started_at:
         started = run.state.started_at
         yield "ran", f"for {duration(run.length_ns)}, since {times.mark(started)}"
     if run is not None and isinstance(run.end and run.end.event, c.ContainerStartFailed):
-        error = stripped(state.error)
-        if error not in found.text:
+        error = without_preamble(state.error)
+        if error not in result.text:
             yield "error", error
-    created = past.own[0].event
+    created = history.events[0].event
     image = created.config.image if isinstance(created, c.ContainerCreated) else ""
-    names = [event.name for event in (each.event for each in past.own) if isinstance(event, NAMING)]
+    names = [event.name for event in (recorded.event for recorded in history.events) if isinstance(event, NAMING)]
     if len(names) > 1:
         yield "name", f"{names[-1]}, before that {', '.join(reversed(names[:-1]))}"
     yield "container", f"{short(state.container_id)}, image {image or short(state.image_id)}"

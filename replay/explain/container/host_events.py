@@ -16,13 +16,20 @@ from replay.explain.container.start_error_sentences import PortHolder
 from replay.log.names import container_name
 from replay.log.reader import Log
 
-LOOKED_AT = 5_000
+EVENTS_MAX = 5_000
 """The number of events that are examined before and after the end. Recovery follows directly after a start."""
 
 
-class HostNews(msgspec.Struct, frozen=True, kw_only=True):
-    """started: the engine's last start before the end; started_again: its first start after it. supervisor_lost: the
-    last loss before the end. port_holder: returns the container that had a port of the host then."""
+class HostEvents(msgspec.Struct, frozen=True, kw_only=True):
+    """What happened to the engine around the end of a container.
+
+    Attributes:
+        started: The engine's last start before the end.
+        started_position: The position of that event.
+        started_again: Its first start after the end.
+        supervisor_lost: The last loss of the supervisor between `started` and the end.
+        port_holder: Returns the container that had a port of the host then.
+    """
 
     started: daemon.DaemonStarted | None = None
     started_position: int = 0
@@ -31,42 +38,46 @@ class HostNews(msgspec.Struct, frozen=True, kw_only=True):
     port_holder: PortHolder = lambda _port: ""
 
 
-def host_news(log: Log, position: int) -> HostNews:
+def host_events_around(log: Log, position: int) -> HostEvents:
     """Return what happened around a position."""
     before: list[Recorded] = []
-    for recorded in islice(log.newest_first(upto=position), LOOKED_AT):
+    for recorded in islice(log.newest_first(upto=position), EVENTS_MAX):
         if recorded.kind == "daemon":
             before.append(recorded)
             if isinstance(recorded.event, daemon.DaemonStarted):
                 break
     after = (
-        one for one in islice(log.events(after=position), LOOKED_AT) if isinstance(one.event, daemon.DaemonStarted)
+        event_after
+        for event_after in islice(log.events(after=position), EVENTS_MAX)
+        if isinstance(event_after.event, daemon.DaemonStarted)
     )
-    return news_among(log, [*reversed(before), *islice(after, 1)], position)
+    return host_events_among(log, [*reversed(before), *islice(after, 1)], position)
 
 
-def news_among(log: Log, events: Sequence[Recorded], position: int) -> HostNews:
-    """Return the same, if the engine's own events around the position are known."""
-    news = HostNews(port_holder=partial(_port_holder, log, position))
+def host_events_among(log: Log, events: Sequence[Recorded], position: int) -> HostEvents:
+    """Like `host_events_around`, for a caller that has the engine's own events already."""
+    host_events = HostEvents(port_holder=partial(_port_holder, log, position))
     for recorded in events:
         match recorded.event:
             case daemon.DaemonStarted() as started if recorded.position <= position:
-                news = replace(news, started=started, started_position=recorded.position, supervisor_lost=None)
+                host_events = replace(
+                    host_events, started=started, started_position=recorded.position, supervisor_lost=None
+                )
             case daemon.DaemonStarted() as started:
-                return replace(news, started_again=started)
+                return replace(host_events, started_again=started)
             case daemon.SupervisorLost() as lost if recorded.position <= position:
-                news = replace(news, supervisor_lost=lost)
-    return news
+                host_events = replace(host_events, supervisor_lost=lost)
+    return host_events
 
 
 def _port_holder(log: Log, position: int, port: int) -> str:
     """Return the container with the latest reservation that was not released."""
     released = set()
-    for recorded in islice(log.newest_first(upto=position), LOOKED_AT):
+    for recorded in islice(log.newest_first(upto=position), EVENTS_MAX):
         match recorded.event:
             case ports.PortsReleased(container_id=container_id):
                 released.add(container_id)
             case ports.PortsReserved(container_id=container_id, ports=reserved) if container_id not in released:
-                if any(each.host_port == port for each in reserved):
+                if any(published.host_port == port for published in reserved):
                     return container_name(log, container_id, recorded.position)
     return ""

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from replay.explain.container.exit_sentences import Formatter, ending
-from replay.explain.container.host_events import host_news
-from replay.explain.container.runs import asked_to_end, past_of
+from replay.explain.container.host_events import host_events_around
+from replay.explain.container.runs import end_request, history_of
 from replay.log.reader import Log
 from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, is_person
@@ -23,25 +23,31 @@ CONTAINERS_MAX = 100
 
 
 def requested_ends(log: Log, events: Iterable[Recorded], times: LocalTime) -> tuple[str, ...]:
-    """Return a sentence for each of the latest, oldest first. events: those of containers, up to the log's end."""
+    """Return a sentence for each of the latest requested ends, oldest first.
+
+    Args:
+        log: The log of the host.
+        events: Its events of containers, from some position to the end.
+        times: Formats the times.
+    """
     requests: dict[str, int] = {}
     owners: dict[str, str] = {}
-    for each in events:
-        match each.event:
+    for recorded in events:
+        match recorded.event:
             case c.ContainerCreated(name=name) | c.ContainerRenamed(name=name):
-                owners[name] = each.stream
-            case event if isinstance(event, _REQUESTS) and is_person(each.cause.actor):
-                requests[each.stream] = each.position
-    found: list[str] = []
+                owners[name] = recorded.stream
+            case event if isinstance(event, _REQUESTS) and is_person(recorded.cause.actor):
+                requests[recorded.stream] = recorded.position
+    sentences: list[str] = []
     for stream in sorted(requests, key=requests.__getitem__, reverse=True)[:CONTAINERS_MAX]:
-        past = past_of(list(log.history(stream)))
-        if not past.runs or owners.get(past.state.name, stream) != stream:
+        history = history_of(list(log.history(stream)))
+        if not history.runs or owners.get(history.state.name, stream) != stream:
             continue  # Another container has taken its place.
-        run = past.runs[-1]
-        if run.end is not None and asked_to_end(run) is not None:
-            ended = ending(run, host_news(log, run.end.position), Formatter(past.state.name, times))
+        run = history.runs[-1]
+        if run.end is not None and end_request(run) is not None:
+            ended = ending(run, host_events_around(log, run.end.position), Formatter(history.state.name, times))
             if not ended.failure:
-                found.insert(0, as_sentences(ended.text))
-        if len(found) == ENDS_MAX:
+                sentences.insert(0, as_sentences(ended.text))
+        if len(sentences) == ENDS_MAX:
             break
-    return tuple(found)
+    return tuple(sentences)

@@ -23,8 +23,11 @@ RECORDED_WITHIN_NS = SECOND_NS
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """The events from one start to the next. state: the container's state just before the exit, or its current
-    state."""
+    """The events of a container from one start request to the next.
+
+    Attributes:
+        state: The container's state just before the exit, or its current state.
+    """
 
     events: tuple[Recorded, ...]
     state: ContainerState
@@ -35,7 +38,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     def last(self, *kinds: type[Event]) -> Recorded | None:
         """Return the latest event of these types."""
-        return next((one for one in reversed(self.events) if isinstance(one.event, kinds)), None)
+        return next((recorded for recorded in reversed(self.events) if isinstance(recorded.event, kinds)), None)
 
     @property
     def exit(self) -> Recorded | None:
@@ -58,11 +61,14 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def ended_at(self) -> int:
-        """The time (ns) of the end, 0 without one. It is the time that `replay log` prints, unless the end was recorded
-        much later because no engine ran."""
+        """The time (ns) of the end; 0 without one.
+
+        It is the time that `replay log` prints, unless the end was recorded much later because no engine ran.
+        """
         if self.end is None or not isinstance(self.end.event, c.ContainerExited | c.ContainerStartFailed):
             return 0
-        recorded, at = self.end.time_ns, self.end.event.at
+        recorded = self.end.time_ns
+        at = self.end.event.at
         return recorded if 0 <= recorded - at < RECORDED_WITHIN_NS else at
 
     @property
@@ -73,100 +79,112 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def before_end(self) -> tuple[Recorded, ...]:
         end = self.end
-        return self.events if end is None else tuple(one for one in self.events if one.position < end.position)
+        return (
+            self.events
+            if end is None
+            else tuple(recorded for recorded in self.events if recorded.position < end.position)
+        )
 
     @property
     def restart(self) -> Recorded | None:
         """The start that the restart policy scheduled after this run. A restart by a person is not one."""
-        found = self.last(c.ContainerRestartScheduled)
-        if found is None or not isinstance(found.event, c.ContainerRestartScheduled):
+        scheduled = self.last(c.ContainerRestartScheduled)
+        if scheduled is None or not isinstance(scheduled.event, c.ContainerRestartScheduled):
             return None
-        return found if found.event.restart_count else None
+        return scheduled if scheduled.event.restart_count else None
 
 
-class Past(msgspec.Struct, frozen=True, kw_only=True):
-    """All runs of a container, oldest first, and its current state."""
+class ContainerHistory(msgspec.Struct, frozen=True, kw_only=True):
+    """A container's events, its runs, oldest first, and its current state."""
 
-    own: tuple[Recorded, ...]
+    events: tuple[Recorded, ...]
     runs: tuple[Run, ...]
     state: ContainerState
 
     @property
     def restarts(self) -> tuple[Run, ...]:
-        """The latest consecutive runs that the restart policy followed with another run. A start by a person or a long
-        run ends the series."""
-        found: list[Run] = []
+        """The latest consecutive runs that the restart policy followed with another run.
+
+        A start by a person or a long run ends the series.
+        """
+        series: list[Run] = []
         following: Run | None = None
         for run in reversed(self.runs):
             if run.restart is not None and (following is None or not is_person(following.request.cause.actor)):
                 if run.length_ns > LONG_RUN_NS:
-                    return tuple(reversed(found)) or (run,)
-                found.append(run)
+                    return tuple(reversed(series)) or (run,)
+                series.append(run)
             elif following is not None:
                 break
             following = run
-        return tuple(reversed(found))
+        return tuple(reversed(series))
 
 
-def past_of(own: Sequence[Recorded]) -> Past:
-    """Divide a container's own events into runs. Raises AssertionError if they contradict each other."""
-    state = DECIDER.initial(own[0].key)
+def history_of(events: Sequence[Recorded]) -> ContainerHistory:
+    """Divide a container's own events into runs.
+
+    Raises:
+        AssertionError: They contradict each other.
+    """
+    state = DECIDER.initial(events[0].key)
     runs: list[Run] = []
-    events: list[Recorded] = []
+    run_events: list[Recorded] = []
     before_end = state
 
-    def close() -> None:
-        if events:
-            runs.append(Run(events=tuple(events), state=before_end))
+    def close_run() -> None:
+        if run_events:
+            runs.append(Run(events=tuple(run_events), state=before_end))
 
-    for recorded in own:
+    for recorded in events:
         if isinstance(recorded.event, c.ContainerStartRequested):
-            close()
-            events = []
+            close_run()
+            run_events = []
         if not isinstance(recorded.event, UnknownEvent):
             following = DECIDER.evolve(state, recorded.event)
             ended = isinstance(recorded.event, c.ContainerExited | c.ContainerStartFailed)
             before_end = state if ended else following if state.alive or following.starting else before_end
             state = following
-        if events or isinstance(recorded.event, c.ContainerStartRequested):
-            events.append(recorded)
-    close()
-    return Past(own=tuple(own), runs=tuple(runs), state=state)
+        if run_events or isinstance(recorded.event, c.ContainerStartRequested):
+            run_events.append(recorded)
+    close_run()
+    return ContainerHistory(events=tuple(events), runs=tuple(runs), state=state)
 
 
-def asked_to_end(run: Run) -> Recorded | None:
-    """Return the request that caused the exit: a person's, or that of an engine that stopped. A plain signal counts if
-    the process ended by it, or soon after it."""
+def end_request(run: Run) -> Recorded | None:
+    """Return the request that caused the exit: a person's, or that of an engine that stopped.
+
+    A plain signal counts if the process ended by it, or soon after it.
+    """
     exited = run.exited
     if exited is None:
         return None
-    found = None
+    request = None
     for recorded in run.before_end:
         match recorded.event:
             case c.ContainerStopRequested():
-                found = recorded
+                request = recorded
             case c.ContainerRemoveRequested(auto=False):
-                found = recorded
+                request = recorded
             case c.ContainerCheckpointRequested(exits=True):
-                found = found or recorded
-            case c.ContainerCheckpointFailed() if found and isinstance(found.event, c.ContainerCheckpointRequested):
-                found = None
+                request = request or recorded
+            case c.ContainerCheckpointFailed() if request and isinstance(request.event, c.ContainerCheckpointRequested):
+                request = None
             case c.ContainerKillRequested() as event if is_person(recorded.cause.actor):
                 if event.ends or _ended_by(event, recorded, exited):
-                    found = recorded
-    return found
+                    request = recorded
+    return request
 
 
-SOON_NS = 30 * SECOND_NS
+STOP_SIGNAL_NS = 30 * SECOND_NS
 """An exit within this time after a stop signal is a result of the signal."""
-AT_ONCE_NS = 2 * SECOND_NS
+OTHER_SIGNAL_NS = 2 * SECOND_NS
 """The same for other signals."""
 
 
 def _ended_by(signal: c.ContainerKillRequested, recorded: Recorded, exited: c.ContainerExited) -> bool:
     if signal.signal in (exited.signal, exited.exit_code - 128):
         return True
-    return exited.at - recorded.time_ns <= (SOON_NS if signal.by_user else AT_ONCE_NS)
+    return exited.at - recorded.time_ns <= (STOP_SIGNAL_NS if signal.by_user else OTHER_SIGNAL_NS)
 
 
 def unhealthy_since(run: Run) -> Recorded | None:
@@ -181,12 +199,12 @@ def unhealthy_since(run: Run) -> Recorded | None:
 
 def disconnections(run: Run) -> Iterator[Recorded]:
     """Yield the disconnections by people from networks that the container has not rejoined."""
-    left: dict[str, Recorded] = {}
+    by_network: dict[str, Recorded] = {}
     for recorded in run.before_end:
         match recorded.event:
             case c.ContainerDisconnectRequested() | c.ContainerDisconnected():
                 if is_person(recorded.cause.actor):
-                    left.setdefault(recorded.event.network_id, recorded)
+                    by_network.setdefault(recorded.event.network_id, recorded)
             case c.ContainerConnected():
-                left.pop(recorded.event.attachment.network_id, None)
-    yield from left.values()
+                by_network.pop(recorded.event.attachment.network_id, None)
+    yield from by_network.values()

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from engine.gocompat import regexp
-from replay.output.event_sentences import exit_words
+from replay.output.event_sentences import describe_exit_code
 
 PortHolder = Callable[[int], str]
 """Returns the name of the container that had a port of the host, or ""."""
@@ -21,9 +21,9 @@ _PREAMBLE = regexp.compile(
 )
 _PORT_TAKEN = regexp.compile(r"Bind for \S+?:(\d+) failed: port is already allocated")
 _COMMAND = regexp.compile(r'exec: "(?P<command>[^"]*)"')
-_PLAIN: tuple[tuple[regexp.Pattern, str], ...] = tuple(
-    (regexp.compile(f"(?i){pattern}"), words)
-    for pattern, words in (
+_TEMPLATES: tuple[tuple[regexp.Pattern, str], ...] = tuple(
+    (regexp.compile(f"(?i){pattern}"), template)
+    for pattern, template in (
         (
             r"failed to bind host port for \S+?:(\d+):\S+: address already in use",
             "port {1} of the host is in use by a program outside the engine",
@@ -54,23 +54,32 @@ _PLAIN: tuple[tuple[regexp.Pattern, str], ...] = tuple(
 
 
 def start_reason(error: str, code: int, port_holder: PortHolder = lambda _port: "", port_program: str = "") -> str:
-    """Return why a start failed, to follow "could not be started: ". port_program: see ContainerStartFailed."""
-    error = stripped(error)
-    taken, command = _PORT_TAKEN.search(error), _COMMAND.search(error)
-    if taken is not None:
-        holder = port_holder(int(taken[1]))
-        return f"port {taken[1]} of the host is in use by {f'container {holder}' if holder else 'another container'}"
+    """Return why a start failed, as the text that follows "could not be started: ".
+
+    Args:
+        error: The recorded error.
+        code: The recorded exit code.
+        port_holder: Finds the container that had a port.
+        port_program: The program outside the engine that had it; see ContainerStartFailed.
+    """
+    error = without_preamble(error)
+    port_conflict = _PORT_TAKEN.search(error)
+    command = _COMMAND.search(error)
+    if port_conflict is not None:
+        holder = port_holder(int(port_conflict[1]))
+        user = f"container {holder}" if holder else "another container"
+        return f"port {port_conflict[1]} of the host is in use by {user}"
     if command is not None and code == 127:
         return f"its command {command['command']!r} is not in the image"
     if command is not None and code == 126:
         return f"its command {command['command']!r} can not be executed"
-    for pattern, words in _PLAIN:
-        found = pattern.search(error)
-        if found is not None:
-            return words.format("", *found.groups()) + (f", {port_program}" if port_program else "")
-    return error or f"exit code {exit_words(code)}"
+    for pattern, template in _TEMPLATES:
+        match = pattern.search(error)
+        if match is not None:
+            return template.format("", *match.groups()) + (f", {port_program}" if port_program else "")
+    return error or f"exit code {describe_exit_code(code)}"
 
 
-def stripped(error: str) -> str:
+def without_preamble(error: str) -> str:
     """Remove the names of the programs that passed an error on."""
     return _PREAMBLE.sub("", error).strip().rstrip(".")

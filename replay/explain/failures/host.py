@@ -17,8 +17,8 @@ from engine.aggregates.image import transfer
 from engine.aggregates.system import daemon
 from engine.gocompat.units import human_size
 from replay.explain.container.exit_sentences import Formatter
-from replay.explain.container.host_events import news_among
-from replay.explain.container.runs import LONG_RUN_NS, Past, Run, asked_to_end, past_of
+from replay.explain.container.host_events import host_events_among
+from replay.explain.container.runs import LONG_RUN_NS, ContainerHistory, Run, end_request, history_of
 from replay.explain.container.state_sentences import Verdict, earlier_restarts, verdict
 from replay.explain.explanation import FAILURES_MAX, Failure
 from replay.explain.refusals import KINDS, refused
@@ -35,14 +35,15 @@ _TROUBLES = c.ContainerExited | c.ContainerStartFailed | c.ContainerHealthReport
 
 def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
     """Yield the events from a position on that `failures` needs, which are few even on a busy host."""
-    refusing, latest = False, 0
-    for each in reader.events(after=first - 1, kinds=("daemon", "conditions", *KINDS)):
-        refusing = refusing or each.kind == "refusal"
-        sequel = refusing and isinstance(each.event, c.ContainerCreated)
-        bad = isinstance(each.event, _TROUBLES) and _is_bad(each)
-        if not latest or sequel or bad or each.kind in ("daemon", "refusal", "transfer"):
-            latest = each.position
-            yield each
+    has_refusals = False
+    latest = 0
+    for recorded in reader.events(after=first - 1, kinds=("daemon", "conditions", *KINDS)):
+        has_refusals = has_refusals or recorded.kind == "refusal"
+        may_clear_refusal = has_refusals and isinstance(recorded.event, c.ContainerCreated)
+        is_bad = isinstance(recorded.event, _TROUBLES) and _is_bad(recorded)
+        if not latest or may_clear_refusal or is_bad or recorded.kind in ("daemon", "refusal", "transfer"):
+            latest = recorded.position
+            yield recorded
     if latest:
         yield from reader.events(after=max(latest, reader.head - 1))
 
@@ -50,48 +51,65 @@ def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
 def failures(
     log: Log, events: Sequence[Recorded], network_name: Callable[[str], str], *, log_end: int = 0
 ) -> tuple[Failure, ...]:
-    """Return the failures among consecutive events, newest first. log: also has the events before them. log_end: see
-    Formatter."""
+    """Return the failures among consecutive events, newest first.
+
+    Args:
+        log: The log of the events, which also has those before them.
+        events: All events of a range, or its `suspects`.
+        network_name: Returns the name for a network's id.
+        log_end: The time (ns) of the last event of a log that no longer grows, else 0.
+    """
     if not events:
         return ()
-    first, last = events[0].position, events[-1].position
-    host = {each.position: each for each in _of_host(events)}
-    taken_along: dict[int, list[str]] = {}
-    found: dict[int, Failure] = {}
+    first = events[0].position
+    last = events[-1].position
+    host = {failure.position: failure for failure in _host_failures(events)}
+    ended_with_host: dict[int, list[str]] = {}
+    by_position: dict[int, Failure] = {}
     """By position: a loop that goes on is the failure of its last run, and also of the container as it is."""
-    news = partial(news_among, log, [each for each in events if each.kind == "daemon"])
-    streams = {each.stream: each.position for each in events if isinstance(each.event, _TROUBLES) and _is_bad(each)}
+    events_around = partial(host_events_among, log, [recorded for recorded in events if recorded.kind == "daemon"])
+    streams = {
+        recorded.stream: recorded.position
+        for recorded in events
+        if isinstance(recorded.event, _TROUBLES) and _is_bad(recorded)
+    }
     for stream in sorted(streams, key=streams.__getitem__, reverse=True):
-        if len(found) >= FAILURES_MAX and streams[stream] < sorted(found)[-FAILURES_MAX]:
+        if len(by_position) >= FAILURES_MAX and streams[stream] < sorted(by_position)[-FAILURES_MAX]:
             break
-        for past in _chapters(list(log.history(stream, upto=last)), first):
-            formatter = Formatter(past.state.name, LocalTime(past.own[-1].time_ns, yesterday=False), log_end)
-            told = verdict(past, news, network_name, formatter)
-            cause = max((position for position in host if position < told.position), default=0)
-            if told.with_host and cause:
-                taken_along.setdefault(cause, []).append(formatter.name)
-            elif told.failure and told.position >= first:
-                since = _first_failure(past, told)
-                first_one = f" Its first failure was {formatter.times.at(since)}." if since else ""
-                text = as_sentences(told.text) + first_one
-                since_ms = (since or told.at) / 1e6
-                time_ms = told.at / 1e6
-                found[told.position] = Failure(position=told.position, time_ms=time_ms, since_ms=since_ms, text=text)
+        for history in _episodes(list(log.history(stream, upto=last)), first):
+            formatter = Formatter(history.state.name, LocalTime(history.events[-1].time_ns, yesterday=False), log_end)
+            result = verdict(history, events_around, network_name, formatter)
+            cause = max((position for position in host if position < result.position), default=0)
+            if result.with_host and cause:
+                ended_with_host.setdefault(cause, []).append(formatter.name)
+            elif result.failure and result.position >= first:
+                since = _first_failure(history, result)
+                first_failure = f" Its first failure was {formatter.times.at(since)}." if since else ""
+                text = as_sentences(result.text) + first_failure
+                since_ms = (since or result.at) / 1e6
+                time_ms = result.at / 1e6
+                by_position[result.position] = Failure(
+                    position=result.position, time_ms=time_ms, since_ms=since_ms, text=text
+                )
     for position, failure in host.items():
-        names = taken_along.get(position, [])
-        found[position] = replace(failure, text=f"{failure.text}.{_with_it(names)}")
-    found.update((each.position, each) for each in (*_refused(events), *_full_disks(events), *_pulls(events)))
-    return tuple(sorted(found.values(), key=attrgetter("time_ms"), reverse=True)[:FAILURES_MAX])
+        names = ended_with_host.get(position, [])
+        by_position[position] = replace(failure, text=f"{failure.text}.{_casualties_sentence(names)}")
+    by_position.update(
+        (failure.position, failure)
+        for failure in (*_refusal_failures(events), *_disk_failures(events), *_pull_failures(events))
+    )
+    return tuple(sorted(by_position.values(), key=attrgetter("time_ms"), reverse=True)[:FAILURES_MAX])
 
 
-def _refused(events: Sequence[Recorded]) -> Iterator[Failure]:
-    for each in refused(events)[-REFUSALS_MAX:]:
-        first, last = each.first, each.last
-        text = each.sentence(LocalTime(last.time_ns, yesterday=False))
+def _refusal_failures(events: Sequence[Recorded]) -> Iterator[Failure]:
+    for group in refused(events)[-REFUSALS_MAX:]:
+        first = group.first
+        last = group.last
+        text = group.sentence(LocalTime(last.time_ns, yesterday=False))
         yield Failure(position=last.position, time_ms=last.time_ns / 1e6, since_ms=first.time_ns / 1e6, text=text)
 
 
-def _full_disks(events: Sequence[Recorded]) -> Iterator[Failure]:
+def _disk_failures(events: Sequence[Recorded]) -> Iterator[Failure]:
     for recorded in events:
         if isinstance(event := recorded.event, daemon.DiskFilled):
             times = LocalTime(recorded.time_ns, yesterday=False)
@@ -101,7 +119,7 @@ def _full_disks(events: Sequence[Recorded]) -> Iterator[Failure]:
             yield Failure(position=recorded.position, time_ms=event.at / 1e6, since_ms=event.at / 1e6, text=text)
 
 
-def _pulls(events: Sequence[Recorded]) -> list[Failure]:
+def _pull_failures(events: Sequence[Recorded]) -> list[Failure]:
     """Return the last pull of each reference, if it failed and no refused creation says so already."""
     explained = {refusal.pull_error for refusal in refused(events)}
     begun: dict[str, tuple[str, str]] = {}
@@ -123,16 +141,16 @@ def _pulls(events: Sequence[Recorded]) -> list[Failure]:
     return list(failed.values())[-REFUSALS_MAX:]
 
 
-def _first_failure(past: Past, told: Verdict) -> int:
+def _first_failure(history: ContainerHistory, result: Verdict) -> int:
     """Return when (ns) the first run of a restart loop ended; 0 if the verdict is not about a loop."""
-    if not any(run.end is not None and run.end.position == told.position for run in past.runs):
+    if not any(run.end is not None and run.end.position == result.position for run in history.runs):
         return 0
-    loop = past.restarts or earlier_restarts(past)
+    loop = history.restarts or earlier_restarts(history)
     first = loop[0].end if loop else None
-    return first.time_ns if first is not None and first.position < told.position else 0
+    return first.time_ns if first is not None and first.position < result.position else 0
 
 
-def _with_it(names: Sequence[str]) -> str:
+def _casualties_sentence(names: Sequence[str]) -> str:
     if not names:
         return ""
     more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
@@ -150,28 +168,30 @@ def _is_bad(recorded: Recorded) -> bool:
             return True
 
 
-def _chapters(own: Sequence[Recorded], first: int) -> Iterator[Past]:
-    """Yield the parts of a container's past, from a position on, that have a verdict of their own. A part ends with a
-    restart loop, with a run that was not restarted, or with the last event."""
-    runs = past_of(own).runs
+def _episodes(events: Sequence[Recorded], first: int) -> Iterator[ContainerHistory]:
+    """Yield the parts of a container's history, from a position on, that have a verdict of their own.
+
+    A part ends with a restart loop, with a run that was not restarted, or with the last event.
+    """
+    runs = history_of(events).runs
     for run, following in zip(runs, (*runs[1:], None), strict=True):
         if following is None:
             if run.end is None or run.end.position >= first:
-                yield past_of(own)
+                yield history_of(events)
         elif run.end is not None and run.end.position >= first and not _is_loop(run, following):
             # With the start that ended a loop, but without the events of that run.
             started = following.last(c.ContainerStarted) if run.restart is not None else None
             limit = following.request.position - 1 if started is None else started.position
-            yield past_of([each for each in own if each.position <= limit])
+            yield history_of([recorded for recorded in events if recorded.position <= limit])
 
 
 def _is_loop(run: Run, following: Run) -> bool:
     """Return whether the restart policy started a run that soon failed as well."""
-    failed = following.end is not None and asked_to_end(following) is None
+    failed = following.end is not None and end_request(following) is None
     return run.restart is not None and failed and following.length_ns < LONG_RUN_NS
 
 
-def _of_host(events: Sequence[Recorded]) -> Iterator[Failure]:
+def _host_failures(events: Sequence[Recorded]) -> Iterator[Failure]:
     """Yield the failures of host and engine. The caller adds the containers that ended by them."""
     for recorded in events:
         times = LocalTime(recorded.time_ns, yesterday=False)

@@ -23,12 +23,12 @@ def failures_in(reader: LogReader, sources: Sequence[Source], events: Sequence[R
     """Return the failures among consecutive events of one of the logs, newest first."""
     if events and reader.is_of_cluster:
         swarm = SwarmExplainer(reader, sources, LocalTime(events[-1].time_ns, yesterday=False))
-        found = (*swarm.failures(events), *TaskExplainer(swarm).failures(events))
-        return tuple(sorted(found, key=lambda failure: -failure.position))
+        swarm_failures = (*swarm.failures(events), *TaskExplainer(swarm).failures(events))
+        return tuple(sorted(swarm_failures, key=lambda failure: -failure.position))
     first, last = (events[0].position, events[-1].position) if events else (reader.head + 1, reader.head)
-    own = (
+    host_failures = (
         *failures(reader, events, partial(network_name, reader), log_end=end_of(reader)),
         *outages(events),
         *condition_failures(reader, first, last),
     )
-    return tuple(sorted(own, key=lambda failure: -failure.time_ms))
+    return tuple(sorted(host_failures, key=lambda failure: -failure.time_ms))

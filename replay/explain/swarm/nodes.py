@@ -28,7 +28,7 @@ from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, is_person, person
 from replay.output.swarm_event_sentences import with_node_names
 
-LATELY_MAX = 6
+RECENT_EVENTS_MAX = 6
 TROUBLES_MAX = 5
 _FAILURES = node.PROBLEMS | {node.SILENT}
 NOTICED_NS = 20 * SECOND_NS
@@ -39,75 +39,93 @@ UNEXPLAINED = "its engine went on running. It may have been cut off or frozen; t
 
 
 class SwarmExplainer:
-    """log: the swarm's. sources: all logs of the question."""
+    """Explains a swarm, its nodes, and its objects other than services and tasks.
+
+    Attributes:
+        log: The swarm's log.
+        node_logs: The logs of those nodes that the user has named, by node id.
+        label: Returns a stream's name for users.
+    """
 
     def __init__(self, log: LogReader, sources: Sequence[Source], times: LocalTime) -> None:
-        self.log, self.times = log, times
-        self.own_logs = {source.node_id: source.reader for source in sources if source.node_id}
+        self.log = log
+        self.times = times
+        self.node_logs = {source.node_id: source.reader for source in sources if source.node_id}
         self.label = Labels(log).label
 
     def why(self, stream: str) -> Explanation:
-        own = list(self.log.history(stream))
-        match own[0].kind:
+        events = list(self.log.history(stream))
+        match events[0].kind:
             case "cluster":
-                return self._of_swarm(own)
+                return self._explain_swarm(events)
             case "node":
-                return self._of_node(own)
+                return self._explain_node(events)
             case _:
-                return self._of_thing(own)
+                return self._explain_object(events)
 
-    def story(self, own: Sequence[Recorded], text: str, *facts: tuple[str, str], failure: bool = False) -> Explanation:
-        """Return a verdict with the latest events of its object."""
-        lately = [one for one in own if is_notable(one)][-LATELY_MAX:]
+    def explanation_of(
+        self, events: Sequence[Recorded], text: str, *facts: tuple[str, str], failure: bool = False
+    ) -> Explanation:
+        """Return an explanation with the latest events of its object. Facts without a value are left out."""
+        recent = [recorded for recorded in events if is_notable(recorded)][-RECENT_EVENTS_MAX:]
         return Explanation(
-            stream=own[0].stream,
-            label=self.label(own[0].stream),
+            stream=events[0].stream,
+            label=self.label(events[0].stream),
             verdict=self.readable(text),
             failure=failure,
-            before=tuple(Change(one.time_ns, with_node_names(_with_person(one), self.label)) for one in lately),
+            before=tuple(
+                Change(recorded.time_ns, with_node_names(_with_person(recorded), self.label)) for recorded in recent
+            ),
             lately=True,
             facts=tuple((name, with_node_names(value, self.label)) for name, value in facts if value),
         )
 
     def readable(self, text: str) -> str:
+        """Replace the ids of nodes by their names, and capitalise the sentences."""
         return as_sentences(with_node_names(text, self.label))
 
-    def did(self, recorded: Recorded, what: str) -> str:
-        """`carol removed it at 03:12:04 CET`."""
+    def action_clause(self, recorded: Recorded, what: str) -> str:
+        """Return a clause such as `carol removed it at 03:12:04 CET`."""
         return f"{person(recorded.cause.actor)} {what} {self.times.at(recorded.time_ns)}"
 
-    def _of_thing(self, own: Sequence[Recorded]) -> Explanation:
-        label = self.label(own[0].stream)
-        if own[-1].event.NAME.endswith(".removed"):
-            return self.story(own, f"{self.did(own[-1], f'removed {label}')}.")
-        if own[0].kind == CLUSTER_VOLUME.name and (trouble := state_of(self.log, CLUSTER_VOLUME, own[0].key).trouble):
-            return self.story(own, f"{label} waits for its plugin, which has failed: {trouble}.", failure=True)
-        return self.story(own, f"{label} is there: {self.did(own[0], 'created it')}.")
+    def _explain_object(self, events: Sequence[Recorded]) -> Explanation:
+        label = self.label(events[0].stream)
+        if events[-1].event.NAME.endswith(".removed"):
+            return self.explanation_of(events, f"{self.action_clause(events[-1], f'removed {label}')}.")
+        if events[0].kind == CLUSTER_VOLUME.name and (
+            trouble := state_of(self.log, CLUSTER_VOLUME, events[0].key).trouble
+        ):
+            return self.explanation_of(
+                events, f"{label} waits for its plugin, which has failed: {trouble}.", failure=True
+            )
+        return self.explanation_of(events, f"{label} is there: {self.action_clause(events[0], 'created it')}.")
 
-    def _of_swarm(self, own: Sequence[Recorded]) -> Explanation:
-        state = state_of(self.log, cluster.DECIDER, own[0].key)
-        led = next((one for one in reversed(own) if isinstance(one.event, cluster.ClusterLed)), own[0])
+    def _explain_swarm(self, events: Sequence[Recorded]) -> Explanation:
+        state = state_of(self.log, cluster.DECIDER, events[0].key)
+        led = next(
+            (recorded for recorded in reversed(events) if isinstance(recorded.event, cluster.ClusterLed)), events[0]
+        )
         managers = [state_of(self.log, node.DECIDER, key) for key in sorted(state.managers)]
         how, failure = self._election(led)
         text = f"The last leader in the log is node {state.leader}, since {self.times.since(led.time_ns)}. {how}"
         leaderless = [
             f"node {node_id}: {outage.text}"
-            for node_id, log in self.own_logs.items()
+            for node_id, log in self.node_logs.items()
             for outage in outages(log.history(f"membership:{membership.SELF}"))[-1:]
         ]
-        listed = ", ".join(f"node {one.id} {_standing(one)}" for one in managers)
-        working = sum(not (one.unreachable or one.is_silent) for one in managers)
+        listed = ", ".join(f"node {manager.id} {_standing(manager)}" for manager in managers)
+        working = sum(not (manager.unreachable or manager.is_silent) for manager in managers)
         spare = max(0, working - (len(managers) // 2 + 1))
         nodes: list[node.NodeState] = living_at(self.log, [node.DECIDER], self.log.head).living("node")
         troubles = [trouble for trouble in map(_trouble, nodes) if trouble]
-        return self.story(
-            own,
+        return self.explanation_of(
+            events,
             " ".join((text, *troubles[:TROUBLES_MAX])),
             ("other nodes", f"{len(troubles) - TROUBLES_MAX} more are in trouble" if troubles[TROUBLES_MAX:] else ""),
             ("no leader", " ".join(leaderless)),
             ("managers", listed),
             ("margin", f"{spare} more of {len(managers)} managers may be lost"),
-            ("origin", self.did(own[0], "created it")),
+            ("origin", self.action_clause(events[0], "created it")),
             failure=failure or bool(troubles),
         )
 
@@ -117,8 +135,9 @@ class SwarmExplainer:
         if not former:
             return "It founded the swarm.", False
         if any(
-            isinstance(one.event, cluster.ClusterForked) and one.event.position < led.position < one.position
-            for one in self.log.history(led.stream)
+            isinstance(recorded.event, cluster.ClusterForked)
+            and recorded.event.position < led.position < recorded.position
+            for recorded in self.log.history(led.stream)
         ):
             return "It went on alone, by `swarm init --force-new-cluster`.", False
         state = state_of(self.log, node.DECIDER, former, led.position)
@@ -128,18 +147,21 @@ class SwarmExplainer:
             return f"It took over from node {former}, which had handed over before it went.", False
         if state.spec.role is Role.WORKER:
             return f"It took over from node {former}, which was demoted.", False
-        return f"It was elected when node {former} no longer answered.{self.own_account(former, led.time_ns)}", True
+        return (
+            f"It was elected when node {former} no longer answered.{self._cause_in_node_log(former, led.time_ns)}",
+            True,
+        )
 
-    def _of_node(self, own: Sequence[Recorded]) -> Explanation:
-        state = state_of(self.log, node.DECIDER, own[0].key)
-        downs = [one for one in own if isinstance(one.event, node.NodeWentDown)]
+    def _explain_node(self, events: Sequence[Recorded]) -> Explanation:
+        state = state_of(self.log, node.DECIDER, events[0].key)
+        down_events = [recorded for recorded in events if isinstance(recorded.event, node.NodeWentDown)]
         leads = state_of(self.log, cluster.DECIDER, swarm_stream(self.log).partition(":")[2]).leader == state.id
         role = "the leader" if leads else f"a {state.spec.role.value}"
         match state.status:
             case node.NodeStatus.REMOVED:
-                text = f"{self.did(own[-1], f'removed node {state.id}')}."
+                text = f"{self.action_clause(events[-1], f'removed node {state.id}')}."
             case node.NodeStatus.DOWN:
-                text = self.went_down(downs.pop())
+                text = self.went_down(down_events.pop())
             case node.NodeStatus.READY if state.unreachable:
                 text = f"node {state.id} is ready, but as a manager it is unreachable: {state.unreachable}."
             case node.NodeStatus.READY if state.conditions:
@@ -147,21 +169,22 @@ class SwarmExplainer:
             case node.NodeStatus.READY:
                 text = f"node {state.id} is ready, and {role}."
             case _:
-                text = f"node {state.id} was admitted {self.times.at(own[0].time_ns)}, and has not reported since."
+                text = f"node {state.id} was admitted {self.times.at(events[0].time_ns)}, and has not reported since."
         has_failed = bool(state.unreachable or state.conditions or state.message in _FAILURES)
-        return self.story(
-            own,
+        return self.explanation_of(
+            events,
             text,
-            ("earlier", self.went_down(downs[-1]) if downs else ""),
+            ("earlier", self.went_down(down_events[-1]) if down_events else ""),
             ("leadership", self._lost_leadership(state.id)),
-            ("role", self.setting(own, "role")),
-            ("availability", self.setting(own, "availability")),
+            ("role", self.setting(events, "role")),
+            ("availability", self.setting(events, "availability")),
             failure=state.status in node.LIVING and has_failed,
         )
 
     def _lost_leadership(self, node_id: str) -> str:
         """Return how a node's last time as the leader ended; "" if none has."""
-        leader, last = "", None
+        leader = ""
+        last = None
         for recorded in self.log.history(swarm_stream(self.log)):
             if isinstance(recorded.event, cluster.ClusterLed):
                 if leader == node_id and recorded.event.node_id != node_id:
@@ -169,14 +192,15 @@ class SwarmExplainer:
                 leader = recorded.event.node_id
         return f"Another node followed it {self.times.at(last.time_ns)}. {self._election(last)[0]}" if last else ""
 
-    def setting(self, own: Sequence[Recorded], field: str) -> str:
+    def setting(self, events: Sequence[Recorded], field: str) -> str:
         """Return who last changed a node's role or availability; "" if nobody has."""
-        text, before = "", None
-        for recorded in own:
+        text = ""
+        before = None
+        for recorded in events:
             if isinstance(recorded.event, node.NodeAdmitted | node.NodeUpdated):
                 value = getattr(recorded.event.spec, field).value
                 if before not in (None, value):
-                    text = self.did(recorded, f"set node {recorded.key} to {value}")
+                    text = self.action_clause(recorded, f"set node {recorded.key} to {value}")
                 before = value
         return text
 
@@ -188,18 +212,21 @@ class SwarmExplainer:
             node.STOPPED: "its engine was stopped",
         }
         reason = reasons.get(down.event.message, down.event.message)
-        account = self.own_account(down.key, down.time_ns) if down.event.message in (node.SILENT, node.LEFT) else ""
+        account = (
+            self._cause_in_node_log(down.key, down.time_ns) if down.event.message in (node.SILENT, node.LEFT) else ""
+        )
         return f"node {down.key} went down {self.times.at(down.time_ns)}: {reason}.{account}"
 
-    def own_account(self, node_id: str, time_ns: int) -> str:
+    def _cause_in_node_log(self, node_id: str, time_ns: int) -> str:
         """Return a sentence, after a space, on what a node's own log has around a time; "" without that log."""
-        log = self.own_logs.get(node_id)
+        log = self.node_logs.get(node_id)
         if log is None:
             return ""
         returned_ns = self._returned_at(node_id, time_ns)
         account = ""
         for recorded in log.events(after=log.position_at(time_ns - NOTICED_NS)):
-            when, later = self.times.at(recorded.time_ns), recorded.time_ns > time_ns + SECOND_NS
+            when = self.times.at(recorded.time_ns)
+            later = recorded.time_ns > time_ns + SECOND_NS
             match recorded.event:
                 case daemon.DaemonStarted() if recorded.time_ns < time_ns - RECONNECT_NS:
                     account = ""  # It was back in time, so what happened before is not the cause.
@@ -211,7 +238,7 @@ class SwarmExplainer:
                 case daemon.DaemonStopped() if not later:
                     account = f"its engine was stopped {when}"
                 case membership.MembershipLeft() if not later:
-                    account = self.did(recorded, "made it leave the swarm")
+                    account = self.action_clause(recorded, "made it leave the swarm")
             if later:
                 account = account or UNEXPLAINED
                 break
@@ -221,13 +248,17 @@ class SwarmExplainer:
 
     def _returned_at(self, node_id: str, time_ns: int) -> float:
         """Return when the swarm next recorded a node as ready after a time; infinity if it never has."""
-        returns = (one.time_ns for one in self.log.history(f"node:{node_id}") if isinstance(one.event, node.NodeReady))
+        returns = (
+            recorded.time_ns
+            for recorded in self.log.history(f"node:{node_id}")
+            if isinstance(recorded.event, node.NodeReady)
+        )
         return next((returned_ns for returned_ns in returns if returned_ns > time_ns), math.inf)
 
     def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:
         """Yield the newest failures among some events, newest first."""
-        told = ((recorded, self._failure(recorded)) for recorded in reversed(events))
-        for recorded, text in islice((pair for pair in told if pair[1]), FAILURES_MAX):
+        described = ((recorded, self._failure(recorded)) for recorded in reversed(events))
+        for recorded, text in islice((pair for pair in described if pair[1]), FAILURES_MAX):
             time_ms = recorded.time_ns / 1e6
             yield Failure(position=recorded.position, time_ms=time_ms, since_ms=time_ms, text=self.readable(text))
 

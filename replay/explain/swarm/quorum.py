@@ -12,16 +12,17 @@ from replay.output.local_time import LocalTime, duration
 
 def outages(events: Iterable[Recorded]) -> list[Failure]:
     """Return one failure for each such time, oldest first."""
-    found, lasts_since = {}, None
+    by_start = {}
+    open_since = None
     for recorded in events:
         match recorded.event:
             case MembershipQuorumChanged(lost_at=lost_at, regained=regained):
-                found[lost_at] = _outage(recorded, lost_at, is_over=regained)
-                lasts_since = None if regained else lost_at
-            case MembershipLeft() if lasts_since is not None:
-                found[lasts_since] = _outage(recorded, lasts_since, is_over=True, then=" Then it left the swarm.")
-                lasts_since = None
-    return list(found.values())
+                by_start[lost_at] = _outage(recorded, lost_at, is_over=regained)
+                open_since = None if regained else lost_at
+            case MembershipLeft() if open_since is not None:
+                by_start[open_since] = _outage(recorded, open_since, is_over=True, then=" Then it left the swarm.")
+                open_since = None
+    return list(by_start.values())
 
 
 def _outage(recorded: Recorded, lost_at: int, *, is_over: bool, then: str = "") -> Failure:

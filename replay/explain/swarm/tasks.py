@@ -39,53 +39,59 @@ _CHANGES = {
 
 
 class TaskExplainer:
+    """Explains services and tasks, and leaves the other objects of a swarm to a SwarmExplainer."""
+
     def __init__(self, swarm: SwarmExplainer) -> None:
         self._swarm = swarm
-        self._log, self._times = swarm.log, swarm.times
+        self._log = swarm.log
+        self._times = swarm.times
 
     def why(self, stream: str) -> Explanation:
         """Explain any object of the swarm."""
-        explain = {"task": self._of_task, "service": self._of_service}.get(stream.partition(":")[0])
+        explain = {"task": self._explain_task, "service": self._explain_service}.get(stream.partition(":")[0])
         return explain(list(self._log.history(stream))) if explain else self._swarm.why(stream)
 
     def _task(self, key: str, upto: int | None = None) -> TaskState:
         return state_of(self._log, task.DECIDER, key, upto)
 
-    def _of_task(self, own: Sequence[Recorded]) -> Explanation:
-        state = self._task(own[0].key)
-        former = self._task(state.origin.replaces) if state.origin.replaces else None
-        later = tasks_made(self._log, state.id, after=own[0].position) if not state.is_wanted else ()
-        heir = next((self._task(key) for key, event in later if event.origin.replaces == state.id), None)
-        container = self._container(former if former and former.seen.phase in FAILED and state.is_wanted else state)
-        change = "" if former else self._last_change(state.service_id, own[0].position)
-        told = self._swarm.story(
-            own,
-            self._fate(state),
+    def _explain_task(self, history: Sequence[Recorded]) -> Explanation:
+        state = self._task(history[0].key)
+        predecessor = self._task(state.origin.replaces) if state.origin.replaces else None
+        later = tasks_made(self._log, state.id, after=history[0].position) if not state.is_wanted else ()
+        successor = next((self._task(key) for key, event in later if event.origin.replaces == state.id), None)
+        container = self._container(
+            predecessor if predecessor and predecessor.seen.phase in FAILED and state.is_wanted else state
+        )
+        change = "" if predecessor else self._last_change(state.service_id, history[0].position)
+        explanation = self._swarm.explanation_of(
+            history,
+            self._outcome(state),
             (
                 "replaces" if state.running_at or state.is_wanted else "was to replace",
-                self._fate(former) if former else "",
+                self._outcome(predecessor) if predecessor else "",
             ),
             ("origin", change and f"{state.origin.reason}: {change}"),
-            ("replaced by", self._fate(heir) if heir else ""),
+            ("replaced by", self._outcome(successor) if successor else ""),
             ("container", container.verdict if container else self._without_container(state)),
             ("health check", self._last_probe(state)),
             ("crash loop", self._crash_loop(state)),
             ("requires", self._requirements(state)),
             failure=bool(state.seen.error),
         )
-        return replace(told, output=container.output if container else ())
+        return replace(explanation, output=container.output if container else ())
 
     def _container(self, state: TaskState) -> Explanation | None:
-        log, stream = self._swarm.own_logs.get(state.node_id), f"container:{task.container_of(state.id)}"
+        log = self._swarm.node_logs.get(state.node_id)
+        stream = f"container:{task.container_of(state.id)}"
         if log is None or not any(log.history(stream)):
             return None
         return why(log, stream, self._times, log.path.parent, log_end=end_of(log))
 
     def _last_probe(self, state: TaskState) -> str:
         """Return the result of the probe that made a task's container unhealthy; "" if there is none in the logs."""
-        log = self._swarm.own_logs.get(state.node_id)
+        log = self._swarm.node_logs.get(state.node_id)
         stream = f"container:{task.container_of(state.id)}"
-        events = [one.event for one in with_probe_output(log.history(stream), log.path.parent)] if log else []
+        events = [recorded.event for recorded in with_probe_output(log.history(stream), log.path.parent)] if log else []
         for event in reversed(events):
             if isinstance(event, ContainerHealthReported) and event.status is HealthStatus.UNHEALTHY:
                 return f"exit code {event.last.exit_code}: {event.last.output.strip()}".removesuffix(": ")
@@ -105,31 +111,39 @@ class TaskExplainer:
         """Return why a task waits longer than its restart policy says; "" if it does not."""
         if state.desired is not Phase.READY or not is_in_crash_loop(state, state.updated_at):
             return ""
-        label, start = self._swarm.label(f"task:{state.id}"), self._times.at(state.origin.not_before)
+        label = self._swarm.label(f"task:{state.id}")
+        start = self._times.at(state.origin.not_before)
         return (
             f"{state.origin.crashes} tasks in a row have ended soon after their start, so {label} starts only {start}"
         )
 
     def _without_container(self, state: TaskState) -> str:
-        unknown = state.seen.has_container and state.node_id not in self._swarm.own_logs
+        unknown = state.seen.has_container and state.node_id not in self._swarm.node_logs
         return f"is in the log of node {state.node_id}: add that one with --log" if unknown else ""
 
-    def _fate(self, state: TaskState) -> str:
+    def _outcome(self, state: TaskState) -> str:
         """Return what has become of a task, and why."""
-        label, seen = self._swarm.label(f"task:{state.id}"), state.seen
-        where, error = state.node_id and f" on node {state.node_id}", seen.error and f": {seen.error}"
+        label = self._swarm.label(f"task:{state.id}")
+        seen = state.seen
+        where = state.node_id and f" on node {state.node_id}"
+        error = seen.error and f": {seen.error}"
         if state.is_wanted and not state.has_ended:
             return f"{label} has been {seen.phase.value}{where} since {self._times.since(state.seen_at)}{error}."
-        own = list(self._log.history(f"task:{state.id}"))
-        returns = [recorded.position for recorded in own if isinstance(recorded.event, task.TaskReinstated)]
-        for recorded in (recorded for recorded in own if recorded.position > max(returns, default=0)):
+        history = list(self._log.history(f"task:{state.id}"))
+        returns = [recorded.position for recorded in history if isinstance(recorded.event, task.TaskReinstated)]
+        for recorded in (recorded for recorded in history if recorded.position > max(returns, default=0)):
             match recorded.event:
                 case task.TaskWanted(desired=desired, reason=reason) if desired.is_end:
-                    cause, when = self._cause(state, recorded.position, reason), self._times.at(recorded.time_ns)
+                    cause = self._cause(state, recorded.position, reason)
+                    when = self._times.at(recorded.time_ns)
                     return f"{label}{where} was told to end {when}, because {reason}. {cause}".rstrip()
                 case task.TaskEnded():
                     break
-        reasons = [one.event.reason for one in own if isinstance(one.event, task.TaskWanted) and one.event.given_up]
+        reasons = [
+            recorded.event.reason
+            for recorded in history
+            if isinstance(recorded.event, task.TaskWanted) and recorded.event.given_up
+        ]
         given_up = f" The restart policy does not replace it: {reasons[-1]}." if state.given_up else ""
         return f"{label} {_ENDS.get(seen.phase, 'ended')}{where} {self._times.at(state.seen_at)}{error}.{given_up}"
 
@@ -138,65 +152,94 @@ class TaskExplainer:
         if not reason.startswith("its node"):
             return f"{self._last_change(state.service_id, position)}."
         host = state_of(self._log, node.DECIDER, state.node_id or state.slot, position)
-        own = list(self._log.history(f"node:{host.id}", upto=position))
+        history = list(self._log.history(f"node:{host.id}", upto=position))
         if host.status is node.NodeStatus.REMOVED:
-            return f"{self._swarm.did(own[-1], 'removed the node')}."
+            return f"{self._swarm.action_clause(history[-1], 'removed the node')}."
         if host.status is node.NodeStatus.DOWN:
-            return self._swarm.went_down([one for one in own if isinstance(one.event, node.NodeWentDown)][-1])
+            return self._swarm.went_down(
+                [recorded for recorded in history if isinstance(recorded.event, node.NodeWentDown)][-1]
+            )
         if host.spec.availability is Availability.DRAIN:
-            return f"{self._swarm.setting(own, 'availability')}."
-        updates = [one for one in own if isinstance(one.event, node.NodeUpdated)]
-        return f"{self._swarm.did(updates[-1], 'last changed the node')}." if updates else ""
+            return f"{self._swarm.setting(history, 'availability')}."
+        updates = [recorded for recorded in history if isinstance(recorded.event, node.NodeUpdated)]
+        return f"{self._swarm.action_clause(updates[-1], 'last changed the node')}." if updates else ""
 
     def _last_change(self, service_id: str, position: int) -> str:
         stream = f"service:{service_id}"
-        last = [one for one in self._log.history(stream, upto=position) if type(one.event) in _CHANGES][-1]
-        return self._swarm.did(last, f"{_CHANGES[type(last.event)]} {self._swarm.label(stream)}")
+        last = [recorded for recorded in self._log.history(stream, upto=position) if type(recorded.event) in _CHANGES][
+            -1
+        ]
+        return self._swarm.action_clause(last, f"{_CHANGES[type(last.event)]} {self._swarm.label(stream)}")
 
-    def _of_service(self, own: Sequence[Recorded]) -> Explanation:
-        state = state_of(self._log, service.DECIDER, own[0].key)
-        change, mode = self._last_change(state.id, self._log.head), state.spec.mode
+    def _explain_service(self, history: Sequence[Recorded]) -> Explanation:
+        state = state_of(self._log, service.DECIDER, history[0].key)
+        change = self._last_change(state.id, self._log.head)
+        mode = state.spec.mode
         if not state.is_present:
-            return self._swarm.story(own, f"{change}.")
+            return self._swarm.explanation_of(history, f"{change}.")
         living: list[TaskState] = living_at(self._log, [task.DECIDER], self._log.head).living("task")
-        tasks = [one for one in living if one.service_id == state.id]
+        tasks = [candidate for candidate in living if candidate.service_id == state.id]
         goal = Phase.COMPLETE if mode.is_job else Phase.RUNNING
-        well = {one.slot for one in tasks if one.seen.phase is goal and (mode.is_job or one.is_wanted)}
-        wanted = len(well | {one.slot for one in tasks if one.is_wanted}) if mode.is_global else mode.slots
+        healthy_slots = {
+            candidate.slot
+            for candidate in tasks
+            if candidate.seen.phase is goal and (mode.is_job or candidate.is_wanted)
+        }
+        desired_count = (
+            len(healthy_slots | {candidate.slot for candidate in tasks if candidate.is_wanted})
+            if mode.is_global
+            else mode.slots
+        )
         # Of each other slot the newest task with an error, because its successor only waits.
-        ill = {one.slot: one for one in sorted(tasks, key=lambda one: (bool(one.seen.error), one.serial))}
-        troubles = [self._fate(one) for slot, one in ill.items() if slot not in well] if len(well) < wanted else []
-        ended = max((one for one in tasks if not one.is_wanted), key=lambda one: one.seen_at, default=None)
-        needs = (self._requirements(one) for one in ill.values())
-        text = f"{self._swarm.label(own[0].stream)} has {len(well)} of {wanted} tasks {goal.value}."
+        task_by_slot = {
+            candidate.slot: candidate
+            for candidate in sorted(tasks, key=lambda candidate: (bool(candidate.seen.error), candidate.serial))
+        }
+        troubles = (
+            [self._outcome(candidate) for slot, candidate in task_by_slot.items() if slot not in healthy_slots]
+            if len(healthy_slots) < desired_count
+            else []
+        )
+        ended = max(
+            (candidate for candidate in tasks if not candidate.is_wanted),
+            key=lambda candidate: candidate.seen_at,
+            default=None,
+        )
+        requirements = (self._requirements(candidate) for candidate in task_by_slot.values())
+        text = f"{self._swarm.label(history[0].stream)} has {len(healthy_slots)} of {desired_count} tasks {goal.value}."
         update = state.update if state.update is not None and not state.update.completed_at else None
-        waiting = [one for one in tasks if one.is_wanted and not one.is_running and one.slot in well]
+        waiting = [
+            candidate
+            for candidate in tasks
+            if candidate.is_wanted and not candidate.is_running and candidate.slot in healthy_slots
+        ]
         if update is not None:
             text += f" The update that began {self._times.at(update.started_at)} is not finished: {update.message}."
-            troubles += map(self._fate, waiting)
-        is_stuck = update is not None and (not update.is_active or any(one.seen.error for one in waiting))
-        return self._swarm.story(
-            own,
+            troubles += map(self._outcome, waiting)
+        is_stuck = update is not None and (not update.is_active or any(candidate.seen.error for candidate in waiting))
+        return self._swarm.explanation_of(
+            history,
             " ".join((text, *troubles[:1])),
             ("other tasks", " ".join(troubles[1:TASKS_MAX])),
             ("crash loop", next(filter(None, map(self._crash_loop, tasks)), "")),
-            ("requires", next(filter(None, needs), "")),
-            ("last ended", self._fate(ended) if ended and self._fate(ended) not in troubles else ""),
+            ("requires", next(filter(None, requirements), "")),
+            ("last ended", self._outcome(ended) if ended and self._outcome(ended) not in troubles else ""),
             ("update", state.update.message if state.update else ""),
             ("last change", change),
-            failure=is_stuck or (bool(troubles) and len(well) < wanted),
+            failure=is_stuck or (bool(troubles) and len(healthy_slots) < desired_count),
         )
 
     def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:
         """Yield one failure for all tasks of a service that had the same error."""
-        alike: dict[tuple[str, str], list[Recorded]] = {}
+        by_error: dict[tuple[str, str], list[Recorded]] = {}
         for recorded in events:
             if isinstance(recorded.event, task.TaskEnded | task.TaskReported):
                 seen = recorded.event.seen
                 if seen.error and seen.phase in (*FAILED, Phase.PENDING):
-                    alike.setdefault((self._task(recorded.key).service_id, seen.error), []).append(recorded)
-        for group in sorted(alike.values(), key=lambda group: -group[-1].position)[:FAILURES_MAX]:
-            first, last = group[0], group[-1]
+                    by_error.setdefault((self._task(recorded.key).service_id, seen.error), []).append(recorded)
+        for group in sorted(by_error.values(), key=lambda group: -group[-1].position)[:FAILURES_MAX]:
+            first = group[0]
+            last = group[-1]
             more = f" That happened {len(group)} times in this service." if group[1:] else ""
-            text = self._swarm.readable(self._fate(self._task(last.key, last.position)) + more)
+            text = self._swarm.readable(self._outcome(self._task(last.key, last.position)) + more)
             yield Failure(position=last.position, time_ms=last.time_ns / 1e6, since_ms=first.time_ns / 1e6, text=text)

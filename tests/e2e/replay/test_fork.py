@@ -9,8 +9,8 @@ from socket import gethostname
 from typing import Any
 
 from engine.aggregates.catalog import ALL_DECIDERS
-from replay.fork.command_context import Beside
-from replay.fork.command_line import given
+from replay.fork.command_context import DataRoot
+from replay.fork.command_line import parse_what_if
 from replay.fork.fork import fork
 from replay.history.diff import fields_between
 from replay.log.reader import LogReader
@@ -54,13 +54,13 @@ def comparable(world: StateAt) -> dict[str, Any]:
     names = {state.container_id: f"<{state.name}>" for state in world.living("container")}
     names |= {state.network_id: f"<network {state.settings.name}>" for state in world.living("network")}
 
-    def told(value: Any, key: str = "") -> Any:
+    def result(value: Any, key: str = "") -> Any:
         if key in ITS_OWN or key.endswith("_at"):
             return None
         if isinstance(value, dict):
-            return {named(name): told(item, name) for name, item in value.items()}
+            return {named(name): result(item, name) for name, item in value.items()}
         if isinstance(value, list):
-            return [told(item) for item in value if item != gethostname()]
+            return [result(item) for item in value if item != gethostname()]
         return named(value) if isinstance(value, str) else value
 
     def named(text: str) -> str:
@@ -70,7 +70,7 @@ def comparable(world: StateAt) -> dict[str, Any]:
 
     found: dict[str, Any] = {}
     for key, value in states(world).items():
-        found.setdefault(named(key), []).append(told(value))
+        found.setdefault(named(key), []).append(result(value))
     return {key: without_defaults(sorted(each, key=json.dumps)) for key, each in found.items()}
 
 
@@ -83,18 +83,18 @@ def test_what_fork_says_of_commands_is_what_the_engine_makes_of_them(engine: Eng
     with LogReader(engine.data_root / "events.db", CODEC) as reader:
         world = state_at(reader, ALL_DECIDERS, reader.head)
         time_ns = next(reader.newest_first(upto=reader.head)).time_ns
-    beside = Beside(engine.data_root)
-    all_asked = [asked for words in COMMANDS for asked in given(words, time_ns, beside)]
-    told = fork(world, all_asked, time_ns=time_ns)
-    assert not beside.notes
+    data_root = DataRoot(engine.data_root)
+    what_ifs = [what_if for command_line in COMMANDS for what_if in parse_what_if(command_line, time_ns, data_root)]
+    result = fork(world, what_ifs, time_ns=time_ns)
+    assert not data_root.notes
 
     refused = {}
-    for words in COMMANDS:
-        ran = engine.cli(*shlex.split(words), check=False)
+    for command_line in COMMANDS:
+        ran = engine.cli(*shlex.split(command_line), check=False)
         if ran.returncode:
-            refused[words] = ran.stderr
-    assert list(refused) == [each.request for each in told.refused] == [COMMANDS[7], "rmi app:prod"], refused
-    assert all(without_ids(each.message) in without_ids(refused[each.request]) for each in told.refused)
+            refused[command_line] = ran.stderr
+    assert list(refused) == [each.request for each in result.refused] == [COMMANDS[7], "rmi app:prod"], refused
+    assert all(without_ids(each.message) in without_ids(refused[each.request]) for each in result.refused)
 
     with LogReader(engine.data_root / "events.db", CODEC) as reader:
         made = state_at(reader, ALL_DECIDERS, reader.head)

@@ -8,20 +8,20 @@ from typing import Any
 import pytest
 
 from engine.aggregates.decider import Cause, Recorded
-from replay.history.blame import Life, PredicateError, bisect, blame, predicate
+from replay.history.blame import PredicateError, Version, bisect, blame, predicate
 from tests.support.models.counter import Added
 from tests.support.models.story import WEB
 from tests.unit.replay.conftest import Replay
 
 
-def went(*states: dict[str, Any], actors: tuple[str, ...] = ()) -> Iterator[Life]:
+def went(*states: dict[str, Any], actors: tuple[str, ...] = ()) -> Iterator[Version]:
     """Yield the history of an object with these states, at positions 1, 2, ... actors: by default the same person."""
     for position, state in enumerate(states, 1):
         cause = Cause(actor=actors[position - 1] if actors else "uid=0", correlation="c")
         recorded = Recorded(
             position=position, stream="counter:a", version=position, time_ns=position, cause=cause, event=Added()
         )
-        yield Life(recorded=recorded, state=state, gone=position == len(states))
+        yield Version(recorded=recorded, state=state, has_ended=position == len(states))
 
 
 def test_each_field_is_blamed_on_the_event_that_made_it_what_it_is() -> None:

@@ -15,7 +15,7 @@ from replay.log.state import StateAt, state_at
 from replay.output.to_plain import plain
 from tests.simulation.checkers import CODEC
 from tests.simulation.machine import Behaviour
-from tests.simulation.test_regressions import StateAt as Engine
+from tests.simulation.test_regressions import World as Engine
 from tests.simulation.test_regressions import play
 from tests.support.models.story import JOB, LONE, WEB
 from tests.unit.replay.conftest import Replay

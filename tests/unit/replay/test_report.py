@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from replay.explain.explanation import Failure
-from replay.report.model import Lane, Mark, Picture
 from replay.report.page import page
+from replay.report.page_data import Lane, Mark, PageData
 from replay.report.serve import CLIENTS_MAX
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.unit.replay.conftest import Replay
@@ -121,7 +121,7 @@ def test_twenty_thousand_events_open_and_move_at_once(tmp_path: Path, browser: B
     )  # fmt: skip
     lanes = tuple(Lane(stream=f"container:{lane}", kind="container", label=f"job-{lane}") for lane in range(1000))
     html = tmp_path / "many.html"
-    html.write_text(page(Picture(lanes=lanes, actors=("root",), marks=marks, head=20_000, cut=0)))
+    html.write_text(page(PageData(lanes=lanes, actors=("root",), marks=marks, head=20_000, cut=0)))
     assert browser.open(f"file://{html}") < 10
     started = time.monotonic()
     browser.press("ArrowLeft", 50)
@@ -139,7 +139,7 @@ def test_what_the_log_says_is_never_markup(tmp_path: Path, browser: Browser) -> 
     lane = Lane(stream="container:x", kind="container", label=evil, names=[evil])
     html = tmp_path / "evil.html"
     failures = (Failure(position=1, time_ms=1.0, since_ms=1.0, text=evil),)
-    picture = Picture(lanes=(lane,), actors=(evil,), marks=(mark,), head=1, cut=0, host=evil, failures=failures)
+    picture = PageData(lanes=(lane,), actors=(evil,), marks=(mark,), head=1, cut=0, host=evil, failures=failures)
     html.write_text(page(picture))
     browser.open(f"file://{html}#@1")
     assert browser.run("document.querySelectorAll('img').length") == 0

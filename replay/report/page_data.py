@@ -32,7 +32,7 @@ from engine.aggregates.volume import VolumeState
 from engine.gocompat import regexp
 from replay.explain.explanation import Failure
 from replay.log.reader import name_of
-from replay.log.state import SINGLE, StateAt, familiar
+from replay.log.state import SINGLETON_LABELS, StateAt, familiar
 from replay.output import event_sentences
 from replay.output.people import is_person
 from replay.output.swarm_event_sentences import BOOKKEEPING, image_of, with_node_names
@@ -64,8 +64,16 @@ _POSITION = regexp.compile(r"@(\d+)")
 
 
 class Lane(msgspec.Struct, kw_only=True):
-    """The row of one object. label: its latest name. names: all its names. status, says: its state before the first
-    event. node: the id of the node to which it belongs. group: that node's name, or the log's."""
+    """The row of one object.
+
+    Attributes:
+        label: Its latest name.
+        names: All its names.
+        status: Its status before the first event on the page.
+        says: Other facts at that time, as pairs of name and value.
+        node: The id of the node to which it belongs.
+        group: That node's name, or the log's.
+    """
 
     stream: str
     kind: str
@@ -78,9 +86,19 @@ class Lane(msgspec.Struct, kw_only=True):
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """One event. lane, actor: indexes. cause: the position of the event that caused it, or 0. status, says: the
-    object's state after the event, "" if it no longer exists. bad: the event is a failure. source: its log and
-    its position there, on a page of several logs."""
+    """One event.
+
+    Attributes:
+        lane: An index into the page's lanes.
+        actor: An index into its actors.
+        cause: The position of the event that caused it, or 0.
+        asked: The recorded causation, if it is not a position.
+        status: The object's status after the event; "" if it no longer exists.
+        says: Other facts after the event, as pairs of name and value.
+        ended: The object no longer exists.
+        bad: The event is a failure.
+        source: Its log and its position there, on a page of several logs.
+    """
 
     position: int
     time_ms: float
@@ -98,9 +116,15 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     source: str = ""
 
 
-class Picture(msgspec.Struct, frozen=True, kw_only=True):
-    """The whole page. host: its name, or "" if the log does not have it. failures: newest first. cut: the number of
-    older events that are not on the page."""
+class PageData(msgspec.Struct, frozen=True, kw_only=True):
+    """The data of a page, as its script reads them.
+
+    Attributes:
+        head: The last position that was read.
+        cut: The number of older events that are not on the page.
+        host: The host's name, or "" if the log does not have it.
+        failures: Newest first.
+    """
 
     lanes: tuple[Lane, ...]
     actors: tuple[str, ...]
@@ -111,8 +135,12 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     failures: tuple[Failure, ...] = ()
 
 
-class Painter:
-    """Builds a Picture from events, in order. world: the state before them; it is updated."""
+class LaneBuilder:
+    """Turns the events of one log into lanes and marks.
+
+    Args:
+        engine_state: The state before the first event. It is advanced.
+    """
 
     def __init__(self, engine_state: StateAt) -> None:
         self._engine_state = engine_state
@@ -125,13 +153,14 @@ class Painter:
             if not engine_state.ended(stream):
                 lane = self._lane(stream)
                 if lane is not None and self._lanes[lane].stream == stream:
-                    self._lanes[lane].status, self._lanes[lane].says = self._status(state), _said(state)
+                    self._lanes[lane].status = self._status(state)
+                    self._lanes[lane].says = _facts(state)
 
     @property
     def position(self) -> int:
         return self._engine_state.position
 
-    def take(self, events: Iterable[Recorded]) -> None:
+    def add_events(self, events: Iterable[Recorded]) -> None:
         for recorded in events:
             before = self._engine_state.states.get(recorded.stream)
             self._engine_state.advance([recorded])
@@ -141,7 +170,7 @@ class Painter:
             if lane is not None and not isinstance(recorded.event, BOOKKEEPING):
                 self._marks.append(self._mark(recorded, lane, bad=is_failure(recorded.event, before)))
 
-    def picture(self, *, after: int = 0, events_max: int = 0) -> Picture:
+    def page_data(self, *, after: int = 0, events_max: int = 0) -> PageData:
         """Return the events after a position, or the last `events_max` of them."""
         marks = [mark for mark in self._marks if mark.position > after]
         cut = max(0, len(marks) - events_max) if events_max else 0
@@ -149,7 +178,11 @@ class Painter:
             lane.names = [familiar(name) for name in self._engine_state.names.get(lane.stream, {})]
             key = lane.stream.partition(":")[2]
             nameless = (
-                "refusals" if lane.stream == REFUSALS else lane.kind if lane.kind in SINGLE.values() else short(key)
+                "refusals"
+                if lane.stream == REFUSALS
+                else lane.kind
+                if lane.kind in SINGLETON_LABELS.values()
+                else short(key)
             )
             nameless = "membership" if lane.stream.startswith("membership:") else nameless
             lane.label = lane.names[-1] if lane.names else nameless
@@ -157,7 +190,7 @@ class Painter:
                 key if lane.kind == "node" else getattr(self._engine_state.states.get(lane.stream), "node_id", "")
             )
             lane.group = self._engine_state.label(f"node:{lane.node}") if lane.node else ""
-        return Picture(
+        return PageData(
             lanes=tuple(self._lanes),
             actors=tuple(event_sentences.actor(actor) if is_person(actor) else "the engine" for actor in self._actors),
             marks=tuple(marks[cut:]),
@@ -173,12 +206,13 @@ class Painter:
             stream = f"container:{state.container_id}"
         kind = stream.partition(":")[0]
         if kind == "refusal":
-            stream, kind = REFUSALS, "daemon"
+            stream = REFUSALS
+            kind = "daemon"
         if kind not in LANES:
             return None
         if stream not in self._by_stream:
             self._by_stream[stream] = len(self._lanes)
-            self._lanes.append(Lane(stream=stream, kind=SINGLE.get(kind, kind)))
+            self._lanes.append(Lane(stream=stream, kind=SINGLETON_LABELS.get(kind, kind)))
         return self._by_stream[stream]
 
     def _status(self, state: object) -> str:
@@ -203,23 +237,23 @@ class Painter:
             cause=int(cause[1]) if cause else 0,
             asked="" if cause else recorded.cause.causation,
             status="" if ended or state is None else self._status(state),
-            says=() if ended or state is None else _said(state),
+            says=() if ended or state is None else _facts(state),
             ended=ended,
             bad=bad,
         )
 
 
 def is_failure(event: Event, before: Any) -> bool:
-    """Return whether an event is a failure. before: the object's state before it."""
+    """Return whether an event is a failure, given its object's state before it."""
     match event:
         case c.ContainerExited():
-            asked = isinstance(before, ContainerState) and (
+            was_requested = isinstance(before, ContainerState) and (
                 before.stop is not None
                 or before.manually_stopped
                 or before.kill_signal != 0
                 or before.status is Status.REMOVING
             )
-            return event.lost or (event.exit_code != 0 and not asked)
+            return event.lost or (event.exit_code != 0 and not was_requested)
         case c.ContainerHealthReported():
             return event.status is HealthStatus.UNHEALTHY
         case RequestRefused():
@@ -239,17 +273,21 @@ def is_failure(event: Event, before: Any) -> bool:
 def status_of(state: Any) -> str:
     """Return the status in one word, and the health of a container that has a health check."""
     status = getattr(state, "status", None)
-    word = str(getattr(status, "value", status or "here"))
+    status_text = str(getattr(status, "value", status or "here"))
     health = getattr(getattr(state, "health", None), "status", None)
-    said = str(getattr(health, "value", health or ""))
-    return f"{word} ({said})" if word == "running" and said not in ("", "none") else word
+    health_text = str(getattr(health, "value", health or ""))
+    return (
+        f"{status_text} ({health_text})"
+        if status_text == "running" and health_text not in ("", "none")
+        else status_text
+    )
 
 
-def _said(state: Any) -> tuple[tuple[str, str], ...]:
-    return tuple((key, value) for key, value in says(state) if value not in ("", "0"))
+def _facts(state: Any) -> tuple[tuple[str, str], ...]:
+    return tuple((key, value) for key, value in _all_facts(state) if value not in ("", "0"))
 
 
-def says(state: Any) -> Iterable[tuple[str, str]]:
+def _all_facts(state: Any) -> Iterable[tuple[str, str]]:
     """Yield other facts about an object."""
     match state:
         case ContainerState():

@@ -13,21 +13,21 @@ Run = tuple[str, int]
 """Container and run."""
 
 
-class Record:
+class RecordedRuns:
     """What the log says about each run.
 
     Attributes:
         requested_at: When its start was requested, in ns.
         starts: How it began.
         ends: How it ended.
-        asked: The runs whose end somebody requested.
+        ended_on_request: The runs whose end somebody requested.
     """
 
     def __init__(self, history: Iterable[Recorded]) -> None:
         self.requested_at: dict[Run, int] = {}
         self.starts: dict[Run, e.ContainerStarted | e.ContainerStartFailed] = {}
         self.ends: dict[Run, e.ContainerExited] = {}
-        self.asked: set[Run] = set()
+        self.ended_on_request: set[Run] = set()
         self._endpoints: dict[tuple[Run, str], Endpoint] = {}
         runs: dict[str, int] = {}
         ending: set[str] = set()
@@ -49,7 +49,7 @@ class Record:
                 case e.ContainerExited() as event:
                     self.ends[container, event.run] = event
                     if container in ending:
-                        self.asked.add((container, event.run))
+                        self.ended_on_request.add((container, event.run))
                 case _:
                     pass
 

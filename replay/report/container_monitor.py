@@ -1,4 +1,4 @@
-"""The present, for `replay serve`: running containers with their health, their use of resources, and their output.
+"""The live part of `replay serve`: running containers with their health, their use of resources, and their output.
 
 It reads through the engine's API, and with `--control` it changes containers there. Samples are kept in memory.
 """
@@ -18,11 +18,14 @@ from typing import Any, NamedTuple
 import msgspec
 
 from engine.printable import printable
-from replay.log.find_log import RefusedError, ask
+from replay.log.find_log import HttpStatusError, request_engine
 
-INTERVAL_S, SAMPLES_MAX = 5.0, 120
-LINES, LINE_LENGTH_MAX = 40, 500
-ANSWER_S, CHANGE_S = 30.0, 600.0
+INTERVAL_S = 5.0
+SAMPLES_MAX = 120
+LINES = 40
+LINE_LENGTH_MAX = 500
+READ_TIMEOUT_S = 30.0
+ACTION_TIMEOUT_S = 600.0
 ACTIONS = {
     "running": ("stop", "restart", "pause"),
     "paused": ("unpause", "stop"),
@@ -32,7 +35,7 @@ ACTIONS = {
     "dead": ("remove",),
 }
 """The buttons of a container in each state. A removal uses no force, and keeps the volumes."""
-UNANSWERED = (OSError, ValueError, LookupError, http.client.HTTPException)
+ENGINE_ERRORS = (OSError, ValueError, LookupError, http.client.HTTPException)
 
 
 class _Sample(NamedTuple):
@@ -42,7 +45,15 @@ class _Sample(NamedTuple):
 
 
 class Card(msgspec.Struct, frozen=True, kw_only=True):
-    """state, status: as in `docker ps`. cpu: percent of one processor, oldest first. memory: bytes, oldest first."""
+    """A container on the page.
+
+    Attributes:
+        state: As in `docker ps`.
+        status: As in `docker ps`.
+        actions: Its buttons.
+        cpu: Percent of one processor, oldest first.
+        memory: Bytes, oldest first.
+    """
 
     id: str
     name: str
@@ -54,45 +65,55 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
     memory: list[int]
 
 
-class Present:
-    """socket: the path of the engine's. controls: allow changes, and list stopped containers too. Safe for threads."""
+class ContainerMonitor:
+    """Polls an engine for its containers. Safe for threads.
+
+    Requests to the engine raise one of ENGINE_ERRORS.
+
+    Args:
+        socket: The path of the engine's unix socket.
+        controls: Allow changes, and list stopped containers too.
+    """
 
     def __init__(self, socket: str, *, controls: bool = False) -> None:
-        self._socket, self._controls = socket, controls
+        self._socket = socket
+        self._controls = controls
         self._samples: dict[str, deque[_Sample]] = {}
-        self._looking = threading.Lock()
+        self._lock = threading.Lock()
         self.containers: list[Card] | None = None
         """None while the engine does not answer."""
 
-    def keep(self) -> None:
+    def poll_forever(self) -> None:
         while True:
             time.sleep(INTERVAL_S)
-            self.look()
+            self.refresh()
 
-    def look(self, *, measures: bool = True) -> None:
-        with self._looking:
+    def refresh(self, *, take_samples: bool = True) -> None:
+        with self._lock:
             try:
-                rows = json.loads(ask(self._socket, f"/containers/json?all={self._controls:d}", ANSWER_S))
-            except UNANSWERED:
+                rows = json.loads(
+                    request_engine(self._socket, f"/containers/json?all={self._controls:d}", READ_TIMEOUT_S)
+                )
+            except ENGINE_ERRORS:
                 self.containers = None
                 return
             self._samples = {row["Id"]: self._samples.get(row["Id"]) or deque(maxlen=SAMPLES_MAX) for row in rows}
             for row in rows:
                 if row["State"] not in ("running", "paused", "restarting"):
                     self._samples[row["Id"]].clear()
-                elif measures:
+                elif take_samples:
                     self._measure(row["Id"])
-            self.containers = sorted(map(self._card, rows), key=lambda each: ("remove" in each.actions, each.name))
+            self.containers = sorted(map(self._card, rows), key=lambda card: ("remove" in card.actions, card.name))
 
     def change(self, container_id: str, action: str, client: str) -> None:
-        """Ask the engine for one of ACTIONS, and wait. client: the browser's address. Raises one of UNANSWERED."""
+        """Ask the engine for one of ACTIONS on behalf of the browser at the address `client`, and wait."""
         if not self._controls:
-            raise RefusedError(403, "the page is read-only; `replay serve --control` allows changes")
+            raise HttpStatusError(403, "the page is read-only; `replay serve --control` allows changes")
         if container_id not in self._samples or not any(action in actions for actions in ACTIONS.values()):
-            raise RefusedError(404, "no such container or action")
+            raise HttpStatusError(404, "no such container or action")
         method, verb = ("DELETE", "") if action == "remove" else ("POST", f"/{action}")
-        ask(self._socket, f"/containers/{container_id}{verb}", CHANGE_S, method, client=client)
-        self.look(measures=False)
+        request_engine(self._socket, f"/containers/{container_id}{verb}", ACTION_TIMEOUT_S, method, client=client)
+        self.refresh(take_samples=False)
 
     def _card(self, row: dict[str, Any]) -> Card:
         samples = self._samples[row["Id"]]
@@ -104,24 +125,26 @@ class Present:
             status=row["Status"],
             actions=ACTIONS.get(row["State"], ()) if self._controls else (),
             cpu=[max(0, 100 * (b.cpu_ns - a.cpu_ns) / (b.at_ns - a.at_ns)) for a, b in pairwise(samples)],
-            memory=[each.memory_bytes for each in samples],
+            memory=[sample.memory_bytes for sample in samples],
         )
 
     def _measure(self, container_id: str) -> None:
         samples = self._samples[container_id]
-        with suppress(*UNANSWERED):  # it has ended meanwhile
-            stats = json.loads(ask(self._socket, f"/containers/{container_id}/stats?stream=0&one-shot=1", ANSWER_S))
+        with suppress(*ENGINE_ERRORS):  # it has ended meanwhile
+            stats = json.loads(
+                request_engine(self._socket, f"/containers/{container_id}/stats?stream=0&one-shot=1", READ_TIMEOUT_S)
+            )
             memory = stats["memory_stats"]
             used = memory["usage"] - memory["stats"].get("inactive_file", 0)  # as in `docker stats`
             samples.append(_Sample(time.monotonic_ns(), stats["cpu_stats"]["cpu_usage"]["total_usage"], used))
 
     def output(self, container_id: str) -> list[str]:
-        """Return the last lines of a listed container. Raises one of UNANSWERED."""
+        """Return the last lines of a listed container."""
         if container_id not in self._samples:
             raise LookupError("no such container")
         path = f"/containers/{container_id}"
-        data = ask(self._socket, f"{path}/logs?stdout=1&stderr=1&tail={LINES}", ANSWER_S)
-        if not json.loads(ask(self._socket, f"{path}/json", ANSWER_S))["Config"]["Tty"]:
+        data = request_engine(self._socket, f"{path}/logs?stdout=1&stderr=1&tail={LINES}", READ_TIMEOUT_S)
+        if not json.loads(request_engine(self._socket, f"{path}/json", READ_TIMEOUT_S))["Config"]["Tty"]:
             frames = io.BytesIO(data)
             data = b"".join(frames.read(int.from_bytes(head[4:])) for head in iter(lambda: frames.read(8), b""))
         return [printable(line[:LINE_LENGTH_MAX]) for line in data.decode(errors="replace").splitlines()[-LINES:]]

@@ -1,0 +1,121 @@
+"""Builds the data of one page from one or several logs, and extends it as they grow.
+
+With several logs, the page numbers their events itself, in the order of time. Events that are read later get later
+numbers, so a browser never has to insert one. The rows of a node's own log are grouped under that node.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Mapping, Sequence
+from itertools import repeat
+
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Recorded
+from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from replay.explain.explanation import Failure
+from replay.explain.failures.overview import failures_in
+from replay.log.log_set import SWARM, Source
+from replay.log.state import living_at
+from replay.report.page_data import Lane, LaneBuilder, Mark, PageData
+
+
+class _LogProgress:
+    """What has been read of one log.
+
+    Attributes:
+        numbers: The page's number for each of its positions.
+        lanes: The page's index for each of its rows.
+    """
+
+    def __init__(self, source: Source, after: int, events_max: int) -> None:
+        self.name = source.name
+        self.node_id = source.node_id
+        self.lane_builder = LaneBuilder(living_at(source.reader, EVERY_DECIDER, after))
+        self.position = after
+        self.events: deque[Recorded] = deque(maxlen=events_max or None)
+        self.failures: tuple[Failure, ...] = ()
+        self.numbers: dict[int, int] = {}
+        self.lanes: list[int] = []
+
+
+class PageBuilder:
+    """Builds the data of a page from all logs.
+
+    Args:
+        sources: The logs.
+        after: For each, the position before its first event on the page.
+        events_max: How many of a log's latest events are searched for failures; 0 for all.
+    """
+
+    def __init__(self, sources: Sequence[Source], after: Sequence[int], events_max: int) -> None:
+        self._logs = {
+            source.name: _LogProgress(source, position, events_max)
+            for source, position in zip(sources, after, strict=True)
+        }
+        self._lanes: list[Lane] = []
+        self._actors: dict[str, int] = {}
+        self._marks: list[Mark] = []
+
+    def read(self, sources: Sequence[Source], upto: Mapping[str, int] | None = None) -> None:
+        """Add the new events of the same logs.
+
+        Args:
+            sources: The logs, which may have been opened again.
+            upto: The last position of each, by name; None for their heads.
+
+        Raises:
+            LogError: A log cannot be read.
+        """
+        new_marks = []
+        for source in sources:
+            log = self._logs[source.name]
+            events = list(source.reader.events(after=log.position, upto=upto[source.name] if upto else None))
+            log.lane_builder.add_events(events)
+            if log.name:
+                new_marks.append(zip(repeat(log), self._adopt(log, log.lane_builder.page_data(after=log.position))))
+            if events:
+                log.position = events[-1].position
+                log.events.extend(events)
+                log.failures = failures_in(source.reader, sources, list(log.events))
+        for log, mark in heapq.merge(*new_marks, key=lambda pair: pair[1].time_ms):
+            number = log.numbers[mark.position] = len(self._marks) + 1
+            cause = log.numbers.get(mark.cause, 0)
+            origin = f"{log.name} @{mark.position}"
+            self._marks.append(replace(mark, position=number, cause=cause, source=origin))
+
+    def _adopt(self, log: _LogProgress, page_data: PageData) -> list[Mark]:
+        """Add a log's new rows and actors to the page's. Return its marks, which then refer to those."""
+        for lane in page_data.lanes[len(log.lanes) :]:
+            log.lanes.append(len(self._lanes))
+            self._lanes.append(lane)
+        actors = [self._actors.setdefault(actor, len(self._actors)) for actor in page_data.actors]
+        return [replace(mark, lane=log.lanes[mark.lane], actor=actors[mark.actor]) for mark in page_data.marks]
+
+    def page_data(self, *, after: int = 0, events_max: int = 0) -> PageData:
+        """Return the events after a number, or the last `events_max` of them."""
+        if only_log := self._logs.get(""):
+            return replace(
+                only_log.lane_builder.page_data(after=after, events_max=events_max), failures=only_log.failures
+            )
+        groups = {lane.node: lane.group for lane in self._lanes if lane.node}
+        lanes = list(self._lanes)
+        failures = []
+        for log in self._logs.values():
+            for index in log.lanes if log.name != SWARM else ():
+                lanes[index] = replace(lanes[index], group=groups.get(log.node_id, log.name))
+            for failure in log.failures:
+                number = log.numbers.get(failure.position, 0)
+                failures.append(replace(failure, position=number, text=f"{log.name}: {failure.text}"))
+        cut = max(0, len(self._marks) - after - events_max) if events_max else 0
+        return PageData(
+            lanes=tuple(lanes),
+            actors=tuple(self._actors),
+            marks=tuple(self._marks[after + cut :]),
+            head=len(self._marks),
+            cut=cut,
+            host=SWARM if SWARM in self._logs else "hosts",
+            failures=tuple(sorted(failures, key=lambda failure: -failure.time_ms)),
+        )
