@@ -17,7 +17,7 @@ GPU_KINDS = {"nvidia": "nvidia.com/gpu", "amd": "amd.com/gpu"}
 
 
 class Node(msgspec.Struct, frozen=True, rename="camel"):
-    """Type and numbers are those of the host's node."""
+    """A device node. Its type and numbers are those of the host's node."""
 
     path: str
     host_path: str = ""
@@ -28,6 +28,8 @@ class Node(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Mount(msgspec.Struct, frozen=True, rename="camel"):
+    """A mount that a device needs."""
+
     host_path: str
     container_path: str
     type: str = "bind"
@@ -35,6 +37,8 @@ class Mount(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Hook(msgspec.Struct, frozen=True, rename="camel"):
+    """An OCI hook, which runs at the stage `hook_name`."""
+
     hook_name: str
     path: str
     args: tuple[str, ...] = ()
@@ -43,6 +47,8 @@ class Hook(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Edits(msgspec.Struct, frozen=True, rename="camel", forbid_unknown_fields=True):
+    """Changes to an OCI spec."""
+
     env: tuple[str, ...] = ()
     device_nodes: tuple[Node, ...] = ()
     mounts: tuple[Mount, ...] = ()
@@ -51,12 +57,14 @@ class Edits(msgspec.Struct, frozen=True, rename="camel", forbid_unknown_fields=T
 
 
 class Device(msgspec.Struct, frozen=True, rename="camel"):
+    """A device, and the edits that provide it."""
+
     name: str | int
     container_edits: Edits = Edits()
 
 
 class Specification(msgspec.Struct, frozen=True, rename="camel"):
-    """One file. container_edits: for a container with any of its devices."""
+    """One file. Its `container_edits` apply to a container with any of its devices."""
 
     cdi_version: str
     kind: str
@@ -67,38 +75,40 @@ class Specification(msgspec.Struct, frozen=True, rename="camel"):
 def by_name(specifications: Iterable[Specification]) -> dict[str, tuple[Edits, Edits]]:
     """Return the edits of each device. Later files take precedence."""
     return {
-        f"{each.kind}={device.name}": (each.container_edits, device.container_edits)
-        for each in specifications
-        for device in each.devices
+        f"{specification.kind}={device.name}": (specification.container_edits, device.container_edits)
+        for specification in specifications
+        for device in specification.devices
     }
 
 
-def resolve(requests: Iterable[DeviceRequest], known: Mapping[str, Sequence[Edits]]) -> tuple[Edits, ...]:
+def resolve(requests: Iterable[DeviceRequest], devices: Mapping[str, Sequence[Edits]]) -> tuple[Edits, ...]:
     """Return the edits for `--device NAME` and `--gpus`, each once. Raises Rejected(INVALID)."""
-    names = [name for request in requests for name in _names(request, known)]
-    if missing := [name for name in names if name not in known]:
+    names = [name for request in requests for name in _names(request, devices)]
+    if missing := [name for name in names if name not in devices]:
         raise Rejected(Reason.INVALID, f"CDI device injection failed: unresolvable CDI devices {', '.join(missing)}")
-    return tuple(dict.fromkeys(edits for name in names for edits in known[name]))
+    return tuple(dict.fromkeys(edits for name in names for edits in devices[name]))
 
 
-def _names(request: DeviceRequest, known: Mapping[str, object]) -> Sequence[str]:
+def _names(request: DeviceRequest, devices: Mapping[str, object]) -> Sequence[str]:
     if request.driver == "cdi":
         return request.device_ids or ()
     if request.count and request.device_ids:
         raise Rejected(Reason.INVALID, "cannot set both Count and DeviceIDs on device request")
     wants_gpus = any("gpu" in group for group in request.capabilities or ())
     for driver, kind in GPU_KINDS.items():
-        if wants_gpus and request.driver in ("", driver) and any(name.startswith(f"{kind}=") for name in known):
-            counted = ["all"] if request.count < 0 else map(str, range(min(request.count, len(known) + 1)))
-            return [f"{kind}={each}" for each in request.device_ids or counted]
-    wanted = " ".join(f"[{' '.join(group)}]" for group in request.capabilities or ())
-    raise Rejected(Reason.INVALID, f'could not select device driver "{request.driver}" with capabilities: [{wanted}]')
+        if wants_gpus and request.driver in ("", driver) and any(name.startswith(f"{kind}=") for name in devices):
+            counted = ["all"] if request.count < 0 else map(str, range(min(request.count, len(devices) + 1)))
+            return [f"{kind}={device_id}" for device_id in request.device_ids or counted]
+    capabilities = " ".join(f"[{' '.join(group)}]" for group in request.capabilities or ())
+    raise Rejected(
+        Reason.INVALID, f'could not select device driver "{request.driver}" with capabilities: [{capabilities}]'
+    )
 
 
 def apply(spec: dict[str, Any], edits: Edits) -> None:
     """Change a spec. Device nodes are not added here, because they need facts of the host."""
     process = spec["process"]
-    process["env"] = list({each.partition("=")[0]: each for each in (*process["env"], *edits.env)}.values())
+    process["env"] = list({variable.partition("=")[0]: variable for variable in (*process["env"], *edits.env)}.values())
     groups = (*process["user"].get("additionalGids", ()), *filter(None, edits.additional_gids))
     process["user"]["additionalGids"] = list(dict.fromkeys(groups))
     for mount in edits.mounts:

@@ -18,7 +18,13 @@ _RULE = regexp.compile(r"([acb]) ([0-9]+|\*):([0-9]+|\*) ([rwm]{1,3})")
 
 
 class DeviceNode(msgspec.Struct, frozen=True, kw_only=True):
-    """A device of the host, and its path in the container. kind: `c` or `b`. access: characters of `rwm`."""
+    """A device of the host in a container.
+
+    Attributes:
+        path: Its path in the container.
+        kind: `c` or `b`.
+        access: Characters of `rwm`.
+    """
 
     path: str
     kind: str
@@ -67,9 +73,11 @@ def limited_devices(host: Resources) -> tuple[str, ...]:
 
 
 def limits(host: Resources, numbers: DeviceNumbers | None = None) -> dict[str, object]:
-    """Return all limits except device rules. `update` can change them too. Limits that are not set are omitted.
-    numbers: of the devices in `limited_devices`."""
-    found: dict[str, object] = {}
+    """Return all limits that are set, except device rules. `update` can change them too.
+
+    `numbers` has those of the devices in `limited_devices`.
+    """
+    result: dict[str, object] = {}
     memory: dict[str, object] = {}
     if host.memory:
         memory["limit"] = host.memory
@@ -82,16 +90,16 @@ def limits(host: Resources, numbers: DeviceNumbers | None = None) -> dict[str, o
     if host.oom_kill_disable:
         memory["disableOOMKiller"] = True
     if memory:
-        found["memory"] = memory
+        result["memory"] = memory
     cpu = _cpu(host)
     if cpu:
-        found["cpu"] = cpu
+        result["cpu"] = cpu
     if host.pids_limit is not None:
-        found["pids"] = {"limit": host.pids_limit if host.pids_limit > 0 else -1}  # 0 means unlimited too
+        result["pids"] = {"limit": host.pids_limit if host.pids_limit > 0 else -1}  # 0 means unlimited too
     block = _block_io(host, numbers or {})
     if block:
-        found["blockIO"] = block
-    return found
+        result["blockIO"] = block
+    return result
 
 
 def _cpu(host: Resources) -> dict[str, object]:
@@ -119,29 +127,31 @@ def _cpu(host: Resources) -> dict[str, object]:
 def _block_io(host: Resources, numbers: DeviceNumbers) -> dict[str, object]:
     block: dict[str, object] = {"weight": host.blkio_weight} if host.blkio_weight else {}
 
-    def entries(given: Iterable[Any], word: str) -> list[dict[str, object]]:
+    def entries(devices: Iterable[Any], attribute: str) -> list[dict[str, object]]:
         return [
-            {"major": numbers[entry.path][0], "minor": numbers[entry.path][1], word: getattr(entry, word)}
-            for entry in given
+            {"major": numbers[entry.path][0], "minor": numbers[entry.path][1], attribute: getattr(entry, attribute)}
+            for entry in devices
         ]
 
     if host.blkio_weight_device:
         block["weightDevice"] = entries(host.blkio_weight_device, "weight")
     for key, field in _THROTTLES.items():
-        given = getattr(host, field)
-        if given:
-            block[key] = entries(given, "rate")
+        devices = getattr(host, field)
+        if devices:
+            block[key] = entries(devices, "rate")
     return block
 
 
 def device_rules(rules: Sequence[str], nodes: Sequence[DeviceNode], *, privileged: bool) -> list[dict[str, object]]:
-    """Return the rules of the device cgroup. Privileged containers may use all devices; others only the defaults,
-    `nodes` and those that the user's rules allow."""
+    """Return the rules of the device cgroup.
+
+    Privileged containers may use all devices; others only the defaults, `nodes` and those that the user's rules allow.
+    """
     if privileged:
         return [{"allow": True, "access": "rwm"}]
-    found: list[dict[str, object]] = [{"allow": False, "access": "rwm"}]
-    found += [_device_rule(*rule) for rule in DEFAULT_DEVICE_RULES]
-    found += [_device_rule(node.kind, node.major, node.minor, node.access) for node in nodes]
+    result: list[dict[str, object]] = [{"allow": False, "access": "rwm"}]
+    result += [_device_rule(*rule) for rule in DEFAULT_DEVICE_RULES]
+    result += [_device_rule(node.kind, node.major, node.minor, node.access) for node in nodes]
     for text in rules:
         match = _RULE.fullmatch(text)
         if match is None:
@@ -150,10 +160,10 @@ def device_rules(rules: Sequence[str], nodes: Sequence[DeviceNode], *, privilege
         for name, number in (("major", major), ("minor", minor)):
             if len(number) > DIGITS_MAX:
                 raise Rejected(Reason.INVALID, f"invalid {name} value in device cgroup rule format: '{text}'")
-        found.append(
+        result.append(
             _device_rule(kind, None if major == "*" else int(major), None if minor == "*" else int(minor), access)
         )
-    return found
+    return result
 
 
 def _device_rule(kind: str, major: int | None, minor: int | None, access: str) -> dict[str, object]:

@@ -16,10 +16,10 @@ Mount = dict[str, Any]
 
 
 def adapt(spec: dict[str, Any], devices: Sequence[DeviceNode], *, cgroups: bool) -> None:
-    """Change a spec in place. cgroups: whether the container gets a cgroup."""
+    """Change a spec in place. `cgroups` says whether the container gets a cgroup."""
     linux = spec["linux"]
-    own = {entry["type"] for entry in linux["namespaces"]}
-    mounts = [each for mount in spec["mounts"] for each in _replaced(mount, own, cgroups)]
+    own_namespaces = {entry["type"] for entry in linux["namespaces"]}
+    mounts = [replacement for mount in spec["mounts"] for replacement in _replaced(mount, own_namespaces, cgroups)]
     bound = {mount["destination"].rstrip("/") for mount in mounts if mount["type"] == "bind"}
     if "/dev" not in bound:
         sources = {node.path: node.source for node in devices}
@@ -30,14 +30,15 @@ def adapt(spec: dict[str, Any], devices: Sequence[DeviceNode], *, cgroups: bool)
         linux["resources"] = {}
 
 
-def _replaced(mount: Mount, own: set[str], cgroups: bool) -> Iterator[Mount]:
-    kind, path = mount["type"], mount["destination"]
-    if kind == "cgroup" and (not cgroups or "network" not in own):
+def _replaced(mount: Mount, own_namespaces: set[str], cgroups: bool) -> Iterator[Mount]:
+    kind = mount["type"]
+    path = mount["destination"]
+    if kind == "cgroup" and (not cgroups or "network" not in own_namespaces):
         # Covers the host's cgroups, which a bind of /sys includes.
         yield {"destination": path, "type": "tmpfs", "source": "tmpfs", "options": ["ro", "mode=755"]}
         if not cgroups:
             return
-    if kind not in _NEEDS or _NEEDS[kind] in own:
+    if kind not in _NEEDS or _NEEDS[kind] in own_namespaces:
         yield mount
     elif kind != "mqueue":  # message queues work without the mount, which not every host has
         yield _bind(path, path, *(("ro", "rro") if "ro" in mount["options"] else ()))

@@ -1,5 +1,4 @@
-"""Converts Docker's seccomp profiles to OCI `linux.seccomp`: rules are selected by architecture and capabilities
-(SEC-03).
+"""Converts Docker's seccomp profiles to OCI `linux.seccomp`, selecting rules by architecture and capabilities.
 
 Source: moby profiles/seccomp (the format, and the meaning of includes and excludes). Profiles with SCMP_ACT_NOTIFY are
 refused, because this engine has no agent for notifications.
@@ -59,21 +58,24 @@ class _Profile(msgspec.Struct, rename="camel"):
 
 
 def load(text: bytes | str) -> Mapping[str, object] | None:
-    """Parse a profile from JSON. Returns None for an empty one, which means no filter, as in moby. Raises
-    Rejected(INVALID) in moby's words."""
+    """Parse a profile from JSON. Return None for an empty one, which means no filter, as in moby.
+
+    Raises:
+        Rejected: INVALID, with moby's message.
+    """
     try:
         document = msgspec.json.decode(text)
-        shape = msgspec.convert(document, _Profile)
+        profile = msgspec.convert(document, _Profile)
     except msgspec.ValidationError as error:
         raise _invalid(f"decoding seccomp profile failed: {error}") from error
     except (msgspec.DecodeError, RecursionError) as error:
         raise _invalid(f"decoding seccomp profile failed: {error}") from error
-    rules = shape.syscalls or []
-    if not shape.default_action and not rules:
+    rules = profile.syscalls or []
+    if not profile.default_action and not rules:
         return None
-    if not shape.default_action:
+    if not profile.default_action:
         raise _invalid("decoding seccomp profile failed: no defaultAction")
-    if shape.architectures and shape.arch_map:
+    if profile.architectures and profile.arch_map:
         raise _invalid(
             "'architectures' and 'archMap' were specified in the seccomp profile, use either 'architectures' or "
             "'archMap'"
@@ -82,7 +84,7 @@ def load(text: bytes | str) -> Mapping[str, object] | None:
         raise _invalid("'name' and 'names' were specified in the seccomp profile, use either 'name' or 'names'")
     if any(not rule.name and not rule.names for rule in rules):
         raise _invalid("decoding seccomp profile failed: a rule names no system call")
-    if "SCMP_ACT_NOTIFY" in (shape.default_action, *(rule.action for rule in rules)):
+    if "SCMP_ACT_NOTIFY" in (profile.default_action, *(rule.action for rule in rules)):
         raise Rejected(Reason.NOT_IMPLEMENTED, "seccomp: SCMP_ACT_NOTIFY is not implemented: nobody would be notified")
     for rule in rules:
         for condition in (rule.includes, rule.excludes):
@@ -131,7 +133,8 @@ def _architectures(profile: Mapping[str, Any], machine: str) -> list[str]:
 
 def _applies(rule: Mapping[str, Any], capabilities: frozenset[str], architecture: str, kernel: tuple[int, int]) -> bool:
     """Whether a rule applies: all its includes hold, and none of its excludes."""
-    includes, excludes = rule.get("includes") or {}, rule.get("excludes") or {}
+    includes = rule.get("includes") or {}
+    excludes = rule.get("excludes") or {}
     if includes.get("arches") and architecture not in includes["arches"]:
         return False
     if not all(name in capabilities for name in includes.get("caps") or ()):

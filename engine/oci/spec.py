@@ -43,8 +43,12 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Shared(msgspec.Struct, frozen=True, kw_only=True):
-    """Namespaces of other containers to join: paths under /proc, or "". shm: the IPC donor's /dev/shm. host_network,
-    host_pids, host_ipc: stay in the host's namespace."""
+    """The namespaces that a container shares.
+
+    `user`, `pid`, `ipc` and `network` are paths under /proc of other containers' namespaces, or "". `shm` is the
+    /dev/shm of the IPC namespace's owner. With `host_network`, `host_pids` or `host_ipc` the container stays in the
+    host's namespace.
+    """
 
     user: str = ""
     pid: str = ""
@@ -62,9 +66,15 @@ RECURSIVE_READ_ONLY = (5, 12)
 
 
 class HostTraits(msgspec.Struct, frozen=True, kw_only=True):
-    """Facts about the host that affect every spec. kernel: (major, minor). profile: the default seccomp profile, None
-    for unconfined. apparmor: whether the host has AppArmor. id_map: the user namespace of all containers without
-    `--userns=host`; None if user namespaces are off. init_path: the init binary for --init."""
+    """Facts about the host that affect every spec.
+
+    Attributes:
+        kernel: (major, minor).
+        profile: The default seccomp profile; None for unconfined.
+        apparmor: The host has AppArmor.
+        id_map: The user namespace of all containers without `--userns=host`; None if user namespaces are off.
+        init_path: The init binary for `--init`.
+    """
 
     machine: str
     kernel: tuple[int, int]
@@ -86,7 +96,12 @@ class HostTraits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SpecInput(msgspec.Struct, frozen=True, kw_only=True):
-    """The input of a spec. env: not encrypted. files: container path -> host path of generated files."""
+    """All that a spec is built from.
+
+    Attributes:
+        env: The variables, decrypted.
+        files: The host paths of generated files, by their path in the container.
+    """
 
     container_id: str
     config: ContainerConfig
@@ -102,29 +117,34 @@ class SpecInput(msgspec.Struct, frozen=True, kw_only=True):
     selinux: SecurityLabels | None = None
 
 
-def build_spec(given: SpecInput) -> dict[str, Any]:
-    """Build the whole spec. Raises Rejected(INVALID) for errors that are found only here (an invalid device rule or
-    seccomp profile)."""
-    host = given.host
+def build_spec(inputs: SpecInput) -> dict[str, Any]:
+    """Build the whole spec.
+
+    Raises:
+        Rejected: INVALID for errors that are found only here, such as an invalid device rule or seccomp profile.
+    """
+    host = inputs.host
     capability_names = capability_set(host)
     spec: dict[str, object] = {
         "ociVersion": OCI_VERSION,
-        "hostname": given.config.hostname if host.uts_mode != "host" else "",
+        "hostname": inputs.config.hostname if host.uts_mode != "host" else "",
         "root": {"path": "rootfs", "readonly": host.readonly_rootfs},
-        "process": process(given, capability_names),
-        "mounts": mounts(given),
-        "linux": linux(given, capability_names),
+        "process": process(inputs, capability_names),
+        "mounts": mounts(inputs),
+        "linux": linux(inputs, capability_names),
     }
     if host.annotations:
         spec["annotations"] = dict(host.annotations)
-    if given.traits.rootless:
-        rootless.adapt(spec, given.devices, cgroups=given.traits.cgroup_driver != "none")
+    if inputs.traits.rootless:
+        rootless.adapt(spec, inputs.devices, cgroups=inputs.traits.cgroup_driver != "none")
     return spec
 
 
 def capability_set(host: HostConfig, *, privileged: bool | None = None) -> tuple[str, ...]:
-    """Return the capabilities of a container, in the kernel's order. Source: moby daemon/pkg/oci/caps
-    TweakCapabilities."""
+    """Return the capabilities of a container, in the kernel's order.
+
+    Source: moby daemon/pkg/oci/caps TweakCapabilities.
+    """
     if host.privileged if privileged is None else privileged:
         return caps.ALL
     add = caps.normalize(host.cap_add or (), "CapAdd")
@@ -138,40 +158,41 @@ def capability_set(host: HostConfig, *, privileged: bool | None = None) -> tuple
     return tuple(name for name in caps.ALL if name in chosen)
 
 
-def process(given: SpecInput, capability_names: Sequence[str]) -> dict[str, object]:
-    host, config = given.host, given.config
-    words = [*(config.entrypoint or ()), *(config.cmd or ())]
-    if uses_init(given):
-        words = [INIT_PATH, "--", *words]
+def process(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, object]:
+    host = inputs.host
+    config = inputs.config
+    args = [*(config.entrypoint or ()), *(config.cmd or ())]
+    if uses_init(inputs):
+        args = [INIT_PATH, "--", *args]
     document: dict[str, object] = {
-        "args": words,
+        "args": args,
         "cwd": config.working_dir or "/",
-        "env": environment(given.env, config.hostname, given.identity.home, tty=config.tty),
-        "user": user(given.identity),
+        "env": environment(inputs.env, config.hostname, inputs.identity.home, tty=config.tty),
+        "user": user(inputs.identity),
         "terminal": config.tty,
-        "noNewPrivileges": no_new_privileges(host, given.traits),
+        "noNewPrivileges": no_new_privileges(host, inputs.traits),
         "capabilities": capability_sets(capability_names),
-        "rlimits": rlimits(host.ulimits or (), given.traits.ulimits),
+        "rlimits": rlimits(host.ulimits or (), inputs.traits.ulimits),
     }
-    if host.oom_score_adj or given.traits.oom_protected:
-        document["oomScoreAdj"] = max(host.oom_score_adj, given.traits.oom_score_min)
-    if given.traits.apparmor:
+    if host.oom_score_adj or inputs.traits.oom_protected:
+        document["oomScoreAdj"] = max(host.oom_score_adj, inputs.traits.oom_score_min)
+    if inputs.traits.apparmor:
         document["apparmorProfile"] = apparmor_profile(host)
-    if given.selinux and given.selinux.process:
-        document["selinuxLabel"] = given.selinux.process
+    if inputs.selinux and inputs.selinux.process:
+        document["selinuxLabel"] = inputs.selinux.process
     return document
 
 
-def uses_init(given: SpecInput) -> bool:
-    wanted = given.host.init if given.host.init is not None else given.traits.init
-    shares_pids = given.host.pid_mode != ""
-    return wanted and not shares_pids
+def uses_init(inputs: SpecInput) -> bool:
+    requested = inputs.host.init if inputs.host.init is not None else inputs.traits.init
+    shares_pids = inputs.host.pid_mode != ""
+    return requested and not shares_pids
 
 
 def environment(env: Sequence[str], hostname: str, home: str, *, tty: bool) -> list[str]:
-    """Docker's own variables first, then the user's, which override them. HOME is last unless the user sets it."""
-    own = [DEFAULT_PATH, f"HOSTNAME={hostname}", *(["TERM=xterm"] if tty else [])]
-    merged = {variable.partition("=")[0]: variable for variable in own}
+    """Return Docker's own variables, then the user's, which override them. HOME is last unless the user sets it."""
+    defaults = [DEFAULT_PATH, f"HOSTNAME={hostname}", *(["TERM=xterm"] if tty else [])]
+    merged = {variable.partition("=")[0]: variable for variable in defaults}
     for variable in env:
         name, separator, _ = variable.partition("=")
         if separator:
@@ -191,14 +212,14 @@ def user(identity: Identity) -> dict[str, object]:
 
 
 def capability_sets(names: Sequence[str]) -> dict[str, list[str]]:
-    """Inheritable and ambient sets are empty: a program that runs as another user starts without capabilities."""
+    """Return the sets. Inheritable and ambient are empty, so a program of another user starts without capabilities."""
     listed = list(names)
     return {"bounding": listed, "effective": listed, "permitted": listed}
 
 
-def rlimits(own: Sequence[Ulimit], defaults: Sequence[Ulimit]) -> list[dict[str, object]]:
+def rlimits(ulimits: Sequence[Ulimit], defaults: Sequence[Ulimit]) -> list[dict[str, object]]:
     """The container's limits, and the daemon's for names that the container does not set."""
-    merged = {limit.name: limit for limit in (*defaults, *own)}
+    merged = {limit.name: limit for limit in (*defaults, *ulimits)}
     return [
         {"type": f"RLIMIT_{limit.name.upper()}", "soft": limit.soft, "hard": limit.hard} for limit in merged.values()
     ]
@@ -212,30 +233,32 @@ def no_new_privileges(host: HostConfig, traits: HostTraits) -> bool:
     return traits.no_new_privileges and not host.privileged
 
 
-def mounts(given: SpecInput) -> list[dict[str, object]]:
-    """Docker's own mounts, then generated files and the user's mounts, sorted by the depth of their destination. A
-    user's mount replaces the default at the same destination."""
-    taken = {point.destination for point in given.mounts} | set(given.host.tmpfs or {})
-    found = [mount for mount in _defaults(given) if mount["destination"] not in taken]
-    if "/dev" in taken:  # A user's /dev replaces all default mounts below /dev.
-        found = [mount for mount in found if not mount["destination"].startswith("/dev/")]
-    above = [_mount(point, given.traits) for point in given.mounts]
-    files = [_bind(path, source) for path, source in given.files.items() if path not in taken]
-    if given.host.readonly_rootfs:  # These files are part of the root file system.
+def mounts(inputs: SpecInput) -> list[dict[str, object]]:
+    """Return Docker's own mounts, then generated files and the user's mounts, by the depth of their destination.
+
+    A user's mount replaces the default at the same destination.
+    """
+    destinations = {point.destination for point in inputs.mounts} | set(inputs.host.tmpfs or {})
+    defaults = [mount for mount in _defaults(inputs) if mount["destination"] not in destinations]
+    if "/dev" in destinations:  # A user's /dev replaces all default mounts below /dev.
+        defaults = [mount for mount in defaults if not mount["destination"].startswith("/dev/")]
+    additional = [_mount(point, inputs.traits) for point in inputs.mounts]
+    files = [_bind(path, source) for path, source in inputs.files.items() if path not in destinations]
+    if inputs.host.readonly_rootfs:  # These files are part of the root file system.
         files = [{**file, "options": [*file["options"], "ro"]} for file in files]
-    above += files
-    if uses_init(given):
-        source = given.traits.init_path
-        above.append({"destination": INIT_PATH, "type": "bind", "source": source, "options": ["bind", "ro"]})
+    additional += files
+    if uses_init(inputs):
+        source = inputs.traits.init_path
+        additional.append({"destination": INIT_PATH, "type": "bind", "source": source, "options": ["bind", "ro"]})
     # A volume at /etc contains the generated /etc/hosts, as in moby's order.
-    return found + sorted(above, key=lambda mount: mount["destination"].count("/"))
+    return defaults + sorted(additional, key=lambda mount: mount["destination"].count("/"))
 
 
-def _defaults(given: SpecInput) -> list[dict[str, Any]]:
-    read_only = [] if given.host.privileged else ["ro"]
-    cgroups = [] if has_writable_cgroups(given.host) else ["ro"]
+def _defaults(inputs: SpecInput) -> list[dict[str, Any]]:
+    read_only = [] if inputs.host.privileged else ["ro"]
+    cgroups = [] if has_writable_cgroups(inputs.host) else ["ro"]
     hardened = ["nosuid", "noexec", "nodev"]
-    found: list[dict[str, object]] = [
+    defaults: list[dict[str, object]] = [
         {"destination": "/proc", "type": "proc", "source": "proc", "options": hardened},
         {
             "destination": "/dev",
@@ -253,14 +276,14 @@ def _defaults(given: SpecInput) -> list[dict[str, Any]]:
         {"destination": "/sys/fs/cgroup", "type": "cgroup", "source": "cgroup", "options": [*cgroups, *hardened]},
         {"destination": "/dev/mqueue", "type": "mqueue", "source": "mqueue", "options": hardened},
     ]
-    if given.host.ipc_mode == "host":
-        return [*found, _bind("/dev/shm", "/dev/shm")]  # noqa: S108 - the container's, not a temporary file
-    if given.shared.shm:
-        return [*found, _bind("/dev/shm", given.shared.shm)]  # noqa: S108 - as above
-    if given.host.ipc_mode != "none":
-        options = [*hardened, "mode=1777", f"size={given.host.shm_size}"]
-        found.append({"destination": "/dev/shm", "type": "tmpfs", "source": "shm", "options": options})  # noqa: S108 - as above
-    return found
+    if inputs.host.ipc_mode == "host":
+        return [*defaults, _bind("/dev/shm", "/dev/shm")]  # noqa: S108 - the container's, not a temporary file
+    if inputs.shared.shm:
+        return [*defaults, _bind("/dev/shm", inputs.shared.shm)]  # noqa: S108 - as above
+    if inputs.host.ipc_mode != "none":
+        options = [*hardened, "mode=1777", f"size={inputs.host.shm_size}"]
+        defaults.append({"destination": "/dev/shm", "type": "tmpfs", "source": "shm", "options": options})  # noqa: S108 - as above
+    return defaults
 
 
 def _bind(destination: str, source: str) -> dict[str, Any]:
@@ -289,42 +312,42 @@ def _mount(point: MountPoint, traits: HostTraits) -> dict[str, Any]:
 
 def rootfs_propagation(mounts: Sequence[MountPoint]) -> str:
     """Return the propagation that the container's root needs for its mounts: `shared`, `rslave` or ""."""
-    asked = {point.propagation for point in mounts if point.type == "bind"}
-    if asked & {"shared", "rshared"}:
+    propagations = {point.propagation for point in mounts if point.type == "bind"}
+    if propagations & {"shared", "rshared"}:
         return "shared"
-    return "rslave" if asked & {"slave", "rslave"} else ""
+    return "rslave" if propagations & {"slave", "rslave"} else ""
 
 
-def sysctls(given: SpecInput) -> dict[str, str]:
-    """The domain name is set as a sysctl, as in moby: older runtimes ignore the specification's newer field for it."""
-    named = given.config.domainname and given.host.uts_mode != "host"
-    domain = {"kernel.domainname": given.config.domainname} if named else {}
-    return {**domain, **{dotted(name): value for name, value in (given.host.sysctls or {}).items()}}
+def sysctls(inputs: SpecInput) -> dict[str, str]:
+    """Return the sysctls. The domain name is one, as in moby: older runtimes ignore the spec's newer field for it."""
+    named = inputs.config.domainname and inputs.host.uts_mode != "host"
+    domain = {"kernel.domainname": inputs.config.domainname} if named else {}
+    return {**domain, **{dotted(name): value for name, value in (inputs.host.sysctls or {}).items()}}
 
 
-def linux(given: SpecInput, capability_names: Sequence[str]) -> dict[str, object]:
-    host = given.host
-    rules = resources.device_rules(host.device_cgroup_rules or (), given.devices, privileged=host.privileged)
+def linux(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, object]:
+    host = inputs.host
+    rules = resources.device_rules(host.device_cgroup_rules or (), inputs.devices, privileged=host.privileged)
     document: dict[str, object] = {
-        "cgroupsPath": cgroup_path(given),
-        "namespaces": namespaces(given),
-        "resources": {**resources.limits(host, given.device_numbers), "devices": rules},
-        "devices": [_device(node) for node in given.devices],
-        "sysctl": sysctls(given),
+        "cgroupsPath": cgroup_path(inputs),
+        "namespaces": namespaces(inputs),
+        "resources": {**resources.limits(host, inputs.device_numbers), "devices": rules},
+        "devices": [_device(node) for node in inputs.devices],
+        "sysctl": sysctls(inputs),
     }
-    if given.traits.id_map is not None and is_remapped(host, given.traits):
-        document["uidMappings"] = _mappings(given.traits.id_map.uids)
-        document["gidMappings"] = _mappings(given.traits.id_map.gids)
-    propagation = rootfs_propagation(given.mounts)
+    if inputs.traits.id_map is not None and is_remapped(host, inputs.traits):
+        document["uidMappings"] = _mappings(inputs.traits.id_map.uids)
+        document["gidMappings"] = _mappings(inputs.traits.id_map.gids)
+    propagation = rootfs_propagation(inputs.mounts)
     if propagation:
         document["rootfsPropagation"] = propagation
-    if given.selinux:
-        document["mountLabel"] = given.selinux.mount
+    if inputs.selinux:
+        document["mountLabel"] = inputs.selinux.mount
     document["maskedPaths"] = list(masked_paths(host))
     document["readonlyPaths"] = list(readonly_paths(host))
-    profile = seccomp_profile(host, given.traits)
+    profile = seccomp_profile(host, inputs.traits)
     if profile is not None:
-        traits = given.traits
+        traits = inputs.traits
         document["seccomp"] = seccomp.for_process(profile, frozenset(capability_names), traits.machine, traits.kernel)
     return document
 
@@ -335,7 +358,7 @@ def is_remapped(host: HostConfig, traits: HostTraits) -> bool:
 
 
 def _mappings(ranges: Sequence[IdRange]) -> list[dict[str, int]]:
-    return [{"containerID": each.inside, "hostID": each.outside, "size": each.size} for each in ranges]
+    return [{"containerID": id_range.inside, "hostID": id_range.outside, "size": id_range.size} for id_range in ranges]
 
 
 def seccomp_profile(host: HostConfig, traits: HostTraits) -> Mapping[str, object] | None:
@@ -348,33 +371,34 @@ def seccomp_profile(host: HostConfig, traits: HostTraits) -> Mapping[str, object
     return traits.profile
 
 
-def cgroup_path(given: SpecInput) -> str:
+def cgroup_path(inputs: SpecInput) -> str:
     """Return a path, or for systemd runc's form `slice:prefix:name` (RES-01)."""
-    parent = given.host.cgroup_parent or given.traits.cgroup_parent
-    if given.traits.cgroup_driver == "systemd":
-        usual = "user.slice" if given.traits.rootless else "system.slice"
-        return f"{parent or usual}:docker:{given.container_id}"
+    parent = inputs.host.cgroup_parent or inputs.traits.cgroup_parent
+    if inputs.traits.cgroup_driver == "systemd":
+        usual = "user.slice" if inputs.traits.rootless else "system.slice"
+        return f"{parent or usual}:docker:{inputs.container_id}"
     parent = parent or "/docker"
-    return f"{parent.rstrip('/')}/{given.container_id}"
+    return f"{parent.rstrip('/')}/{inputs.container_id}"
 
 
-def namespaces(given: SpecInput) -> list[dict[str, str]]:
+def namespaces(inputs: SpecInput) -> list[dict[str, str]]:
     """Return new namespaces, and those to join (with a path). A namespace that is missing here is the host's."""
-    host, shared = given.host, given.shared
-    found = [{"type": "mount"}]
-    if is_remapped(host, given.traits):
-        found.insert(0, _namespace("user", shared.user))
+    host = inputs.host
+    shared = inputs.shared
+    entries = [{"type": "mount"}]
+    if is_remapped(host, inputs.traits):
+        entries.insert(0, _namespace("user", shared.user))
     if host.uts_mode != "host":
-        found.append({"type": "uts"})
+        entries.append({"type": "uts"})
     if not shared.host_network:
-        found.append(_namespace("network", shared.network))
+        entries.append(_namespace("network", shared.network))
     if host.pid_mode != "host" and not shared.host_pids:
-        found.append(_namespace("pid", shared.pid))
+        entries.append(_namespace("pid", shared.pid))
     if host.ipc_mode != "host" and not shared.host_ipc:
-        found.append(_namespace("ipc", shared.ipc))
+        entries.append(_namespace("ipc", shared.ipc))
     if host.cgroupns_mode == "private":
-        found.append({"type": "cgroup"})
-    return found
+        entries.append({"type": "cgroup"})
+    return entries
 
 
 def _namespace(kind: str, path: str) -> dict[str, str]:

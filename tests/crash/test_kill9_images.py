@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
 CRASHES = int(os.environ.get("ISHMAEL_IMAGE_CRASHES", "6"))
 CLIENTS = 3
-KINDS = 4
+SOCKET_TYPES = 4
 """The number of images of each client: each shares a layer with those of all others, and has its own layer."""
 NOISE = random.Random(5)
 SHARED = layer_of({"shared": NOISE.randbytes(3_000_000)})
@@ -49,7 +49,7 @@ class ImageClient(Client):
 
     def __init__(self, engine: Engine, number: int, seed: str, registry: TestRegistry) -> None:
         super().__init__(engine, number, seed, registry)
-        self.archives = [image_number(number, each).docker_archive(self.loaded(each)) for each in range(KINDS)]
+        self.archives = [image_number(number, each).docker_archive(self.loaded(each)) for each in range(SOCKET_TYPES)]
 
     def loaded(self, number: int) -> str:
         return f"loaded-{self.number}-{number}:latest"
@@ -61,7 +61,7 @@ class ImageClient(Client):
         return self.images.setdefault(name, Thing(name))
 
     def bring(self) -> None:
-        repository, tag = f"{self.registry}/app-{self.number}", str(self.random.randrange(KINDS))
+        repository, tag = f"{self.registry}/app-{self.number}", str(self.random.randrange(SOCKET_TYPES))
         thing = self.thing(f"{repository}:{tag}")
         thing.exists = thing.exists or None
         self.ask("POST", f"/images/create?fromImage={repository}&tag={tag}", fine=(200,))
@@ -77,7 +77,7 @@ class ImageClient(Client):
         assert b'"error"' not in self.answer, self.answer
 
     def take_in(self) -> None:
-        number = self.random.randrange(KINDS)
+        number = self.random.randrange(SOCKET_TYPES)
         thing = self.thing(self.loaded(number))
         thing.exists = thing.exists or None
         self.ask("POST", "/images/load", self.archives[number], fine=(200,))
@@ -105,7 +105,7 @@ def test_the_store_is_whole_whenever_the_engine_is_killed(tmp_path: Path, driver
     with engine_of_kind as engine, standing_in(engine.name), running_registry(tmp_path) as registry:
         clients = [ImageClient(engine, number, seed, registry) for number in range(CLIENTS)]
         for client in clients:
-            for number in range(KINDS):
+            for number in range(SOCKET_TYPES):
                 registry.push(f"app-{client.number}", str(number), image_number(client.number, number))
         with at_work(engine, clients, seed):
             for crash in range(CRASHES):

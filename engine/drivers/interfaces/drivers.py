@@ -1,4 +1,4 @@
-"""The record of all drivers: one driver for each. bootstrap.py or a simulation chooses them."""
+"""The record of all drivers. bootstrap.py or a simulation chooses them."""
 
 from __future__ import annotations
 
@@ -38,10 +38,11 @@ if TYPE_CHECKING:
 
 
 class Drivers(msgspec.Struct, frozen=True, kw_only=True):
-    """One driver for each port.
+    """One implementation of each driver interface.
 
-    begin: starts the background tasks of the drivers in the engine's nursery; returns when the drivers are ready.
-    leave_clients_attached: keeps attached clients connected to their containers when the engine ends.
+    Attributes:
+        begin: Starts the drivers' background tasks in the engine's nursery, and returns when they are ready.
+        leave_clients_attached: Keeps attached clients connected to their containers when the engine ends.
     """
 
     host: Host

@@ -1,4 +1,4 @@
-"""Ports: facts about the host for `/info` and `/version`, and its process table for `/containers/{id}/top`."""
+"""Interfaces for facts about the host (`/info`, `/version`), and for its process table (`/containers/{id}/top`)."""
 
 from __future__ import annotations
 
@@ -9,10 +9,19 @@ import msgspec
 
 
 class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """Memory in bytes. cgroup_version: `1` or `2`. controllers: those that can limit containers. limits: names of
-    supported limits (resource_rules.ALL_LIMITS). mems: memory nodes that containers may use. systemd: whether the host
-    was booted with it. security: the kernel's features (`seccomp`, `apparmor`, `cgroupns`). boot_id: changes with each
-    boot; "" if unknown."""
+    """What `/info` and `/version` report about the host.
+
+    Attributes:
+        architecture: Go's name, such as `amd64`.
+        machine: The kernel's name, such as `x86_64`.
+        cgroup_version: `1` or `2`.
+        controllers: The cgroup controllers that can limit containers.
+        limits: The names of the supported limits (resource_rules.ALL_LIMITS).
+        mems: The memory nodes that containers may use.
+        systemd: The host was booted with it.
+        security: The kernel's features, out of `seccomp`, `apparmor` and `cgroupns`.
+        boot_id: Changes with each boot; "" if unknown.
+    """
 
     name: str
     kernel_version: str
@@ -58,13 +67,17 @@ class Host(Protocol):
         ...
 
     def file_system(self, path: str) -> str:
-        """Return the file system of a path in Docker's words: `extfs`, `xfs`, `overlayfs`; `<unknown>` if it cannot be
-        determined. Fast enough for the event loop."""
+        """Return Docker's name for the file system of a path, such as `extfs` or `xfs`, or `<unknown>`.
+
+        Fast enough for the event loop.
+        """
         ...
 
     def emulated(self) -> tuple[str, ...]:
-        """Return the architectures for which binfmt_misc has an emulator that works in containers, in Go's names. Fast
-        enough for the event loop."""
+        """Return Go's names of the architectures for which binfmt_misc has an emulator that works in containers.
+
+        Fast enough for the event loop.
+        """
         ...
 
     async def runtime_features(self, command: tuple[str, ...]) -> str:
@@ -76,8 +89,7 @@ class Host(Protocol):
         ...
 
     def cpu_usage(self) -> tuple[int, int]:
-        """Return (CPU time of all CPUs since boot in ns, over all states; number of online CPUs). A container's CPU
-        usage is relative to it."""
+        """Return the CPU time of all CPUs since boot, in ns and over all states, and the number of online CPUs."""
         ...
 
 
@@ -85,11 +97,13 @@ class ProcessTable(Protocol):
     """The host's `ps` and `ss`."""
 
     async def port_program(self, port: int, protocol: str) -> str:
-        """Return the process that listens on a port, as `nginx (pid 412)`; "" if it is unknown. protocol: tcp, udp or
-        sctp."""
+        """Return the process that listens on a tcp, udp or sctp port, as `nginx (pid 412)`; "" if it is unknown."""
         ...
 
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
-        """Return {"Titles": [...], "Processes": [[...], ...]} for these pids. Raises DriverError if `ps` refuses the
-        arguments, or if they omit the PID column."""
+        """Return `{"Titles": [...], "Processes": [[...], ...]}` for these pids.
+
+        Raises:
+            DriverError: `ps` refuses the arguments, or they omit the PID column.
+        """
         ...

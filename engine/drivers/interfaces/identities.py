@@ -1,4 +1,4 @@
-"""Ports: the user of a process, and the devices of the host. Both only read."""
+"""Interfaces that look up the user of a process, and the devices of the host. Both only read."""
 
 from __future__ import annotations
 
@@ -15,9 +15,17 @@ class Identities(Protocol):
     """Users and groups, from the container's own files."""
 
     async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem, *, pid: int = 0) -> Identity:
-        """Resolve Docker's `user[:group]`, by name or number, and additional groups. pid: use that process's root
-        instead (a running container). Raises DriverError(INVALID) `unable to find user x: no matching entries in passwd
-        file`."""
+        """Look up a user and its groups.
+
+        Args:
+            user: Docker's `user[:group]`, by name or number.
+            groups: Additional groups.
+            rootfs: Has the passwd and group files.
+            pid: A running container's process, whose root is used instead; or 0.
+
+        Raises:
+            DriverError: INVALID, such as `unable to find user x: no matching entries in passwd file`.
+        """
         ...
 
 
@@ -25,8 +33,11 @@ class HostDevices(Protocol):
     """Devices under the host's /dev."""
 
     async def find(self, path_on_host: str, path_in_container: str, access: str) -> tuple[DeviceNode, ...]:
-        """Return the device at a path, or all devices below a directory. Raises DriverError(INVALID) if the path is not
-        a device."""
+        """Return the device at a path, or all devices below a directory.
+
+        Raises:
+            DriverError: INVALID if the path is not a device.
+        """
         ...
 
     async def all(self) -> tuple[DeviceNode, ...]:

@@ -1,4 +1,4 @@
-"""Port: reads the output of containers. The copier, another process, writes it."""
+"""The interface for reading the output of containers. The copier, another process, writes it."""
 
 from __future__ import annotations
 
@@ -15,8 +15,13 @@ ALL_LINES = -1
 
 
 class LogEntry(msgspec.Struct, frozen=True, gc=False):
-    """One line with its newline. A partial line (longer than 16 KiB) has no newline and continues in the next entry of
-    its stream. time: RFC 3339 as stored."""
+    """One line of output.
+
+    Attributes:
+        log: The line with its newline. A part of a line longer than 16 KiB has none, and continues in the next entry of
+            its stream.
+        time: RFC 3339, as stored.
+    """
 
     log: str = ""
     stream: str = ""
@@ -25,8 +30,14 @@ class LogEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 class LogQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """tail: the number of last lines, counted before since, until and the streams are applied; ALL_LINES for all.
-    since_ns, until_ns: UTC, inclusive, 0 for no bound. follow: continue with new lines until `ended` returns."""
+    """The entries that a client asks for.
+
+    Attributes:
+        tail: The number of last lines, counted before the times and streams are applied; or ALL_LINES.
+        since_ns: UTC, inclusive; 0 for no bound.
+        until_ns: Likewise.
+        follow: Continue with new lines until `ended` returns.
+    """
 
     stdout: bool = True
     stderr: bool = True
@@ -47,13 +58,21 @@ class Logs(Protocol):
         render: Callable[[list[LogEntry]], T],
         ended: Callable[[], Awaitable[object]] | None = None,
     ) -> AsyncGenerator[T, None]:
-        """Yield entries in the order written, in batches, each converted by `render` (called in a worker thread, one
-        batch after the other). The first batch is empty and comes when the files are open; removing the container has
-        no effect on the reader from then on. A missing file is an empty log. Invalid lines are skipped.
+        """Yield entries in the order written, in batches.
 
-        ended: returns when all output is written and no more will come. It is called again after each wait, so it must
-        be cancel-safe. Only used with follow; without it, following never ends. Raises DriverError for unreadable
-        files. Leave the loop with `contextlib.aclosing`, so that files are closed at once.
+        The first batch is empty and comes when the files are open; removing the container has no effect on the reader
+        from then on. A missing file is an empty log, and invalid lines are skipped. Iterate inside
+        `contextlib.aclosing`, so that the files are closed at once.
+
+        Args:
+            log: The current file.
+            query: Selects the entries.
+            render: Converts a batch. It is called in a worker thread, for one batch after the other.
+            ended: Returns when all output is written and no more will come. It is called again after each wait, so it
+                must be cancel-safe. Without it, following never ends.
+
+        Raises:
+            DriverError: A file cannot be read.
         """
         ...
 

@@ -1,4 +1,4 @@
-"""Port: processes in containers, and the supervisor that keeps them running while the engine is stopped.
+"""Interfaces for the processes of containers, and the supervisor that keeps them running while the engine is stopped.
 
 A container is identified by its id; the driver derives the names of cgroup, bundle and socket from it. The supervisor
 keeps exits in a journal until `forget`, so an engine that was stopped finds all of them with `list`.
@@ -20,11 +20,13 @@ ConfirmPid = Callable[[ContainerID, int], Awaitable[None]]
 
 
 class RootFilesystem(msgspec.Struct, frozen=True, kw_only=True):
-    """An overlay to mount as the container's root, in the container's own mount namespace. Without lowers, `upper` is
-    the whole tree and is bind-mounted.
+    """An overlay to mount as a container's root, in the container's own mount namespace.
 
-    lowers: directories, topmost first. upper, work: the read-write layer. volatile: the layer need not survive a power
-    failure (used only for layers that are removed with their container).
+    Attributes:
+        lowers: Directories, topmost first. Without any, `upper` is the whole tree and is bind-mounted.
+        upper: The read-write layer.
+        work: The overlay's work directory.
+        volatile: The layer need not survive a power failure, because it is removed with its container.
     """
 
     lowers: tuple[str, ...]
@@ -39,8 +41,13 @@ class RootFilesystem(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LogSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """Where the output is written. path: the current file of a driver that writes one. cache_path: a local copy for
-    drivers that send the output elsewhere, or "". subject: the container, and the driver's options."""
+    """Where a container's output is written.
+
+    Attributes:
+        path: The current file of a driver that writes one.
+        cache_path: A local copy for drivers that send the output elsewhere, or "".
+        subject: The container, and the driver's options.
+    """
 
     driver: str
     path: str = ""
@@ -51,8 +58,13 @@ class LogSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stdio(msgspec.Struct, frozen=True, kw_only=True):
-    """tty: use a pseudo-terminal of `height` x `width`. open_stdin: keep stdin open without a client. stdin_once: close
-    stdin when the first attached client disconnects."""
+    """The standard streams of a process.
+
+    Attributes:
+        tty: Use a pseudo-terminal of `height` x `width` characters.
+        open_stdin: Keep stdin open without a client.
+        stdin_once: Close stdin when the first attached client disconnects.
+    """
 
     tty: bool = False
     open_stdin: bool = False
@@ -64,9 +76,11 @@ class Stdio(msgspec.Struct, frozen=True, kw_only=True):
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
     """One start of a container.
 
-    run: the number of the start, from 1; (id, run) identifies it for idempotence. spec: an OCI runtime spec (the native
-    runtime ignores root.path and mounts `rootfs` itself). runtime: `native`, or the path of an OCI runtime binary.
-    netns_fd: an open network namespace, or -1 if `spec` uses the host's or names a path.
+    Attributes:
+        run: The number of the start, from 1. With the container's id it makes the start idempotent.
+        spec: An OCI runtime spec. The native runtime ignores root.path and mounts `rootfs` itself.
+        runtime: `native`, or the shell-quoted command of an external OCI runtime.
+        netns_fd: An open network namespace, or -1 if `spec` uses the host's or names a path.
     """
 
     container_id: str
@@ -88,7 +102,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):
-    """One exec. process: the `process` object of an OCI spec (args, env, cwd, user, capabilities, ...)."""
+    """One exec. `process` is that object of an OCI spec (args, env, cwd, user, capabilities, ...)."""
 
     exec_id: str
     container_id: str
@@ -99,11 +113,18 @@ class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Exit(msgspec.Struct, frozen=True, kw_only=True):
-    """A process has ended. exec_id: "" for the container's first process. exit_code: 0-255, 128 + n for signal n.
-    oom_killed: the container's cgroup counted an OOM kill during this run. lost: the exit was not observed (exit_code
-    is 255), and other processes of the container may run until it is forgotten. ran_for_ns: measured with a monotonic
-    clock; None if it was not measured. signal: the one that ended the process, 0 for none (a program can itself exit
-    with 137); None if only the code is known."""
+    """The end of a process.
+
+    Attributes:
+        exec_id: "" for the container's first process.
+        exit_code: 0 to 255; 128 + n for signal n.
+        oom_killed: The container's cgroup counted an OOM kill during this run.
+        lost: The exit was not observed. The code is then 255, and other processes of the container may run until it is
+            forgotten.
+        ran_for_ns: By a monotonic clock; None if it was not measured.
+        signal: The one that ended the process; 0 for none (a program can itself exit with 137); None if only the code
+            is known.
+    """
 
     container_id: str
     run: int
@@ -117,8 +138,7 @@ class Exit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OutOfMemory(msgspec.Struct, frozen=True, kw_only=True):
-    """The kernel killed a process of a container at its memory limit. count: the number of OOM kills in this run so
-    far."""
+    """An OOM kill in a container. `count` is the number of such kills in this run so far."""
 
     container_id: str
     run: int
@@ -126,7 +146,7 @@ class OutOfMemory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Running(msgspec.Struct, frozen=True, kw_only=True):
-    """A running process of the supervisor. pid: on the host."""
+    """A running process of the supervisor, with its pid on the host."""
 
     container_id: str
     run: int
@@ -136,8 +156,12 @@ class Running(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Inventory(msgspec.Struct, frozen=True, kw_only=True):
-    """All that the supervisor knows: running processes, exits that are not forgotten, and cgroups with the driver's
-    names that belong to no container."""
+    """All that the supervisor knows.
+
+    Attributes:
+        exits: Those that are not forgotten.
+        orphans: The ids of containers that have a cgroup, but neither a process nor an exit.
+    """
 
     running: tuple[Running, ...] = ()
     exits: tuple[Exit, ...] = ()
@@ -160,13 +184,18 @@ class Runtime(Protocol):
         ...
 
     async def start(self, launch: Launch, prerequisite: Prerequisite | None = None) -> int:
-        """Start the container's first process and return its pid, once exec has succeeded. Raises DriverError with
-        exit_code 126, 127 or 128 if it has not; everything is undone then.
+        """Start the container's first process, and return its pid once exec has succeeded.
 
-        prerequisite: is called at most once, and has ended when this returns or raises. Meanwhile the driver may begin
-        the process, but mounts nothing and runs no program. If it raises, so does this. Then, as after a cancellation
-        or the engine's death during it, there has been no run: there is no exit, attached clients still wait, and the
-        same launch can be started again."""
+        Args:
+            launch: What to start.
+            prerequisite: Is called at most once, and has ended when this returns or raises. Meanwhile the driver may
+                create the process, but mounts nothing and runs no program. If it raises, so does this. Then, as after a
+                cancellation or the engine's death during it, there has been no run: there is no exit, attached clients
+                still wait, and the same launch can be started again.
+
+        Raises:
+            DriverError: The start has failed, with the `exit_code` 126, 127 or 128, and is undone.
+        """
         ...
 
     async def execute(self, launch: ExecLaunch) -> int:
@@ -174,9 +203,11 @@ class Runtime(Protocol):
         ...
 
     def prepare_exec(self, launch: ExecLaunch) -> None:
-        """Prepare for an exec that a client will probably start and attach to soon. The driver may do work ahead that
-        runs no program of the user and changes nothing. Never fails; undone if the exec is not started within a
-        second, or with other arguments."""
+        """Prepare for an exec that a client will probably start and attach to soon.
+
+        The driver may do work ahead that runs no program of the user and changes nothing. Never fails; undone if the
+        exec is not started within a second, or with other arguments.
+        """
         ...
 
     async def signal(self, container_id: str, signal_number: int, *, exec_id: str = "") -> None:
@@ -194,8 +225,10 @@ class Runtime(Protocol):
     async def list(self) -> Inventory: ...
 
     async def forget(self, container_id: str, run: int, *, exec_id: str = "") -> None:
-        """The exit is in the log: remove it from the journal, and the cgroup with it. Also used for an exec that will
-        not run: clients that attached before its start are disconnected as aborted. Idempotent."""
+        """Remove an exit that is in the log from the journal, and the cgroup with it. Idempotent.
+
+        Also used for an exec that will not run: clients that attached before its start are disconnected as aborted.
+        """
         ...
 
     def exits(self) -> AsyncIterator[Exit]:
@@ -203,32 +236,42 @@ class Runtime(Protocol):
         ...
 
     def ooms(self) -> AsyncIterator[OutOfMemory]:
-        """Yield OOM kills as they happen, with the newest count of each run. At-least-once. For an ended run, the exit
-        has this information."""
+        """Yield OOM kills as they happen, with the newest count of each run.
+
+        At-least-once. For an ended run, the exit has this information.
+        """
         ...
 
 
 class Checkpoints(Protocol):
-    """Saves the processes of containers that an OCI runtime runs. All methods have a deadline, and raise
-    DriverError."""
+    """Saves the processes of containers that an external runtime runs.
+
+    All methods have a deadline, and raise DriverError.
+    """
 
     async def exists(self, container_id: ContainerID, checkpoint: Checkpoint) -> bool: ...
 
     async def save(self, container_id: ContainerID, run: int, checkpoint: Checkpoint, *, exits: bool) -> None:
-        """The folder appears complete and on disk, or not at all. The work continues without the engine; a repeated
-        call waits for it, or finds the folder. After an error the container runs on, or the error says where its
-        processes are saved."""
+        """Save a container's processes. The folder appears complete and on disk, or not at all.
+
+        The work continues without the engine; a repeated call waits for it, or finds the folder. After an error the
+        container runs on, or the error says where its processes are saved.
+        """
         ...
 
     async def remove(self, container_id: ContainerID, checkpoint: Checkpoint) -> None:
-        """Idempotent."""
+        """Delete a checkpoint. Idempotent."""
         ...
 
 
 class StreamEnd(msgspec.Struct, frozen=True, kw_only=True):
-    """Why an attached client was disconnected: `eof` (output and process have ended), `aborted` (the process failed to
-    start), `gone` (the client disconnected), `detached` (by the detach keys). run: the container's run that it was
-    attached to, 0 if unknown."""
+    """Why an attached client was disconnected.
+
+    Attributes:
+        reason: `eof` (output and process have ended), `aborted` (the process failed to start), `gone` (the client
+            disconnected) or `detached` (by the detach keys).
+        run: The container's run that it was attached to; 0 if unknown.
+    """
 
     reason: str
     run: int = 0
@@ -254,12 +297,22 @@ class Streams(Protocol):
     ) -> StreamEnd:
         """Pass the client's socket to the copier and wait until it is done. May be called before `start`.
 
-        The fd is duplicated; the caller closes its own. multiplexed: 8-byte frames (no tty), else raw bytes. Earlier
-        output is not repeated. A slow client slows the process down once 1 MiB waits for it, as in moby.
-        run: the run that the client saw alive; if it has ended since then, so does the attachment. 0: wait for the next
-        process.
-        registered: called when the request cannot be overtaken any more: a client sees all output of a process that is
-        started after this call.
+        Earlier output is not repeated. A slow client slows the process down once 1 MiB waits for it, as in moby.
+
+        Args:
+            container_id: The container.
+            client_fd: The socket. It is duplicated, so the caller closes its own.
+            exec_id: The exec; "" for the container's first process.
+            stdin: Forward the client's input.
+            stdout: Send the process's standard output.
+            stderr: Send its standard error.
+            multiplexed: Send frames with 8-byte headers (no tty) instead of raw bytes.
+            detach_keys: The input that detaches the client from a terminal.
+            early_input: Input that was read from the socket together with the request.
+            run: The run that the client saw alive; if it has ended since, so does the attachment. With 0, wait for the
+                next process.
+            registered: Called when the request cannot be overtaken any more: the client sees all output of a process
+                that is started after this call.
         """
         ...
 
@@ -271,9 +324,13 @@ class Streams(Protocol):
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True):
-    """One reading of a container's cgroup. cpu in ns, memory in bytes; blkio as (major, minor, op, value). blkio_ios:
-    None if the kernel does not count operations (v2). pids_limit: no limit is 0 on v1 and 2^64 - 1 on v2, as Docker
-    reports it."""
+    """One reading of a container's cgroup. Memory is in bytes.
+
+    Attributes:
+        pids_limit: Without a limit, 0 on v1 and 2^64 - 1 on v2, as Docker reports it.
+        blkio_bytes: Entries of (major, minor, operation, value).
+        blkio_ios: Likewise; None if the kernel does not count operations (v2).
+    """
 
     read_at_ns: int
     cpu_total_ns: int
@@ -301,9 +358,13 @@ class Meter(Protocol):
         ...
 
     async def samples(self, pids: Mapping[str, int], *, again: bool = False) -> Mapping[str, Sample]:
-        """Return the usage of each container. pids: the first processes by container id, 0 for a container without a
-        network of its own. Containers that do not run are omitted. again: the caller will soon ask for the same
-        containers; the driver may keep files open for them, and closes those of others."""
+        """Return the usage of each container. Those that do not run are omitted.
+
+        Args:
+            pids: The first processes by container id; 0 for a container without a network of its own.
+            again: The caller will soon ask for the same containers. The driver may keep files open for them, and closes
+                those of others.
+        """
         ...
 
     async def processes(self, container_id: str) -> tuple[int, ...]:

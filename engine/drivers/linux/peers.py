@@ -35,8 +35,10 @@ class TlsNetwork:
         try:
             return _Listener((await trio.open_tcp_listeners(port, host=host))[0])
         except OSError as error:
-            words = f"listen tcp {host}:{port}: bind: {(error.strerror or str(error)).lower()}"
-            raise DriverError("listen for other nodes", words, kind=ErrorKind.SYSTEM, errno=error.errno or 0) from error
+            message = f"listen tcp {host}:{port}: bind: {(error.strerror or str(error)).lower()}"
+            raise DriverError(
+                "listen for other nodes", message, kind=ErrorKind.SYSTEM, errno=error.errno or 0
+            ) from error
 
     async def connect(self, host: str, port: int, credentials: Credentials) -> Channel:
         try:
@@ -59,12 +61,13 @@ class Handshakes:
         self._last: tuple[Credentials, ssl.SSLContext] | None = None
 
     async def secure(self, stream: trio.SocketStream, credentials: Credentials) -> Channel:
-        """Closes the stream if the handshake fails. Raises PeerGone."""
+        """Shake hands. On failure, close the stream and raise PeerGone."""
         owner: trio.abc.Stream = stream
         try:
             if self._last is None or self._last[0] != credentials:
                 self._last = credentials, _context(credentials, server=self._server)
-            local, remote = stream.socket.getsockname()[0], stream.socket.getpeername()[0]
+            local = stream.socket.getsockname()[0]
+            remote = stream.socket.getpeername()[0]
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(LOST_S * 1000))
             stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_S)

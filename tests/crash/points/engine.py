@@ -66,5 +66,5 @@ def with_points(control: Control) -> None:
 
     bootstrap._drivers = drivers
     LogRecorder.insert_events = insert_events  # type: ignore[method-assign]
-    connection.FIRST_LOOK_S = math.inf  # the points of an operation must not depend on the clock
+    connection.UNUSED_S = math.inf  # the points of an operation must not depend on the clock
     connection.SCRIPT = str(Path(__file__).with_name("supervisor") / "__main__.py")

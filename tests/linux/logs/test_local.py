@@ -37,7 +37,7 @@ class Writer:
     def write(self, lines: int) -> None:
         for _ in range(lines):
             while self.writer.full:
-                self.loop.turn(10)
+                self.loop.run_once(10)
             self.count += 1
             self.writer.feed("stdout", b"line %d\n" % self.count, START + self.count * SECOND)
 

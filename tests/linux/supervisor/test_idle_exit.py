@@ -20,7 +20,7 @@ pytestmark = pytest.mark.root
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "SPARE_S", 0.004)
-    monkeypatch.setattr(connection, "FIRST_LOOK_S", 0)
+    monkeypatch.setattr(connection, "UNUSED_S", 0)
 
 
 async def until_dismissed(port: RuntimeFixture) -> None:
@@ -72,8 +72,8 @@ async def test_requests_work_after_a_dismissal_that_could_not_be_sent(
             raise OSError(errno.ENOBUFS, "No buffer space available")
         return real(self, data, fds)
 
-    real = connection.Connection._sent_at_once
-    monkeypatch.setattr(connection.Connection, "_sent_at_once", send)
+    real = connection.Connection._try_send
+    monkeypatch.setattr(connection.Connection, "_try_send", send)
     monkeypatch.setattr(connection, "REQUEST_WAIT_S", 5)
     await port.runtime.signal("nobody", signal.SIGTERM)
     await until(lambda: port.runtime._connection.dismissed)

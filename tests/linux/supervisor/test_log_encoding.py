@@ -69,11 +69,11 @@ def test_rotation_keeps_the_asked_number_of_files_and_compresses(tmp_path: Path)
     written = 0
     while written < 40 or log.full:
         while log.full:
-            loop.turn(10)
+            loop.run_once(10)
         log.feed("stdout", b"%d\n" % written, NOW)
         written += 1
     while any(path.name.endswith((".1", ".new")) for path in tmp_path.iterdir()):
-        loop.turn(10)
+        loop.run_once(10)
     log.leave(lambda: None)
     assert sorted(p.name for p in tmp_path.iterdir()) == ["c.log", "c.log.1.gz", "c.log.2.gz"]
 
@@ -89,9 +89,9 @@ def test_nothing_is_lost_when_output_outruns_the_compression(tmp_path: Path) -> 
         log.feed("stdout", b"%d\n" % number, NOW)
         if log.full and number % 3:  # sometimes the writer gets more data than it requested
             while log.full:
-                loop.turn(10)
+                loop.run_once(10)
     while any(path.name.endswith((".1", ".new")) for path in tmp_path.iterdir()):
-        loop.turn(10)
+        loop.run_once(10)
     log.leave(lambda: None)
     found = [gzip.decompress(p.read_bytes()) for p in tmp_path.glob("*.gz")] + [path.read_bytes()]
     numbers = [int(json.loads(line)["log"]) for data in found for line in data.splitlines()]

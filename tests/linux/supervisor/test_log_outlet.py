@@ -68,7 +68,7 @@ def turn_until(loop: Loop, fact: Callable[[], object]) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while not fact():
         assert time.monotonic() < deadline, "it did not come true"
-        loop.turn(0.05)
+        loop.run_once(0.05)
 
 
 def outlet(loop: Loop, to: dict, fd: int = -1, on_room: Callable[[], None] = lambda: None, **rules: object) -> Outlet:
@@ -78,35 +78,35 @@ def outlet(loop: Loop, to: dict, fd: int = -1, on_room: Callable[[], None] = lam
 
 
 def test_it_connects_by_itself_when_there_is_something_to_send(loop: Loop, listening: Listening) -> None:
-    way = outlet(loop, listening.server)
-    way.give([b"one\n", b"two\n"])
+    sender = outlet(loop, listening.server)
+    sender.enqueue([b"one\n", b"two\n"])
     done: list[int] = []
-    way.leave(lambda: done.append(1))
+    sender.leave(lambda: done.append(1))
     turn_until(loop, lambda: done)
     with listening.accept() as taken:
         assert taken.makefile("rb").read() == b"one\ntwo\n"
-    assert way.lost == 0
+    assert sender.lost == 0
 
 
 def test_a_slow_server_fills_the_queue_and_room_is_told(loop: Loop, listening: Listening) -> None:
     room: list[int] = []
-    way = outlet(loop, listening.server, on_room=lambda: room.append(1), limit=100_000)
+    sender = outlet(loop, listening.server, on_room=lambda: room.append(1), limit=100_000)
     entries = [b"%099d\n" % number for number in range(200)]
     given = 0
-    while not (way.full and way._sock):
-        if not way.full:
-            way.give(entries)
+    while not (sender.full and sender._sock):
+        if not sender.full:
+            sender.enqueue(entries)
             given += len(entries)
-        loop.turn(0.01)
+        loop.run_once(0.01)
     room.clear()
     taken = listening.accept()
     received: list[bytes] = []
     reader = threading.Thread(target=lambda: received.append(taken.makefile("rb").read()))
     reader.start()
     turn_until(loop, lambda: room)
-    assert not way.full
+    assert not sender.full
     done: list[int] = []
-    way.leave(lambda: done.append(1))
+    sender.leave(lambda: done.append(1))
     turn_until(loop, lambda: done)
     reader.join()
     taken.close()
@@ -114,32 +114,32 @@ def test_a_slow_server_fills_the_queue_and_room_is_told(loop: Loop, listening: L
 
 
 def test_what_a_lost_server_has_not_taken_goes_to_the_next_one(loop: Loop, listening: Listening) -> None:
-    way = outlet(loop, listening.server)
-    way.give([b"first\n"])
-    turn_until(loop, lambda: way._sock)
+    sender = outlet(loop, listening.server)
+    sender.enqueue([b"first\n"])
+    turn_until(loop, lambda: sender._sock)
     with listening.accept() as taken:
         assert taken.recv(100) == b"first\n"
     listening.close()
-    turn_until(loop, lambda: not way._sock)
-    way.give([b"second\n"])
-    turn_until(loop, lambda: way._failures > 2)
+    turn_until(loop, lambda: not sender._sock)
+    sender.enqueue([b"second\n"])
+    turn_until(loop, lambda: sender._failures > 2)
     again = Listening(listening.port)
-    turn_until(loop, lambda: way._sock)
+    turn_until(loop, lambda: sender._sock)
     with again.accept() as taken:
         assert taken.recv(100) == b"second\n"
     again.close()
-    assert way.lost == 0
+    assert sender.lost == 0
 
 
 def test_a_ring_drops_the_oldest(loop: Loop, listening: Listening) -> None:
     """LOG-05: mode non-blocking."""
     listening.close()
-    way = outlet(loop, listening.server, lossy=True, limit=1000)
-    way.give([b"%09d\n" % number for number in range(500)])
-    assert not way.full
-    assert way.lost == 400
+    sender = outlet(loop, listening.server, lossy=True, limit=1000)
+    sender.enqueue([b"%09d\n" % number for number in range(500)])
+    assert not sender.full
+    assert sender.lost == 400
     again = Listening(listening.port)
-    turn_until(loop, lambda: way._sock)
+    turn_until(loop, lambda: sender._sock)
     with again.accept() as taken:
         assert taken.recv(10) == b"000000400\n"
     again.close()
@@ -149,13 +149,13 @@ def test_patience_ends_and_output_flows_again(loop: Loop, listening: Listening) 
     """LOG-05: mode blocking; like moby's drivers, the outlet drops a message after a number of attempts."""
     listening.close()
     room: list[int] = []
-    way = outlet(loop, listening.server, patience=3, limit=1000, on_room=lambda: room.append(1))
-    way.give([b"%09d\n" % number for number in range(500)])
-    assert way.full
+    sender = outlet(loop, listening.server, patience=3, limit=1000, on_room=lambda: room.append(1))
+    sender.enqueue([b"%09d\n" % number for number in range(500)])
+    assert sender.full
     room.clear()
     turn_until(loop, lambda: room)
-    assert not way.full
-    assert way.lost == 400
+    assert not sender.full
+    assert sender.lost == 400
 
 
 def test_an_ended_process_is_not_held_up_for_ever(
@@ -163,35 +163,35 @@ def test_an_ended_process_is_not_held_up_for_ever(
 ) -> None:
     monkeypatch.setattr("engine.drivers.linux.supervisor.logs.outlet.LEAVE_S", 0.1)
     listening.close()
-    way = outlet(loop, listening.server, limit=10)
-    way.give([b"never", b"delivered"])
-    assert way.full
-    way.hurry()
-    assert not way.full
+    sender = outlet(loop, listening.server, limit=10)
+    sender.enqueue([b"never", b"delivered"])
+    assert sender.full
+    sender.hurry()
+    assert not sender.full
     done: list[int] = []
-    way.leave(lambda: done.append(1))
+    sender.leave(lambda: done.append(1))
     turn_until(loop, lambda: done)
 
 
 def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening) -> None:
     """LOG-04: fluentd-request-ack."""
     entries = [b"one-" + b"1" * 24, b"two-" + b"2" * 24]
-    way = outlet(loop, listening.server, acks=True)
-    way.give(entries)
-    turn_until(loop, lambda: way._unacked)
+    sender = outlet(loop, listening.server, acks=True)
+    sender.enqueue(entries)
+    turn_until(loop, lambda: sender._unacked)
     with listening.accept() as taken:
         assert taken.recv(1000) == b"".join(entries)
         taken.sendall(b"\x81\xa3ack\xb8" + b"1" * 24)
-        turn_until(loop, lambda: len(way._unacked) == 1)
-    turn_until(loop, lambda: way._dialled_at and not way._unacked)
+        turn_until(loop, lambda: len(sender._unacked) == 1)
+    turn_until(loop, lambda: sender._dialled_at and not sender._unacked)
     done: list[int] = []
-    way.leave(lambda: done.append(1))
-    turn_until(loop, lambda: way._unacked)
+    sender.leave(lambda: done.append(1))
+    turn_until(loop, lambda: sender._unacked)
     with listening.accept() as taken:
         assert taken.recv(1000) == entries[1]
         taken.sendall(b"\x81\xa3ack\xd9\x18" + b"2" * 24)
         turn_until(loop, lambda: done)
-    assert way.lost == 0
+    assert sender.lost == 0
 
 
 def test_what_waits_is_found_by_the_next_copier(loop: Loop, listening: Listening) -> None:
@@ -204,9 +204,9 @@ def test_what_waits_is_found_by_the_next_copier(loop: Loop, listening: Listening
     once = {**spec, "queue": {**spec["queue"], "wait_s": 60.0, "wait_max_s": 60.0}}
     first = Outlet({**once, "spool_fd": os.dup(kept)}, -1, loop, lambda: None)
     entries = [b"%099d\n" % number for number in range(400)]
-    first.give(entries[:300])
+    first.enqueue(entries[:300])
     turn_until(loop, lambda: first._failures)  # from here on it does nothing more
-    first.give(entries[300:])
+    first.enqueue(entries[300:])
     again = Listening(listening.port)
     second = Outlet({**spec, "spool_fd": os.dup(kept)}, -1, Loop(), lambda: None)
     assert second.full
@@ -230,7 +230,7 @@ def test_a_spool_gives_back_what_is_not_done_whatever_happened(steps: list, limi
     with unittest.mock.patch("engine.drivers.linux.supervisor.logs.spool.DEAD_SIZE_MAX", limit):
         spool, model = Spool(fd), []
         for count, entries in steps:
-            spool.keep(entries)
+            spool.append(entries)
             model += entries
             spool.drop(count)
             del model[:count]
@@ -246,10 +246,10 @@ def test_datagrams_to_nobody_are_lost_and_nothing_else(loop: Loop) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    way = outlet(loop, server(LogServer(network="udp", host="127.0.0.1", port=port)))
-    way.give([b"x"] * 3000)
+    sender = outlet(loop, server(LogServer(network="udp", host="127.0.0.1", port=port)))
+    sender.enqueue([b"x"] * 3000)
     done: list[int] = []
-    way.leave(lambda: done.append(1))
+    sender.leave(lambda: done.append(1))
     turn_until(loop, lambda: done)
 
 
@@ -259,8 +259,8 @@ def test_a_datagram_that_is_too_big_goes_as_a_file(loop: Loop, tmp_path: Path) -
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind(path)
         to = server(paths=(("unixgram", path),))
-        way = Outlet({"server": to, "queue": queue({}, patience=0)}, -1, loop, lambda: None, send_as_file)
-        way.give([b"small", b"B" * 5_000_000])
+        sender = Outlet({"server": to, "queue": queue({}, patience=0)}, -1, loop, lambda: None, send_as_file)
+        sender.enqueue([b"small", b"B" * 5_000_000])
         assert receiver.recv(100) == b"small"
         data, fds, _, _ = socket.recv_fds(receiver, 100, 1)
         assert data == b""
@@ -280,9 +280,9 @@ def test_a_servers_certificates_do_not_hold_up_the_loop(loop: Loop, listening: L
     thread = threading.Thread(target=serve)
     thread.start()
     began_s = time.thread_time()
-    way = outlet(loop, server(LogServer(network="tls", host="127.0.0.1", port=listening.port)), **ONCE)
-    way.give([b"not for you"])
-    turn_until(loop, lambda: way._failures)
+    sender = outlet(loop, server(LogServer(network="tls", host="127.0.0.1", port=listening.port)), **ONCE)
+    sender.enqueue([b"not for you"])
+    turn_until(loop, lambda: sender._failures)
     assert time.thread_time() - began_s < 0.15
     thread.join()
 
@@ -293,7 +293,7 @@ async def test_a_tls_file_that_never_opens_fails_only_its_start(
     monkeypatch.setattr(connect, "DEADLINE_S", 0.2)
     os.mkfifo(fifo := tmp_path / "ca.pem")
     to = server(LogServer(network="tls", host="127.0.0.1", port=1), tls={"ca": str(fifo)})
-    with pytest.raises(connect.NoLogServer, match="timeout"):
+    with pytest.raises(connect.LogServerError, match="timeout"):
         await connect.connect_to_log({"driver": "syslog", "server": to})
     os.close(os.open(fifo, os.O_RDWR))  # ends the thread, if it waits already
 
@@ -328,10 +328,10 @@ def test_a_handshake_that_does_not_end_is_a_failure(
     thread = threading.Thread(target=serve)
     thread.start()
     to = server(LogServer(network="tls", host="127.0.0.1", port=listening.port))
-    way = outlet(loop, to, limit=10, patience=1, **ONCE)
-    way.give(20 * [b"entry\n"])
-    assert way.full
-    turn_until(loop, lambda: not way.full)
+    sender = outlet(loop, to, limit=10, patience=1, **ONCE)
+    sender.enqueue(20 * [b"entry\n"])
+    assert sender.full
+    turn_until(loop, lambda: not sender.full)
     thread.join()
 
 
@@ -349,10 +349,10 @@ def test_tls_is_spoken_and_the_server_checked(loop: Loop, listening: Listening, 
     thread.start()
     found = LogServer(network="tls", host="127.0.0.1", port=listening.port)
     stranger = outlet(loop, server(found), **ONCE)
-    stranger.give([b"not for you"])
+    stranger.enqueue([b"not for you"])
     turn_until(loop, lambda: stranger._failures)
     friend = outlet(loop, server(found, tls={"ca": str(cert)}))
-    friend.give([b"%d\n" % number for number in range(50_000)])
+    friend.enqueue([b"%d\n" % number for number in range(50_000)])
     done: list[int] = []
     friend.leave(lambda: done.append(1))
     turn_until(loop, lambda: done)
@@ -378,10 +378,10 @@ def test_key_updates_do_not_hold_up_the_loop(loop: Loop, listening: Listening, t
     thread = threading.Thread(target=flood)
     thread.start()
     to = server(LogServer(network="tls", host="127.0.0.1", port=listening.port))
-    way = outlet(loop, {**to, "tls": {**to["tls"], "verify": False}}, **ONCE)
-    way.give([b"line"])
-    turn_until(loop, lambda: way._sock)
+    sender = outlet(loop, {**to, "tls": {**to["tls"], "verify": False}}, **ONCE)
+    sender.enqueue([b"line"])
+    turn_until(loop, lambda: sender._sock)
     began_s = time.thread_time()
-    turn_until(loop, lambda: way._sock is None)
+    turn_until(loop, lambda: sender._sock is None)
     assert time.thread_time() - began_s < 0.15
     thread.join()

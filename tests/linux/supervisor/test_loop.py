@@ -33,7 +33,7 @@ def test_a_number_that_becomes_anothers_in_the_same_turn_is_not_taken_for_ready(
     for pipe in pipes:
         loop.watch(pipe, lambda events, fd=pipe: end_the_other(fd))
     try:
-        loop.turn(0)
+        loop.run_once(0)
         assert heard == ["first"]
     finally:
         for fd in (*pipes, new):
@@ -50,10 +50,10 @@ def test_a_failure_is_told_and_the_others_are_called(capsys: pytest.CaptureFixtu
 
     loop.watch(bad, fail)
     loop.watch(good, heard.append)
-    loop.after(0, "deadline", fail)
-    loop.after(0, "another", lambda: heard.append(-1))
+    loop.call_later(0, "deadline", fail)
+    loop.call_later(0, "another", lambda: heard.append(-1))
     try:
-        loop.turn(0)
+        loop.run_once(0)
         assert len(heard) == 2
         assert -1 in heard
         assert capsys.readouterr().err.count("BlockingIOError: nothing to read") == 2
@@ -67,7 +67,7 @@ def test_a_handler_that_only_fails_is_left_alone_and_called_again_later(
 ) -> None:
     """This happens to a listener when there are no free descriptors. Without a pause it would use all CPU time, and if
     the pause did not end, no client could connect."""
-    monkeypatch.setattr(loop_module, "REST_S", 0.05)
+    monkeypatch.setattr(loop_module, "SUSPEND_S", 0.05)
     loop, calls = Loop(), []
     pipe = a_pipe_that_is_ready()
 
@@ -79,15 +79,15 @@ def test_a_handler_that_only_fails_is_left_alone_and_called_again_later(
     loop.watch(pipe, fail)
     try:
         for _ in range(FAILURES_MAX + 5):
-            loop.turn(0)
+            loop.run_once(0)
         assert len(calls) == FAILURES_MAX
-        loop.want(pipe, READ)
+        loop.set_events(pipe, READ)
         for rested in (1, 2):
-            loop.turn(1.0)  # the end of the pause
-            loop.turn(1.0)
+            loop.run_once(1.0)  # the end of the pause
+            loop.run_once(1.0)
             assert len(calls) == FAILURES_MAX + rested
         assert capsys.readouterr().err.count("OSError: no descriptors left") == FAILURES_MAX
-        loop.turn(0)
+        loop.run_once(0)
         assert len(calls) == FAILURES_MAX + 3, "all is well again"
     finally:
         loop.unwatch(pipe)
@@ -95,7 +95,7 @@ def test_a_handler_that_only_fails_is_left_alone_and_called_again_later(
 
 
 def test_a_descriptor_that_rests_can_be_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop_module, "REST_S", 0.01)
+    monkeypatch.setattr(loop_module, "SUSPEND_S", 0.01)
     loop, calls = Loop(), []
     pipe = a_pipe_that_is_ready()
 
@@ -105,9 +105,9 @@ def test_a_descriptor_that_rests_can_be_let_go(monkeypatch: pytest.MonkeyPatch) 
 
     loop.watch(pipe, fail)
     for _ in range(FAILURES_MAX):
-        loop.turn(0)
+        loop.run_once(0)
     loop.unwatch(pipe)
     os.close(pipe)
-    loop.turn(0.1)
-    loop.turn(0)
+    loop.run_once(0.1)
+    loop.run_once(0)
     assert len(calls) == FAILURES_MAX

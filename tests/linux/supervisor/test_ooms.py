@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from engine.drivers.linux.supervisor.loop import Loop
-from engine.drivers.linux.supervisor.server.ooms import Ooms
+from engine.drivers.linux.supervisor.server.ooms import OomWatcher
 from engine.drivers.linux.supervisor.server.tracked_process import Process
 
 
@@ -19,7 +19,7 @@ class Watched:
         self.folder = folder
         self.loop = Loop()
         self.told: list[tuple[str, int]] = []
-        self.ooms = Ooms(self.loop, lambda process, count: self.told.append((process.id, count)))
+        self.ooms = OomWatcher(self.loop, lambda process, count: self.told.append((process.id, count)))
         self.pids = iter(range(100, 200))
 
     def kills(self, name: str, count: int, others: int = 0) -> None:
@@ -44,12 +44,12 @@ def test_each_growth_is_told_once_and_other_events_are_not(watched: Watched) -> 
         watched.kills(name, 0)
         watched.ooms.watch(watched.process(name))
     watched.kills("web", 0, others=3)
-    watched.loop.turn(0)
+    watched.loop.run_once(0)
     assert watched.told == []
     for web, db in ((1, 0), (1, 2)):
         watched.kills("web", web)
         watched.kills("db", db)
-        watched.loop.turn(0)
+        watched.loop.run_once(0)
     assert watched.told == [("web", 1), ("db", 2)]
 
 
@@ -61,12 +61,12 @@ def test_what_was_before_the_watch_is_told_and_nothing_after_it(watched: Watched
     assert watched.ooms.count(process) == 1
     watched.ooms.forget(process)
     watched.kills("web", 2)
-    watched.loop.turn(0)
+    watched.loop.run_once(0)
     assert watched.told == [("web", 1)]
 
 
 def test_a_group_that_can_not_be_watched_is_not(watched: Watched) -> None:
     """If the kernel lacks the controller, the container runs anyway."""
     watched.ooms.watch(watched.process("nowhere"))
-    watched.loop.turn(0)
+    watched.loop.run_once(0)
     assert watched.told == []

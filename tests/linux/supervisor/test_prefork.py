@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import HostConfig
 from engine.drivers.interfaces.runtime import ExecLaunch, Launch
-from engine.drivers.linux.supervisor.server.prefork import ROOM, WAIT_S
+from engine.drivers.linux.supervisor.server.prefork import WAITING_MAX, WAIT_S
 from engine.errors import DriverError
 from tests.support.containers import RuntimeFixture
 
@@ -121,9 +121,9 @@ async def test_an_exec_that_is_created_is_approached(port: RuntimeFixture) -> No
 
 async def test_those_that_nobody_asks_for_are_few_and_go(port: RuntimeFixture) -> None:
     launch, _first, namespace = await inhabited(port)
-    for _ in range(3 * ROOM):
+    for _ in range(3 * WAITING_MAX):
         port.runtime.prepare_exec(port.exec_of(launch, "true"))
-    await until(lambda: len(near(namespace)) == ROOM)
+    await until(lambda: len(near(namespace)) == WAITING_MAX)
     await until(lambda: not near(namespace))
 
 

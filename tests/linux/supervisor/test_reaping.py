@@ -27,7 +27,7 @@ def test_an_end_that_cannot_be_told_does_not_hide_the_next_one(tmp_path: Path, m
         monkeypatch.setattr(supervisor._table, "reap", reap)
         supervisor._loop.watch(readable, lambda events: supervisor._on_child(readable))
         os.write(writable, b"\0")
-        supervisor._loop.turn(0)
+        supervisor._loop.run_once(0)
         assert told == ["good", "another"]
     os.close(readable)
     os.close(writable)

@@ -10,7 +10,7 @@ from engine.drivers.linux.supervisor.init.report import Note, Report, note
 
 def test_a_note_is_read_as_it_was_written() -> None:
     read = Note(note("error", "no such file", 127, 2) + b"what an earlier note left")
-    assert (read.kind, read.words, read.exit_code, read.number) == ("error", "no such file", 127, 2)
+    assert (read.kind, read.message, read.exit_code, read.errno) == ("error", "no such file", 127, 2)
 
 
 @given(st.lists(st.binary() | st.integers().map(b"%d".__mod__)).map(b" ".join))
@@ -18,7 +18,7 @@ def test_a_note_is_read_as_it_was_written() -> None:
 def test_whatever_a_container_writes_there_has_numbers_in_range(data: bytes) -> None:
     read = Note(data)
     assert 0 <= read.exit_code < 256
-    assert 0 <= read.number < 256
+    assert 0 <= read.errno < 256
 
 
 def test_a_child_that_ends_before_it_reads_has_reported_nothing() -> None:

@@ -1,5 +1,7 @@
-"""Facts about the host for `/info` and `/version`. Values that cannot change until the next boot are cached; others are
-read at each call."""
+"""Facts about the host for `/info` and `/version`.
+
+Values that cannot change until the next boot are cached; others are read at each call.
+"""
 
 from __future__ import annotations
 
@@ -80,14 +82,14 @@ class LinuxHost:
         self._rootless = rootless.owner() is not None
 
     def facts(self) -> HostFacts:
-        name = os.uname()
+        uname = os.uname()
         system, version = self._os_release()
         return HostFacts(
-            name=name.nodename,
-            kernel_version=name.release,
+            name=uname.nodename,
+            kernel_version=uname.release,
             operating_system=system,
             os_version=version,
-            architecture=ARCHITECTURES.get(name.machine, name.machine),
+            architecture=ARCHITECTURES.get(uname.machine, uname.machine),
             machine=platform.machine(),
             cpus=len(os.sched_getaffinity(0)),
             memory_bytes=self._memory_bytes(),
@@ -95,7 +97,7 @@ class LinuxHost:
             controllers=self._controllers,
             limits=self._limits,
             mems=self._mems(),
-            systemd=self._groups is not None and (self._root / "run/systemd/system").is_dir(),  # as sd_booted(3)
+            systemd=self._cgroup_root is not None and (self._root / "run/systemd/system").is_dir(),  # as sd_booted(3)
             security=self.security,
             ip_forwarding=self.is_forwarding(),
             open_files=len(os.listdir("/proc/self/fd")),
@@ -118,14 +120,16 @@ class LinuxHost:
         return has_space and (usage.f_files == 0 or usage.f_favail >= ROOM_INODES)
 
     def file_system(self, path: str) -> str:
-        real, found = os.path.realpath(path), ("", "<unknown>")
+        real_path = os.path.realpath(path)
+        best = ("", "<unknown>")
         for line in self._read("proc/self/mountinfo").splitlines():
             mount, _, source = line.partition(" - ")
-            point, kind = mount.split(" ")[4].encode().decode("unicode_escape"), source.split(" ")[0]
+            point = mount.split(" ")[4].encode().decode("unicode_escape")
+            kind = source.split(" ")[0]
             # A later mount on the same path hides the earlier one.
-            if len(point) >= len(found[0]) and (real == point or real.startswith(f"{point.rstrip('/')}/")):
-                found = point, kind
-        return FILE_SYSTEMS.get(found[1], found[1])
+            if len(point) >= len(best[0]) and (real_path == point or real_path.startswith(f"{point.rstrip('/')}/")):
+                best = point, kind
+        return FILE_SYSTEMS.get(best[1], best[1])
 
     def emulated(self) -> tuple[str, ...]:
         return emulated_in(Path("/proc/sys/fs/binfmt_misc"))
@@ -134,12 +138,12 @@ class LinuxHost:
         if command == ("native",):
             return native_features()
         if command not in self._features:
-            found = b""
+            document = b""
             failures = (OSError, ValueError, subprocess.CalledProcessError, msgspec.DecodeError)
             with contextlib.suppress(*failures), trio.move_on_after(FEATURES_S):
-                done = await trio.run_process([*command, "features"], capture_stdout=True, stderr=subprocess.DEVNULL)
-                found = msgspec.json.format(done.stdout, indent=-1)
-            self._features[command] = found.decode(errors="replace")
+                result = await trio.run_process([*command, "features"], capture_stdout=True, stderr=subprocess.DEVNULL)
+                document = msgspec.json.format(result.stdout, indent=-1)
+            self._features[command] = document.decode(errors="replace")
         return self._features[command]
 
     def cpu_usage(self) -> tuple[int, int]:
@@ -173,7 +177,7 @@ class LinuxHost:
         return (self._root / "sys/fs/cgroup/cgroup.controllers").exists()
 
     @functools.cached_property
-    def _groups(self) -> Path | None:
+    def _cgroup_root(self) -> Path | None:
         """The top of the cgroups that the engine may use; None if it has none."""
         if not self._rootless:
             return self._root / "sys/fs/cgroup"
@@ -181,10 +185,10 @@ class LinuxHost:
 
     @functools.cached_property
     def _controllers(self) -> frozenset[str]:
-        if self._groups is None:
+        if self._cgroup_root is None:
             return frozenset()
         if self._unified:
-            return frozenset((self._groups / "cgroup.controllers").read_text().split())
+            return frozenset((self._cgroup_root / "cgroup.controllers").read_text().split())
         rows = [line.split() for line in self._read("proc/cgroups").splitlines() if not line.startswith("#")]
         enabled = [row[0] for row in rows if row[3] == "1"]
         return frozenset(name for name in enabled if (self._root / "sys/fs/cgroup" / name).is_dir())
@@ -192,7 +196,7 @@ class LinuxHost:
     @functools.cached_property
     def _limits(self) -> frozenset[str]:
         """Return the limits that work. Checks the files to which they would be written."""
-        groups = self._groups
+        groups = self._cgroup_root
         if groups is None:
             return frozenset()
         if self._unified:
@@ -214,7 +218,7 @@ class LinuxHost:
 
     @functools.cached_property
     def security(self) -> frozenset[str]:
-        """See the port."""
+        """See `Host.security`."""
         offered = set()
         if (self._root / "proc/sys/kernel/seccomp").is_dir():
             offered.add("seccomp")
@@ -226,12 +230,14 @@ class LinuxHost:
 
 
 def emulated_in(binfmt: Path) -> tuple[str, ...]:
-    """Return the architectures of the entries with the flag F. The kernel looks for other emulators inside the
-    container, where they do not exist."""
-    found = set()
+    """Return the architectures of the entries with the flag F.
+
+    The kernel looks for other emulators inside the container, where they do not exist.
+    """
+    architectures = set()
     for path in binfmt.glob("*"):
         with contextlib.suppress(OSError):  # `register` cannot be read
             pattern = r"enabled\n.*\nflags: \w*F\w*\noffset 0\nmagic 7f454c46(..).{26}(....)"
             if entry := regexp.match(pattern, path.read_text(errors="replace")):
-                found.add(_ELF_MACHINES.get(" ".join(entry.groups())))
-    return tuple(sorted(filter(None, found)))
+                architectures.add(_ELF_MACHINES.get(" ".join(entry.groups())))
+    return tuple(sorted(filter(None, architectures)))

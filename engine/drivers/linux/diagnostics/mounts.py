@@ -24,7 +24,7 @@ from engine.drivers.linux.volume.options import is_mounted_at_use
 from engine.errors import DriverError
 
 MOUNT = "mount"
-OURS = ("containers", "content", "grounds", "layers", "rootfs", "tmp", "trash", "volumes")
+ENGINE_DIRECTORIES = ("containers", "content", "grounds", "layers", "rootfs", "tmp", "trash", "volumes")
 
 
 class LinuxMountInspector:
@@ -36,25 +36,25 @@ class LinuxMountInspector:
         self._driver = volumes
 
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
-        return await trio.to_thread.run_sync(self._look, ledger)
+        return await trio.to_thread.run_sync(self._inspect, ledger)
 
-    def _look(self, ledger: Ledger) -> list[Difference]:
-        found = mount_points()
+    def _inspect(self, ledger: Ledger) -> list[Difference]:
+        mounted = mount_points()
         data_root = os.path.realpath(self._data_root)
-        inside = (*(f"{data_root}/{name}/" for name in OURS), f"{os.path.realpath(self._exec_root)}/")
+        inside = (*(f"{data_root}/{name}/" for name in ENGINE_DIRECTORIES), f"{os.path.realpath(self._exec_root)}/")
         with_device = [name for name, options in ledger.volumes.items() if is_mounted_at_use(options)]
         places = {name: f"{data_root}/volumes/{name}/_data" for name in with_device}
-        wanted = {places[name]: name for name in ledger.mounted if name in places}
+        expected = {places[name]: name for name in ledger.mounted if name in places}
         # The start itself unmounts what no container uses any more, without reporting it.
         allowed = {place for name, place in places.items() if ledger.recovering or name in ledger.in_use}
         allowed.add(f"{os.path.realpath(self._exec_root)}/network")  # see network/uplink.py
         allowed.add(f"{os.path.realpath(self._exec_root)}/tasks")  # see memory_files.py
         missing = [
             Difference(kind=MOUNT, deviation=Deviation.MISSING, subject=place, owner=name)
-            for place, name in wanted.items()
-            if place not in found
+            for place, name in expected.items()
+            if place not in mounted
         ]
-        strays = [place for place in found if place.startswith(inside) and place not in allowed]
+        strays = [place for place in mounted if place.startswith(inside) and place not in allowed]
         # The innermost mount comes first, because it must be unmounted first.
         strays.sort(key=len, reverse=True)
         return [*missing, *(Difference(kind=MOUNT, deviation=Deviation.STRAY, subject=place) for place in strays)]
@@ -68,5 +68,5 @@ class LinuxMountInspector:
         try:
             await user_paths.run_apart(difference.subject, undo, user_paths.TIMEOUT_S)
         except OSError as error:
-            words = f"umount {difference.subject}: {(error.strerror or '').lower()}"
-            raise DriverError("mend", words, errno=error.errno or 0) from error
+            message = f"umount {difference.subject}: {(error.strerror or '').lower()}"
+            raise DriverError("mend", message, errno=error.errno or 0) from error

@@ -1,7 +1,6 @@
-"""Checks what the engine needs on the host, before it changes anything. Each missing item is one sentence with its
-remedy.
+"""Checks what the engine needs on the host, before it changes anything.
 
-Drivers check the features of file systems themselves.
+Each missing item is one sentence with its remedy. Drivers check the features of file systems themselves.
 """
 
 from __future__ import annotations
@@ -21,7 +20,11 @@ _WITHOUT = "or start the engine with --iptables=false"
 
 
 def check(*, firewall: bool) -> None:
-    """firewall: whether rules will be written. Raises ConfigError for the first missing item."""
+    """Check the privileges, the kernel, and nftables if the engine will write `firewall` rules.
+
+    Raises:
+        ConfigError: Names the first missing item.
+    """
     missing = (
         missing_right(os.geteuid(), _effective_capabilities())
         or missing_kernel(os.uname().release)
@@ -33,11 +36,11 @@ def check(*, firewall: bool) -> None:
 
 def advice(root: Path = Path("/")) -> list[str]:
     """Return hints about optional features that a missing package would enable."""
-    found = []
+    hints = []
     if apparmor.is_enabled(root) and not apparmor.parser_of(root):
-        words = "AppArmor is on and apparmor_parser is missing, so containers run without its profile"
-        found.append(f"{words}: install the package apparmor")
-    return found
+        problem = "AppArmor is on and apparmor_parser is missing, so containers run without its profile"
+        hints.append(f"{problem}: install the package apparmor")
+    return hints
 
 
 def missing_right(uid: int, capabilities: int) -> str:
@@ -69,8 +72,8 @@ def _missing_firewall() -> str:
     try:
         nft.listing("list tables")
     except DriverError as error:
-        said = error.message.splitlines()[0]
-        return f"this kernel has no nftables ({said}): load it with `modprobe nf_tables`, {_WITHOUT}"
+        reason = error.message.splitlines()[0]
+        return f"this kernel has no nftables ({reason}): load it with `modprobe nf_tables`, {_WITHOUT}"
     finally:
         nft.close()
     return ""

@@ -1,1 +1,1 @@
-"""The host itself: its facts, devices, security modules and user namespaces."""
+"""The host itself: its cgroups, devices, security modules and user namespaces."""

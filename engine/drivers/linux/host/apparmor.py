@@ -21,8 +21,10 @@ POLICY = "/sys/kernel/security/apparmor/policy/profiles"
 
 
 def parser_of(root: Path = Path("/")) -> str:
-    """Return the program that loads profiles. Returns "" if the kernel has no AppArmor or the program is missing; the
-    engine then works without it, as dockerd does."""
+    """Return the program that loads profiles; "" if it is missing or the kernel has no AppArmor.
+
+    The engine then works without AppArmor, as dockerd does.
+    """
     if not is_enabled(root):
         return ""
     return next((str(root / path) for path in PARSERS if os.access(root / path, os.X_OK)), "")
@@ -38,38 +40,41 @@ def is_enabled(root: Path = Path("/")) -> bool:
 
 
 class AppArmor:
-    """parser: from `parser_of`."""
+    """Loads the default profile with the program that `parser_of` has found."""
 
     def __init__(self, parser: str) -> None:
         self._parser = parser
         self._loading = trio.Lock()
-        self._is_ours = False
+        self._has_loaded = False
 
     async def ensure_default(self) -> None:
-        """Load the profile at the first use, because the kernel may have that of an older engine or of dockerd. Later,
-        load it only if it is missing: an update of the host's policy can remove it at any time."""
+        """Load the profile at the first use, and later if it is missing.
+
+        At first the kernel may have the profile of another engine, or of dockerd. An update of the host's policy can
+        remove it at any time.
+        """
         async with self._loading:
-            if not self._is_ours or not is_loaded(APPARMOR_DEFAULT):
+            if not self._has_loaded or not is_loaded(APPARMOR_DEFAULT):
                 await self.load_default()
-                self._is_ours = True
+                self._has_loaded = True
 
     async def load_default(self) -> None:
         """Load the profile, replacing an older one with this name. Raises DriverError."""
         try:
-            done = await trio.run_process(
+            result = await trio.run_process(
                 [self._parser, "--replace", "--skip-cache"],
                 stdin=profile(own_label()).encode(),
                 capture_stdout=True,
                 stderr=subprocess.STDOUT,
                 check=False,
             )
-            words = done.stdout.decode(errors="replace").strip() if done.returncode else ""
+            reason = result.stdout.decode(errors="replace").strip() if result.returncode else ""
         except OSError as error:
-            words = str(error)
-        if words:
+            reason = str(error)
+        if reason:
             raise DriverError(
                 "apparmor",
-                f"AppArmor enabled on system but the {APPARMOR_DEFAULT} profile could not be loaded: {words}",
+                f"AppArmor enabled on system but the {APPARMOR_DEFAULT} profile could not be loaded: {reason}",
             )
 
 
@@ -91,9 +96,13 @@ def own_label() -> str:
 
 
 def profile(engine_label: str, *, abi: bool | None = None) -> str:
-    """Return the text of the profile. engine_label: containers accept signals from this profile. abi: whether the host
-    has AppArmor's ABI 3.0, which is then requested, because in later versions `network` does not include unix
-    sockets."""
+    """Return the text of the profile.
+
+    Args:
+        engine_label: Containers accept signals from this profile.
+        abi: Whether the host has AppArmor's ABI 3.0, which is then requested, because in later versions `network` does
+            not include unix sockets. None to look it up.
+    """
     if abi is None:
         abi = os.path.exists(ABI)
     return (

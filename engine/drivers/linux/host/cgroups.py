@@ -17,8 +17,12 @@ _CONTROLLERS = {"cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blk
 
 
 class Hierarchy(msgspec.Struct, frozen=True, kw_only=True):
-    """One v1 mount. name: of its directory (`cpu,cpuacct`). options: to mount it again (`cpu,cpuacct`, or
-    `none,name=systemd`)."""
+    """One mount of cgroup v1.
+
+    Attributes:
+        name: That of its directory, such as `cpu,cpuacct`.
+        options: Those that mount it again, such as `cpu,cpuacct` or `none,name=systemd`.
+    """
 
     name: str
     mountpoint: str
@@ -27,9 +31,17 @@ class Hierarchy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """version: 1 or 2. unified: the v2 mount, also on a hybrid host of version 1, or "". hierarchies: only with v1.
-    controllers: those that can limit containers. memory_swap: whether swap can be limited. block_weight: the file for
-    block I/O weights, "" if there is none."""
+    """What the host's kernel offers to containers.
+
+    Attributes:
+        version: Of cgroups, 1 or 2.
+        unified: The v2 mount, also on a hybrid host of version 1; or "".
+        hierarchies: The mounts of v1; empty with v2.
+        controllers: Those that can limit containers.
+        memory_swap: Swap can be limited.
+        block_weight: The file for block I/O weights; "" if there is none.
+        capabilities: How many the kernel knows.
+    """
 
     version: int
     unified: str = ""
@@ -59,18 +71,20 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 def discover() -> HostFacts:
     """Read the host. Raises OSError if /proc is not mounted."""
-    unified, hierarchies = "", list[Hierarchy]()
+    unified = ""
+    hierarchies = list[Hierarchy]()
     with open("/proc/self/mountinfo") as table:
         for line in table:
-            left, _, right = line.partition(" - ")
-            fstype, _, options = right.split()[:3]
-            point = left.split()[4]
+            mount_fields, _, filesystem_fields = line.partition(" - ")
+            fstype, _, options = filesystem_fields.split()[:3]
+            point = mount_fields.split()[4]
             if fstype == "cgroup2" and not unified:
                 unified = point
             elif fstype == "cgroup" and all(point != h.mountpoint for h in hierarchies):
                 hierarchies.append(_hierarchy(point, options))
     if is_rootless := rootless.owner() is not None:
-        unified, hierarchies = delegated_cgroup(), []
+        unified = delegated_cgroup()
+        hierarchies = []
     version = 1 if any(h.controllers for h in hierarchies) else 2
     controllers = {c for h in hierarchies for c in h.controllers}
     if version == 2 and unified:
@@ -102,8 +116,8 @@ def user_manager() -> str:
 def delegated_cgroup() -> str:
     """Return `user_manager` if this process is below it, and so may put children there; otherwise ""."""
     path = user_manager()
-    with open("/proc/self/cgroup") as own:
-        return path if f"0::{path.removeprefix('/sys/fs/cgroup')}/" in own.read() else ""
+    with open("/proc/self/cgroup") as file:
+        return path if f"0::{path.removeprefix('/sys/fs/cgroup')}/" in file.read() else ""
 
 
 def _mapped(kind: str) -> int:
@@ -112,9 +126,9 @@ def _mapped(kind: str) -> int:
 
 
 def _hierarchy(point: str, options: str) -> Hierarchy:
-    words = [word for word in options.split(",") if word in _CONTROLLERS or word.startswith("name=")]
-    named = [word for word in words if word.startswith("name=")]
-    controllers = tuple(word for word in words if word in _CONTROLLERS)
+    selected = [option for option in options.split(",") if option in _CONTROLLERS or option.startswith("name=")]
+    named = [option for option in selected if option.startswith("name=")]
+    controllers = tuple(option for option in selected if option in _CONTROLLERS)
     return Hierarchy(
         name=point.rpartition("/")[2],
         mountpoint=point,
@@ -125,7 +139,7 @@ def _hierarchy(point: str, options: str) -> Hierarchy:
 
 def _swap(version: int, hierarchies: list[Hierarchy], unified: str) -> bool:
     if version == 2:
-        return bool(_shown_by_children(unified, ("memory.swap.max",)))
+        return bool(_first_in_children(unified, ("memory.swap.max",)))
     return any(
         "memory" in h.controllers and os.path.exists(h.mountpoint + "/memory.memsw.limit_in_bytes") for h in hierarchies
     )
@@ -134,13 +148,13 @@ def _swap(version: int, hierarchies: list[Hierarchy], unified: str) -> bool:
 def _block_weight(version: int, hierarchies: list[Hierarchy], unified: str) -> str:
     """Return the file for block I/O weights: BFQ's if that scheduler is used, as runc prefers it."""
     if version == 2:
-        return _shown_by_children(unified, ("io.bfq.weight", "io.weight"))
+        return _first_in_children(unified, ("io.bfq.weight", "io.weight"))
     roots = [h.mountpoint for h in hierarchies if "blkio" in h.controllers]
     files = ("blkio.weight", "blkio.bfq.weight")
     return next((file for root in roots for file in files if os.path.exists(f"{root}/{file}")), "")
 
 
-def _shown_by_children(unified: str, files: tuple[str, ...]) -> str:
+def _first_in_children(unified: str, files: tuple[str, ...]) -> str:
     """Return the first of `files` that a cgroup below the root has. The root cgroup has no limits."""
     try:
         children = [entry.path for entry in os.scandir(unified) if entry.is_dir()]

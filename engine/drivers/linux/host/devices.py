@@ -24,7 +24,7 @@ SPECIFICATION_BYTES_MAX = 4 << 20
 
 
 class LinuxHostDevices:
-    """The HostDevices port."""
+    """Implements `HostDevices`."""
 
     async def find(self, path_on_host: str, path_in_container: str, access: str) -> tuple[DeviceNode, ...]:
         return await user_paths.access(path_on_host, partial(self._find, path_on_host, path_in_container, access))
@@ -32,7 +32,7 @@ class LinuxHostDevices:
     def _find(self, path_on_host: str, path_in_container: str, access: str) -> tuple[DeviceNode, ...]:
         inside = path_in_container or path_on_host
         try:
-            found = os.stat(path_on_host)
+            status = os.stat(path_on_host)
         except OSError as error:
             raise DriverError(
                 "device",
@@ -41,24 +41,23 @@ class LinuxHostDevices:
                 kind=ErrorKind.INVALID,
                 errno=error.errno or 0,
             ) from error
-        if stat.S_ISDIR(found.st_mode):
+        if stat.S_ISDIR(status.st_mode):
             nodes = _walk(path_on_host)
             if not nodes:
                 raise _not_a_device(path_on_host)
             return tuple(_node(node, path, inside + path[len(path_on_host) :], access) for path, node in nodes)
-        if not _is_device(found.st_mode):
+        if not _is_device(status.st_mode):
             raise _not_a_device(path_on_host)
-        return (_node(found, path_on_host, inside, access),)
+        return (_node(status, path_on_host, inside, access),)
 
     async def numbers(self, path: str) -> tuple[int, int]:
-        """Return (major, minor) of the device of a block I/O limit. Raises DriverError with the words of moby's
-        stat."""
+        """Return (major, minor) of the device of a block I/O limit. The message of a DriverError is moby's."""
         try:
-            found = await user_paths.access(path, partial(os.stat, path))
+            status = await user_paths.access(path, partial(os.stat, path))
         except OSError as error:
-            words = f"stat {path}: {(error.strerror or '').lower()}"
-            raise DriverError("device", words, errno=error.errno or 0) from error
-        return os.major(found.st_rdev), os.minor(found.st_rdev)
+            message = f"stat {path}: {(error.strerror or '').lower()}"
+            raise DriverError("device", message, errno=error.errno or 0) from error
+        return os.major(status.st_rdev), os.minor(status.st_rdev)
 
     async def specifications(self, folders: Sequence[str]) -> tuple[list[Specification], list[str]]:
         existing = list(filter(os.path.isdir, folders))
@@ -69,18 +68,18 @@ class LinuxHostDevices:
 
 
 def _walk(folder: str) -> list[tuple[str, os.stat_result]]:
-    found: list[tuple[str, os.stat_result]] = []
+    nodes: list[tuple[str, os.stat_result]] = []
     for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
         if entry.is_symlink():
             continue
         if entry.is_dir(follow_symlinks=False):
             if entry.name not in SKIPPED:
-                found += _walk(entry.path)
+                nodes += _walk(entry.path)
             continue
         node = entry.stat(follow_symlinks=False)
         if _is_device(node.st_mode) and not (folder == "/dev" and entry.name in SKIPPED_NODES):
-            found.append((entry.path, node))
-    return found
+            nodes.append((entry.path, node))
+    return nodes
 
 
 def _is_device(mode: int) -> bool:
@@ -110,14 +109,15 @@ def _not_a_device(path: str) -> DriverError:
 
 
 def _specifications(folders: Sequence[str]) -> tuple[list[Specification], list[str]]:
-    found, problems = [], []
+    specifications = []
+    problems = []
     for path in (path for folder in folders for path in sorted(Path(folder).glob("*"))):
         try:
             if path.suffix in (".json", ".yaml") and path.is_file():
                 with path.open("rb") as file:
                     text = file.read(SPECIFICATION_BYTES_MAX)
-                plain = msgspec.json.decode(text) if path.suffix == ".json" else msgspec.yaml.decode(text)
-                found.append(msgspec.convert(plain, Specification))
+                document = msgspec.json.decode(text) if path.suffix == ".json" else msgspec.yaml.decode(text)
+                specifications.append(msgspec.convert(document, Specification))
         except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
             problems.append(f"the CDI specification {path} is not used: {error}")
-    return found, problems
+    return specifications, problems

@@ -25,17 +25,23 @@ from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.server import container_cgroups
 
 _NAMESPACES = kernel.CLONE_NEWUSER | kernel.CLONE_NEWNS
-_MAP_WHEN_TOLD = 'read -r pid && newuidmap "$pid" $0 && newgidmap "$pid" $1'
+_MAP_IDS_SCRIPT = 'read -r pid && newuidmap "$pid" $0 && newgidmap "$pid" $1'
 _SCOPE_VARIABLE = "ISHMAEL_ROOTLESS_SCOPE"
 _CONNECT_S = 10.0
 
 
 def enter(exec_root: str) -> None:
-    """Run this command again inside the namespaces, or return if it is there. The process must have one thread.
-    Kills the containers of a supervisor that has died. Raises ConfigError."""
+    """Run this command again inside the namespaces, or return if it is there.
+
+    The process must have one thread. The containers of a supervisor that has died are killed.
+
+    Raises:
+        ConfigError: The user or the host is not set up for a rootless engine.
+    """
     if rootless.owner() is not None:
         return
-    uid, gid = os.geteuid(), os.getegid()
+    uid = os.geteuid()
+    gid = os.getegid()
     if uid == 0:
         raise ConfigError("--rootless is for ordinary users: start the engine without sudo")
     if not os.access(rootless.runtime_folder(), os.W_OK):
@@ -56,13 +62,15 @@ def enter(exec_root: str) -> None:
             f"cannot use a user namespace ({(error.strerror or str(error)).lower()}): check the sysctls "
             "user.max_user_namespaces and kernel.apparmor_restrict_unprivileged_userns"
         ) from error
-    own = {"HOME": os.environ.get("HOME") or _user(uid).pw_dir, rootless.OWNER_VARIABLE: f"{uid}:{gid}"}
-    os.execve(command[0], command, {**os.environ, **own})  # noqa: S606 - this program itself
+    variables = {"HOME": os.environ.get("HOME") or _user(uid).pw_dir, rootless.OWNER_VARIABLE: f"{uid}:{gid}"}
+    os.execve(command[0], command, {**os.environ, **variables})  # noqa: S606 - this program itself
 
 
 def _move_to_user_manager(command: list[str]) -> None:
-    """Run the command again in a scope. A process in the cgroup of a login session may not create children in the
-    cgroups that are delegated to its user."""
+    """Run the command again in a scope.
+
+    A process in the cgroup of a login session may not create children in the cgroups that are delegated to its user.
+    """
     program = shutil.which("systemd-run")
     if program and cgroups.user_manager() and not cgroups.delegated_cgroup() and _SCOPE_VARIABLE not in os.environ:
         environment = {**os.environ, _SCOPE_VARIABLE: "1"}
@@ -82,7 +90,7 @@ def _join_supervisor(exec_root: str) -> bool:
         try:
             sock.connect(f"{exec_root}/supervisor.sock")
             pid, _, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            here = os.getcwd()
+            cwd = os.getcwd()
             with open(kernel.pidfd_open(pid), "rb", buffering=0) as pidfd:
                 if _is_closed_by_peer(sock):  # then the pid may have been another process's
                     return False
@@ -91,8 +99,8 @@ def _join_supervisor(exec_root: str) -> bool:
             return False
         except OSError as error:
             raise ConfigError(f"cannot join the supervisor in {exec_root}: {error}") from error
-    if os.access(here, os.X_OK):
-        os.chdir(here)
+    if os.access(cwd, os.X_OK):
+        os.chdir(cwd)
     return True
 
 
@@ -109,8 +117,8 @@ def _user(uid: int) -> pwd.struct_passwd:
         raise ConfigError(f"the user {uid} has no name on this host") from error
 
 
-def _mapping(kind: str, own: int) -> str:
-    """Return a table in which the user is root, and the subordinate ids follow. kind: `uid` or `gid`."""
+def _mapping(kind: str, own_id: int) -> str:
+    """Return the `uid` or `gid` map in which the user is root, and the subordinate ids follow."""
     user = _user(os.geteuid())
     ranges = subordinate(Path(f"/etc/sub{kind}"), user.pw_name, str(user.pw_uid))
     if sum(size for _, size in ranges) < SUBORDINATE_SIZE:
@@ -120,14 +128,14 @@ def _mapping(kind: str, own: int) -> str:
         )
     if not shutil.which(f"new{kind}map"):
         raise ConfigError(f"new{kind}map is missing: install the package uidmap or shadow-utils")
-    return table(joined([(own, 1), *ranges]))
+    return table(joined([(own_id, 1), *ranges]))
 
 
 def _create(uids: str, gids: str) -> None:
     """The two setuid programs work only outside the new namespace, so their shell is started first."""
-    command = ["/bin/sh", "-c", _MAP_WHEN_TOLD, uids, gids]
+    command = ["/bin/sh", "-c", _MAP_IDS_SCRIPT, uids, gids]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as mapper:
         kernel.unshare(_NAMESPACES)
-        _, complaint = mapper.communicate(f"{os.getpid()}\n")
+        _, stderr = mapper.communicate(f"{os.getpid()}\n")
     if mapper.returncode:
-        raise ConfigError(f"cannot map the subordinate ids: {complaint.strip()}")
+        raise ConfigError(f"cannot map the subordinate ids: {stderr.strip()}")

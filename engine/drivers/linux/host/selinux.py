@@ -42,21 +42,22 @@ def _settings(path: Path) -> dict[str, str]:
 
 def relabel(path: str, label: str) -> None:
     """See `HostPaths.relabel`. The top is labelled last, so a tree whose top has the label is complete."""
-    real, value = os.path.realpath(path), label.encode() + b"\0"
-    if real in map(os.path.realpath, SYSTEM_PATHS) or os.path.dirname(real) == os.path.realpath("/home"):
+    real_path = os.path.realpath(path)
+    value = label.encode() + b"\0"
+    if real_path in map(os.path.realpath, SYSTEM_PATHS) or os.path.dirname(real_path) == os.path.realpath("/home"):
         raise DriverError("relabel", f"SELinux relabeling of {path} is not allowed", kind=ErrorKind.INVALID)
     with contextlib.suppress(OSError):
-        if os.getxattr(real, XATTR) == value:
+        if os.getxattr(real_path, XATTR) == value:
             return
     try:
         # By descriptors, because a container may replace a folder of the tree by a link meanwhile.
-        for _, folders, files, fd in os.fwalk(real) if os.path.isdir(real) else ():
+        for _, folders, files, fd in os.fwalk(real_path) if os.path.isdir(real_path) else ():
             for name in (*folders, *files):
                 _label(f"/proc/self/fd/{fd}/{name}", value)
-        _label(real, value)
+        _label(real_path, value)
     except (OSError, RecursionError) as error:
-        words = os.strerror(getattr(error, "errno", errno.ENAMETOOLONG)).lower()
-        raise DriverError("relabel", f"error setting label on mount source '{path}': {words}") from error
+        reason = os.strerror(getattr(error, "errno", errno.ENAMETOOLONG)).lower()
+        raise DriverError("relabel", f"error setting label on mount source '{path}': {reason}") from error
 
 
 def _label(path: str, value: bytes) -> None:

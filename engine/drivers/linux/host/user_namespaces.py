@@ -34,12 +34,15 @@ KERNEL_MIN = (5, 19)
 
 
 def id_map_of(remap: str, etc: Path = Path("/etc")) -> IdMap:
-    """Resolve `--userns-remap`: `default`, or `user[:group]` by name or number. Raises ConfigError in dockerd's
-    words."""
+    """Resolve `--userns-remap`: `default`, or `user[:group]` by name or number.
+
+    Raises:
+        ConfigError: With dockerd's message.
+    """
     if remap == "default":
         _ensure_default_user(etc)
         remap = f"{DEFAULT_USER}:{DEFAULT_USER}"
-    user, group = _named(remap)
+    user, group = _user_and_group(remap)
     uids = subordinate(etc / "subuid", user[0], str(user[1]))
     gids = subordinate(etc / "subgid", group[0], str(group[1]))
     if not uids:
@@ -49,7 +52,7 @@ def id_map_of(remap: str, etc: Path = Path("/etc")) -> IdMap:
     return IdMap(uids=joined(uids), gids=joined(gids))
 
 
-def _named(remap: str) -> tuple[tuple[str, int], tuple[str, int]]:
+def _user_and_group(remap: str) -> tuple[tuple[str, int], tuple[str, int]]:
     """Return (name, id) of user and group. Without a group, the group with the user's name is used."""
     user_part, separator, group_part = remap.partition(":")
     if not user_part or (separator and not group_part) or ":" in group_part:
@@ -63,20 +66,20 @@ def _named(remap: str) -> tuple[tuple[str, int], tuple[str, int]]:
 
 def _user(text: str) -> tuple[str, int]:
     try:
-        found = pwd.getpwuid(int(text)) if text.isdecimal() else pwd.getpwnam(text)
+        entry = pwd.getpwuid(int(text)) if text.isdecimal() else pwd.getpwnam(text)
     except KeyError as error:
         kind = "Uid" if text.isdecimal() else "Username"
         raise ConfigError(f'{kind} "{text}" lookup failed: no such user') from error
-    return found.pw_name, found.pw_uid
+    return entry.pw_name, entry.pw_uid
 
 
 def _group(text: str) -> tuple[str, int]:
     try:
-        found = grp.getgrgid(int(text)) if text.isdecimal() else grp.getgrnam(text)
+        entry = grp.getgrgid(int(text)) if text.isdecimal() else grp.getgrnam(text)
     except KeyError as error:
         kind = "Gid" if text.isdecimal() else "Groupname"
         raise ConfigError(f'{kind} "{text}" lookup failed: no such group') from error
-    return found.gr_name, found.gr_gid
+    return entry.gr_name, entry.gr_gid
 
 
 def subordinate(path: Path, name: str, number: str) -> list[tuple[int, int]]:
@@ -85,12 +88,12 @@ def subordinate(path: Path, name: str, number: str) -> list[tuple[int, int]]:
         lines = path.read_text().splitlines()
     except FileNotFoundError:
         return []
-    found = []
+    ranges = []
     for line in lines:
         fields = line.strip().split(":")
         if len(fields) == 3 and fields[0] in (name, number) and fields[1].isdecimal() and fields[2].isdecimal():
-            found.append((int(fields[1]), int(fields[2])))
-    return sorted(found)
+            ranges.append((int(fields[1]), int(fields[2])))
+    return sorted(ranges)
 
 
 def _ensure_default_user(etc: Path) -> None:
@@ -102,20 +105,20 @@ def _ensure_default_user(etc: Path) -> None:
         if command is None:
             remedy = "install the package passwd or shadow-utils"
             raise ConfigError(f"user {DEFAULT_USER} cannot be made: useradd is missing; {remedy}") from None
-        done = subprocess.run(
+        result = subprocess.run(
             [command, "--system", "--user-group", "--no-create-home", "--shell", "/bin/false", DEFAULT_USER],
             capture_output=True, text=True, check=False,
         )  # fmt: skip
-        if done.returncode:
-            raise ConfigError(f"user {DEFAULT_USER} cannot be made: {done.stderr.strip()}") from None
+        if result.returncode:
+            raise ConfigError(f"user {DEFAULT_USER} cannot be made: {result.stderr.strip()}") from None
     for name in ("subuid", "subgid"):
         if not subordinate(etc / name, DEFAULT_USER, ""):
-            start = _behind(etc / name)
+            start = _first_free_id(etc / name)
             with (etc / name).open("a") as file:
                 file.write(f"{DEFAULT_USER}:{start}:{SUBORDINATE_SIZE}\n")
 
 
-def _behind(path: Path) -> int:
+def _first_free_id(path: Path) -> int:
     """Return the first id after all assigned ranges."""
     ends = [100_000]
     if path.exists():
@@ -127,8 +130,10 @@ def _behind(path: Path) -> int:
 
 
 def new_network_namespace(id_map: IdMap) -> int:
-    """Return the fd of a network namespace that is owned by a user namespace with this map. The user namespace exists
-    as long as the network namespace; `owner_of` finds it. Raises OSError."""
+    """Return the fd of a network namespace that is owned by a new user namespace with this map.
+
+    The user namespace exists as long as the network namespace; `kernel.owner_of` finds it. Raises OSError.
+    """
     return _with_sleeper(kernel.CLONE_NEWUSER | kernel.CLONE_NEWNET, id_map, "net")
 
 
@@ -141,9 +146,11 @@ _ENTER = (
 
 
 def network_namespace_beside(pid: int) -> int:
-    """Return the fd of a network namespace that is owned by a process's user namespace. It is for a container that
-    shares another's pid or IPC namespace, and therefore its user namespace. A separate interpreter enters the
-    namespace, which is slow, but rarely needed. Raises OSError."""
+    """Return the fd of a network namespace that is owned by a process's user namespace.
+
+    It is for a container that shares another's pid or IPC namespace, and therefore its user namespace. A separate
+    interpreter enters the namespace, which is slow, but rarely needed. Raises OSError.
+    """
     command = [sys.executable, "-S", "-E", "-I", "-c", _ENTER, str(pid)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -159,10 +166,10 @@ def new_user_namespace(id_map: IdMap) -> int:
 def reverse(id_map: IdMap) -> IdMap:
     """Return the reverse map: from the host's owners of a container's files to those that the container sees."""
 
-    def turned(ranges: tuple[IdRange, ...]) -> tuple[IdRange, ...]:
-        return tuple(IdRange(each.outside, each.inside, each.size) for each in ranges)
+    def reversed_ranges(ranges: tuple[IdRange, ...]) -> tuple[IdRange, ...]:
+        return tuple(IdRange(id_range.outside, id_range.inside, id_range.size) for id_range in ranges)
 
-    return IdMap(uids=turned(id_map.uids), gids=turned(id_map.gids))
+    return IdMap(uids=reversed_ranges(id_map.uids), gids=reversed_ranges(id_map.gids))
 
 
 def _with_sleeper(flags: int, id_map: IdMap, kind: str) -> int:
@@ -178,8 +185,10 @@ def _with_sleeper(flags: int, id_map: IdMap, kind: str) -> int:
 
 
 def check_host(data_root: str, id_map: IdMap, release: tuple[int, int]) -> None:
-    """Check whether the file system supports id-mapped mounts. They are needed because layers are shared by all users
-    and never rewritten. Raises ConfigError."""
+    """Check that the file system supports id-mapped mounts, or raise ConfigError.
+
+    They are needed because layers are shared by all users and never rewritten.
+    """
     if release < KERNEL_MIN:
         raise ConfigError("userns-remap needs Linux 5.19, for overlays of id-mapped layers")
     try:
@@ -193,5 +202,5 @@ def check_host(data_root: str, id_map: IdMap, release: tuple[int, int]) -> None:
         finally:
             os.close(namespace)
     except OSError as error:
-        words = (error.strerror or str(error)).lower()
-        raise ConfigError(f"userns-remap: the file system of {data_root} has no id-mapped mounts: {words}") from error
+        reason = (error.strerror or str(error)).lower()
+        raise ConfigError(f"userns-remap: the file system of {data_root} has no id-mapped mounts: {reason}") from error

@@ -50,6 +50,8 @@ async def run_apart(subject: str, work: Callable[[], T], timeout_s: float) -> T:
 
     Args:
         subject: What the function works on, such as the target of a mount. It appears in the error.
+        work: The function.
+        timeout_s: How long the caller waits, including the wait for earlier calls.
     Raises:
         DriverError: It has not returned in time, and may still be running.
     """

@@ -1,0 +1,1 @@
+"""Log drivers, on the engine's side: plans for the writers in supervisor/logs, and readers of their files."""

@@ -1,5 +1,4 @@
-"""Makes the first connection to a log server before the container starts, so that an unreachable server fails the
-start.
+"""Makes the first connection to a log server before a container starts, so that an unreachable server fails the start.
 
 The writer makes later connections (linux/supervisor/logs/dial.py). Error messages are those of Go's `net.Dial`.
 """
@@ -14,91 +13,94 @@ from typing import Any
 
 import trio
 
-from engine.drivers.linux.supervisor.logs.dial import KINDS, Fifo
+from engine.drivers.linux.supervisor.logs.dial import SOCKET_TYPES, Fifo
 from engine.drivers.linux.supervisor.logs.secure import context
-from engine.drivers.linux.supervisor.logs.shipper_link import reach
+from engine.drivers.linux.supervisor.logs.shipper_link import connect_to_shipper
 from engine.tls.stream import TlsStream
 
 DEADLINE_S = 10.0
 
 
-class NoLogServer(Exception):  # noqa: N818 - the start's complaint, for the runtime to translate
+class LogServerError(Exception):
     """The server cannot be reached. The message is moby's."""
 
 
 async def connect_to_log(plan: dict[str, Any]) -> int:
-    """Return a connected socket for the writer; -1 if there is no server, or if the start does not wait for it. Raises
-    NoLogServer."""
+    """Return a connected socket for the writer; -1 if there is no server, or if the start does not wait for it.
+
+    Raises:
+        LogServerError: The server cannot be reached.
+    """
     server = plan.get("server")
     if server is None or not plan.get("awaited", True):
         return -1
     if server["network"] == "shipper":
-        return await _shipper(server)
+        return await _connect_shipper(server)
     try:
         with trio.fail_after(DEADLINE_S):
             if server["network"] == "fifo":
                 return Fifo.open(server["paths"][0][1])
             if server["paths"]:
-                return await _local(server["paths"])
+                return await _connect_local(server["paths"])
             if server["tls"]:
                 await _try_handshake(server)
-            return (await _remote(server)).detach()
+            return (await _connect_remote(server)).detach()
     except (OSError, UnicodeError, trio.TooSlowError, trio.BrokenResourceError) as error:
-        place = f"{server['host']}:{server['port']}"
-        words = plan.get("absent") or _complaint(error, server, place)
+        address = f"{server['host']}:{server['port']}"
+        message = plan.get("absent") or _dial_error_message(error, server, address)
         if plan["driver"] == "gelf":
-            words = f"gelf: cannot connect to GELF endpoint: {place} {words}"
+            message = f"gelf: cannot connect to GELF endpoint: {address} {message}"
         elif plan["driver"] == "syslog" and len(server["paths"]) > 1:
-            words = "Unix syslog delivery error"
-        raise NoLogServer(words) from error
+            message = "Unix syslog delivery error"
+        raise LogServerError(message) from error
 
 
-async def _shipper(server: Mapping[str, object]) -> int:
+async def _connect_shipper(server: Mapping[str, object]) -> int:
     def connected() -> socket.socket:
         """An object, which is closed even if the start was cancelled meanwhile."""
-        words, fds = reach(dict(server))
+        message, fds = connect_to_shipper(dict(server))
         if not fds:
-            raise NoLogServer(words)
+            raise LogServerError(message)
         return socket.socket(fileno=fds[0])
 
     # Each start has its own limiter: a service that hangs must not use up the threads of others.
     return (await trio.to_thread.run_sync(connected, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))).detach()
 
 
-def _complaint(error: BaseException, server: dict[str, Any], place: str) -> str:
+def _dial_error_message(error: BaseException, server: dict[str, Any], address: str) -> str:
     network = {"tls": "tcp"}.get(server["network"], server["network"])
     if server["paths"]:
-        network, place = server["paths"][0]
+        network, address = server["paths"][0]
     if isinstance(error, trio.TooSlowError):
-        return f"dial {network} {place}: i/o timeout"
+        return f"dial {network} {address}: i/o timeout"
     if isinstance(error, socket.gaierror):
         return f"dial {network}: lookup {server['host']}: no such host"
     if isinstance(error, OSError) and error.errno and error.errno in errno.errorcode:
-        return f"dial {network} {place}: connect: {os.strerror(error.errno).lower()}"
+        return f"dial {network} {address}: connect: {os.strerror(error.errno).lower()}"
     reason = getattr(error.__cause__, "verify_message", "")
     return f"tls: failed to verify certificate: x509: {reason}" if reason else f"tls: {error.__cause__ or error}"
 
 
-async def _local(paths: list[tuple[str, str]]) -> int:
-    problem = OSError(errno.ENOENT, os.strerror(errno.ENOENT))
+async def _connect_local(paths: list[tuple[str, str]]) -> int:
+    last_error = OSError(errno.ENOENT, os.strerror(errno.ENOENT))
     for network, path in paths:
-        sock = trio.socket.socket(socket.AF_UNIX, KINDS[network])
+        sock = trio.socket.socket(socket.AF_UNIX, SOCKET_TYPES[network])
         try:
             await sock.connect(path)
         except OSError as error:
-            problem = error
+            last_error = error
             sock.close()
             continue
         except BaseException:
             sock.close()
             raise
         return sock.detach()
-    raise problem
+    raise last_error
 
 
-async def _remote(server: dict[str, Any]) -> trio.socket.SocketType:
-    kind = KINDS.get(server["network"], socket.SOCK_STREAM)
-    problem = OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
+async def _connect_remote(server: dict[str, Any]) -> trio.socket.SocketType:
+    kind = SOCKET_TYPES.get(server["network"], socket.SOCK_STREAM)
+    last_error = OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
     # Encoded here, because Python refuses to encode a name with a label of more than 63 bytes. The lookup then finds
     # nothing.
     host = server["host"].encode() or None
@@ -107,26 +109,26 @@ async def _remote(server: dict[str, Any]) -> trio.socket.SocketType:
         try:
             await sock.connect(address)
         except OSError as error:
-            problem = error
+            last_error = error
             sock.close()
             continue
         except BaseException:
             sock.close()
             raise
         return sock
-    raise problem
+    raise last_error
 
 
 async def _try_handshake(server: dict[str, Any]) -> None:
     """Test the TLS handshake on a separate connection, because a TLS session cannot be passed to another process."""
     try:
         # In a thread, because the client names the files, and opening one may never return.
-        own = trio.CapacityLimiter(1)
-        prepared = await trio.to_thread.run_sync(context, server["tls"], abandon_on_cancel=True, limiter=own)
+        limiter = trio.CapacityLimiter(1)
+        tls_context = await trio.to_thread.run_sync(context, server["tls"], abandon_on_cancel=True, limiter=limiter)
     except OSError as error:
         files = ", ".join(filter(None, map(server["tls"].get, ("ca", "cert", "key"))))
-        raise NoLogServer(f"could not load the TLS files ({files}): {error.strerror}") from error
-    sock = await _remote(server)
-    stream = TlsStream(trio.SocketStream(sock), prepared, server_hostname=server["tls"]["name"])
+        raise LogServerError(f"could not load the TLS files ({files}): {error.strerror}") from error
+    sock = await _connect_remote(server)
+    stream = TlsStream(trio.SocketStream(sock), tls_context, server_hostname=server["tls"]["name"])
     async with stream:
         await stream.do_handshake()

@@ -1,5 +1,4 @@
-"""The files of one log, oldest first: opens them during rotation, finds the last entries, and continues with the next
-file.
+"""The files of one log: opens them during rotation, finds the last entries, and continues with the next file.
 
 Blocking; reading.py calls it in a thread. The format decodes entries. The copier (another process) renames `x` to `x.1`
 and `x.1` to `x.2`, and may compress them; with only one file it truncates. Files are opened from newest to oldest, so a
@@ -50,8 +49,10 @@ class LogSource:
         self._first_time = ""
 
     def read(self, size: int) -> bytes:
-        """Return the next bytes; b"" at the current end. If the file was truncated before our position, reading starts
-        at its beginning again."""
+        """Return the next bytes; b"" at the current end.
+
+        If the file was truncated before our position, reading starts at its beginning again.
+        """
         data = self.file.read(size)
         if not data and not self.compressed and os.fstat(self.file.fileno()).st_size < self.file.tell():
             self.file.seek(0)
@@ -64,21 +65,21 @@ class LogSource:
         return self._format.seek_last(self.file, lines)
 
     def _make_seekable(self) -> None:
-        """Decompress a gzip file once to an unnamed file, because seeking backwards in gzip would decompress it
-        repeatedly."""
+        """Decompress a gzip file once to an unnamed file. Seeking backwards in gzip would decompress it repeatedly."""
         if self.compressed:
-            plain = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the source
-            shutil.copyfileobj(self.file, plain)
+            decompressed = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the source
+            shutil.copyfileobj(self.file, decompressed)
             self.file.close()
-            self.file, self.compressed = plain, False
+            self.file = decompressed
+            self.compressed = False
 
     def first_time(self) -> str:
         """Return the time of the first entry as stored; "" for an empty file."""
         if not self._first_time:
-            place = self.file.tell()
+            position = self.file.tell()
             self.file.seek(0)
             head = self.file.read(FIRST_BYTES)
-            self.file.seek(place)
+            self.file.seek(position)
             self._first_time = self._format.first_time(head)
         return self._first_time
 
@@ -88,14 +89,14 @@ class LogSource:
 
 def open_sources(path: str, entry_format: Format, *, since_ns: int) -> list[LogSource]:
     """Return all files of the log, oldest first, without those last written before `since_ns`."""
-    found: dict[Identity, LogSource] = {}
+    sources: dict[Identity, LogSource] = {}
     for source in _newest_first(path, entry_format):
-        if found and os.fstat(source.file.fileno()).st_mtime_ns < since_ns:
+        if sources and os.fstat(source.file.fileno()).st_mtime_ns < since_ns:
             source.close()
             break
-        if found.setdefault(source.identity, source) is not source:
+        if sources.setdefault(source.identity, source) is not source:
             source.close()
-    return list(reversed(found.values()))
+    return list(reversed(sources.values()))
 
 
 def next_source(path: str, entry_format: Format, current: LogSource) -> LogSource | None:
@@ -105,9 +106,9 @@ def next_source(path: str, entry_format: Format, current: LogSource) -> LogSourc
     oldest one that starts later than ours.
     """
     newer: LogSource | None = None
-    begun = current.first_time()
+    first_time = current.first_time()
     for source in _newest_first(path, entry_format):
-        if source.identity == current.identity or (newer is not None and source.first_time() <= begun):
+        if source.identity == current.identity or (newer is not None and source.first_time() <= first_time):
             source.close()
             return newer
         if newer is not None:

@@ -19,7 +19,8 @@ ASYNC_LIMIT = "1m"
 
 
 def plan(log: LogSpec) -> dict[str, Any]:
-    subject, options = log.subject, log.subject.config
+    subject = log.subject
+    options = log.subject.config
 
     def flag(name: str) -> bool:
         return strconv.boolean(options.get(name) or "false")
@@ -27,9 +28,9 @@ def plan(log: LogSpec) -> dict[str, Any]:
     def seconds(name: str, default_s: float = 0.0) -> float:
         return parse_duration(options[name]) / 1e9 if options.get(name) else default_s
 
-    behind = flag("fluentd-async")
+    is_async = flag("fluentd-async")
     limit = binary_bytes(options.get("fluentd-buffer-limit") or ASYNC_LIMIT)
-    rules = queue(
+    policy = queue(
         options,
         # moby's default is 2^31 - 1 attempts
         patience=int(options.get("fluentd-max-retries") or 0),
@@ -38,14 +39,14 @@ def plan(log: LogSpec) -> dict[str, Any]:
         wait_max_s=60.0,
         write_s=seconds("fluentd-write-timeout"),
         ack_s=seconds("fluentd-read-timeout"),
-        renew_s=seconds("fluentd-async-reconnect-interval") if behind else 0.0,
+        renew_s=seconds("fluentd-async-reconnect-interval") if is_async else 0.0,
         acks=flag("fluentd-request-ack"),
     )
     return {
         "driver": "fluentd",
         "server": server(fluentd_server(options.get("fluentd-address", "")), tls={"verify": True}),
-        "queue": {**rules, "lossy": True, "limit": limit} if behind else rules,
-        "awaited": not behind,
+        "queue": {**policy, "lossy": True, "limit": limit} if is_async else policy,
+        "awaited": not is_async,
         "tag": tag(subject),
         "record": {
             "container_id": subject.container_id,

@@ -17,7 +17,8 @@ DEFAULT_DELAY_S = 1
 
 
 def plan(log: LogSpec) -> dict[str, Any]:
-    subject, options = log.subject, log.subject.config
+    subject = log.subject
+    options = log.subject.config
     extra = {
         "_container_id": subject.container_id,
         "_container_name": subject.name,

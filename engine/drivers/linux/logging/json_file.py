@@ -25,7 +25,7 @@ FIRST_LINE_BYTES_MAX = 1 << 18
 
 
 def plan(log: LogSpec) -> dict[str, Any]:
-    """Return the writer's plan. attrs: encoded as Go does, with sorted keys. Raises ValueError with Go's words."""
+    """Return the writer's plan, whose `attrs` are encoded as Go does. Raises ValueError with Go's message."""
     options = log.subject.config
     attributes = file_attributes(log.subject)
     return {
@@ -74,8 +74,11 @@ class JsonFileFormat:
             return self._salvage(data[:cut])
 
     def _salvage(self, data: bytes) -> list[LogEntry]:
-        """Decode line by line, skipping what a crash or a full disk damaged. A truncated line is followed directly by
-        the next entry, so text inside a line that looks like an entry is tried too."""
+        """Decode line by line, skipping what a crash or a full disk damaged.
+
+        A truncated line is followed directly by the next entry, so text inside a line that looks like an entry is tried
+        too.
+        """
         entries = []
         for line in data.split(b"\n"):
             for piece in (line, line[max(line.rfind(b'{"log":"'), 0) :]):
@@ -90,22 +93,22 @@ class JsonFileFormat:
     def seek_last(file: IO[bytes], lines: int) -> int:
         """Go to the start of the last `lines` complete lines. Returns how many there are, at most `lines`."""
         end = position = file.seek(0, os.SEEK_END)
-        found = -1  # the newline at the end of the last line does not separate two lines
+        line_count = -1  # the newline at the end of the last line does not separate two lines
         while position > 0:
             size = min(BLOCK_BYTES, position)
             position -= size
             file.seek(position)
             block = file.read(size)
             count = block.count(b"\n")
-            if found + count >= lines:
+            if line_count + count >= lines:
                 cut = len(block)
-                for _ in range(lines - found):
+                for _ in range(lines - line_count):
                     cut = block.rindex(b"\n", 0, cut)
                 file.seek(position + cut + 1)
                 return lines
-            found += count
+            line_count += count
         file.seek(end if lines == 0 else 0)
-        return max(found + 1, 0)
+        return max(line_count + 1, 0)
 
     @staticmethod
     def first_time(head: bytes) -> str:

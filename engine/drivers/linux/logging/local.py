@@ -28,7 +28,7 @@ MAX_FILES = 5
 ENTRY_BYTES_MAX = 1_000_000
 """As in moby's reader, a longer entry is invalid."""
 _LENGTH = struct.Struct(">I")
-_AROUND = 2 * _LENGTH.size
+_FRAMING_BYTES = 2 * _LENGTH.size
 
 
 def plan(log: LogSpec) -> dict[str, Any]:
@@ -39,8 +39,7 @@ LOCAL = LinuxLogDriver(log_options.LOCAL, plan)
 
 
 def cache_plan(log: LogSpec) -> dict[str, Any] | None:
-    """Return the plan of the cache for `docker logs`. Its options are those of the driver local with the prefix
-    `cache-`."""
+    """Return the plan of the cache for `docker logs`. Its options are those of `local` with the prefix `cache-`."""
     if not log.cache_path:
         return None
     options = {
@@ -62,8 +61,8 @@ def _plan(path: str, options: Mapping[str, str], subject: LogSubject) -> dict[st
 
 
 def _attribute(name: str, value: str) -> bytes:
-    inside = writer.text(b"\x0a", name.encode()) + writer.text(b"\x12", value.encode())
-    return b"\x32" + writer.varint(len(inside)) + inside
+    encoded = writer.text(b"\x0a", name.encode()) + writer.text(b"\x12", value.encode())
+    return b"\x32" + writer.varint(len(encoded)) + encoded
 
 
 class LocalFormat:
@@ -75,9 +74,9 @@ class LocalFormat:
 
     def __init__(self) -> None:
         self._rest = b""
-        self._before = b""
-        self._said: tuple[str, str] = ("", "")
-        self._behind: dict[bytes, Mapping[str, str] | None] = {b"": None}
+        self._last_prefix = b""
+        self._last_stream_and_time: tuple[str, str] = ("", "")
+        self._attrs_by_suffix: dict[bytes, Mapping[str, str] | None] = {b"": None}
 
     def begin(self) -> None:
         """Start another file, and drop an incomplete entry of the previous one."""
@@ -85,7 +84,7 @@ class LocalFormat:
 
     def entries(self, data: bytes) -> list[LogEntry]:
         data = self._rest + data if self._rest else data
-        found: list[LogEntry] = []
+        entries: list[LogEntry] = []
         position = 0
         while True:
             size = _size_at(data, position)
@@ -95,17 +94,20 @@ class LocalFormat:
                 position = _resume(data, position + 1)
                 continue
             start = position + _LENGTH.size
-            entry = self._like_the_last(data, start, start + size) or self._entry(data[start : start + size])
+            entry = self._decode_like_last(data, start, start + size) or self._entry(data[start : start + size])
             if entry is not None:
-                found.append(entry)
-            position += size + _AROUND
+                entries.append(entry)
+            position += size + _FRAMING_BYTES
         self._rest = data[position:]
-        return found
+        return entries
 
     def plugin_entries(self, data: bytes) -> list[LogEntry]:
-        """Decode what a log plugin returns: entries without their trailing length, whose lines may have their
-        newline. Raises DriverError."""
-        data, position, found = self._rest + data, 0, []
+        """Decode what a log plugin returns: entries without their trailing length, whose lines may have their newline.
+
+        Raises:
+            DriverError: An entry is too long.
+        """
+        data, position, entries = self._rest + data, 0, []
         while (start := position + _LENGTH.size) <= len(data):
             (size,) = _LENGTH.unpack_from(data, position)
             if size > ENTRY_BYTES_MAX:
@@ -114,32 +116,42 @@ class LocalFormat:
                 break
             position = start + size
             if entry := self._entry(data[start:position]):
-                found.append(replace(entry, log=entry.log[:-1]) if entry.log.endswith("\n\n") else entry)
+                entries.append(replace(entry, log=entry.log[:-1]) if entry.log.endswith("\n\n") else entry)
         self._rest = data[position:]
-        return found
+        return entries
 
-    def _like_the_last(self, data: bytes, start: int, end: int) -> LogEntry | None:
+    def _decode_like_last(self, data: bytes, start: int, end: int) -> LogEntry | None:
         """Decode by comparison with the last entry; None if that is not possible."""
-        before = self._before
-        if not before or not data.startswith(before, start):
+        prefix = self._last_prefix
+        if not prefix or not data.startswith(prefix, start):
             return None
-        at = start + len(before)
-        size = data[at]
-        at += 1
+        position = start + len(prefix)
+        size = data[position]
+        position += 1
         if size > 0x7F:
-            size, at = size & 0x7F | data[at] << 7, at + 1
+            size, position = size & 0x7F | data[position] << 7, position + 1
             if size >= 1 << 14:
                 return None
-        behind = data[at + size : end]
-        if behind not in self._behind:
+        suffix = data[position + size : end]
+        if suffix not in self._attrs_by_suffix:
             return None
-        stream, when = self._said
-        return LogEntry(data[at : at + size].decode(errors="replace") + "\n", stream, when, self._behind[behind])
+        stream, timestamp = self._last_stream_and_time
+        return LogEntry(
+            data[position : position + size].decode(errors="replace") + "\n",
+            stream,
+            timestamp,
+            self._attrs_by_suffix[suffix],
+        )
 
     def _entry(self, data: bytes) -> LogEntry | None:
         """Decode one entry; None if it is not a valid LogEntry."""
-        stream, time_ns, line, partial, last = "", 0, b"", False, False
-        before, behind = b"", data
+        stream = ""
+        time_ns = 0
+        line = b""
+        partial = False
+        last = False
+        prefix = b""
+        suffix = data
         attrs: dict[str, str] = {}
         try:
             for number, value, start, end in fields(data):
@@ -149,7 +161,9 @@ class LocalFormat:
                     case 2, int():
                         time_ns = value if value < 1 << 63 else 0
                     case 3, bytes():
-                        line, before, behind = value, data[: start + 1], data[end:]
+                        line = value
+                        prefix = data[: start + 1]
+                        suffix = data[end:]
                     case 4, int():
                         partial = bool(value)
                     case 5, bytes():
@@ -159,30 +173,34 @@ class LocalFormat:
                         attrs[pair.get(1, b"").decode()] = pair.get(2, b"").decode()
         except (ValueError, IndexError):
             return None
-        when = fixed_time_of(time_ns)
-        if not partial and before:
-            self._before, self._said = before, (stream, when)
-            self._behind = {b"": None, behind: attrs or None}
+        timestamp = fixed_time_of(time_ns)
+        if not partial and prefix:
+            self._last_prefix = prefix
+            self._last_stream_and_time = (stream, timestamp)
+            self._attrs_by_suffix = {b"": None, suffix: attrs or None}
         text = line.decode(errors="replace")
-        return LogEntry(text if partial and not last else text + "\n", stream, when, attrs or None)
+        return LogEntry(text if partial and not last else text + "\n", stream, timestamp, attrs or None)
 
     @staticmethod
     def seek_last(file: IO[bytes], lines: int) -> int:
-        """Go to the start of the last `lines` entries. Returns how many there are, at most `lines`. Skips an incomplete
-        entry at the end, and ignores entries before invalid data."""
+        """Go to the start of the last `lines` entries.
+
+        Returns how many there are, at most `lines`. Skips an incomplete entry at the end, and ignores entries before
+        invalid data.
+        """
         position = file.seek(0, os.SEEK_END)
-        found = 0
-        while found < lines and position >= _AROUND:
+        count = 0
+        while count < lines and position >= _FRAMING_BYTES:
             size = _length(file, position - _LENGTH.size)
-            start = position - size - _AROUND
+            start = position - size - _FRAMING_BYTES
             if size > ENTRY_BYTES_MAX or start < 0 or _length(file, start) != size:
-                if found:
+                if count:
                     break
                 return _seek_from_start(file, lines)
             position = start
-            found += 1
+            count += 1
         file.seek(position)
-        return found
+        return count
 
     @staticmethod
     def first_time(head: bytes) -> str:
@@ -196,16 +214,16 @@ def _seek_from_start(file: IO[bytes], lines: int) -> int:
     starts: list[int] = []
     end = file.seek(0, os.SEEK_END)
     position = 0
-    while position + _AROUND <= end:
+    while position + _FRAMING_BYTES <= end:
         size = _length(file, position)
-        after = position + size + _AROUND
+        after = position + size + _FRAMING_BYTES
         if size > ENTRY_BYTES_MAX or after > end or _length(file, after - _LENGTH.size) != size:
             break
         starts.append(position)
         position = after
-    wanted = starts[-lines:] if lines else []
-    file.seek(wanted[0] if wanted else end)
-    return len(wanted)
+    last_starts = starts[-lines:] if lines else []
+    file.seek(last_starts[0] if last_starts else end)
+    return len(last_starts)
 
 
 def _length(file: IO[bytes], position: int) -> int:
@@ -230,19 +248,22 @@ def _size_at(data: bytes, position: int) -> int | None:
 def _resume(data: bytes, position: int) -> int:
     """Find the next entry: its length, followed by `source`, which moby and this engine write first."""
     while True:
-        found = data.find(b"\x0a\x06std", position + _LENGTH.size)
-        if found < 0:
+        index = data.find(b"\x0a\x06std", position + _LENGTH.size)
+        if index < 0:
             return max(position, len(data) - 8)
-        size = _size_at(data, found - _LENGTH.size)
+        size = _size_at(data, index - _LENGTH.size)
         if size is None or size >= 0:
-            return found - _LENGTH.size
-        position = found
+            return index - _LENGTH.size
+        position = index
 
 
 def fields(data: bytes) -> Iterator[tuple[int, int | bytes, int, int]]:
-    """Yield the fields of a protobuf message: number, value (varint or length-delimited), start, end. Raises
-    ValueError, IndexError."""
-    position, size = 0, len(data)
+    """Yield the fields of a protobuf message: number, value (varint or length-delimited), start and end.
+
+    Invalid data raises ValueError or IndexError.
+    """
+    position = 0
+    size = len(data)
     while position < size:
         begin = position
         key = data[position]

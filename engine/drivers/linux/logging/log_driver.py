@@ -12,8 +12,13 @@ from engine.drivers.interfaces.runtime import LogSpec
 
 
 class LinuxLogDriver(msgspec.Struct, frozen=True):
-    """plan: converts a container's log settings into plain values for the writer. The value `driver` names the writer,
-    a module of supervisor/logs. Raises ValueError with the message of moby's driver."""
+    """A log driver on Linux.
+
+    Attributes:
+        record: Its name and its options.
+        plan: Converts a container's log settings into plain values for the writer, whose module in supervisor/logs the
+            value `driver` names. Raises ValueError with the message of moby's driver.
+    """
 
     record: LogDriver
     plan: Callable[[LogSpec], dict[str, Any]]

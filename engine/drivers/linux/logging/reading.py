@@ -35,18 +35,20 @@ FORMATS: Mapping[str, Callable[[], Format]] = {"json-file": JsonFileFormat, "loc
 """By LogFile.format. Each readable log driver has a line here."""
 
 
-class Chooser:
-    """Selects the entries of a query. `done`: an entry after `until` was found, so no later one matches."""
+class EntryFilter:
+    """Selects the entries of a query. It is `done` after the first entry later than `until`."""
 
     def __init__(self, query: LogQuery) -> None:
-        self._streams = {name for name, wanted in (("stdout", query.stdout), ("stderr", query.stderr)) if wanted}
+        self._streams = {
+            name for name, is_selected in (("stdout", query.stdout), ("stderr", query.stderr)) if is_selected
+        }
         self._since = fixed_time_of(query.since_ns) if query.since_ns else ""
         self._until = fixed_time_of(query.until_ns) if query.until_ns else "~"
         self._timed = bool(query.since_ns or query.until_ns)
         self._last = ("", "")
         self.done = False
 
-    def choose(self, entries: list[LogEntry]) -> list[LogEntry]:
+    def select(self, entries: list[LogEntry]) -> list[LogEntry]:
         if self._timed:
             entries = [entry for entry in entries if self._since <= self._fixed(entry.time) <= self._until]
         if len(self._streams) < 2:
@@ -70,18 +72,18 @@ class History:
         self._query = query
         self._format = FORMATS[log.format]()
         self._sources: list[LogSource] = []
-        self.chooser = Chooser(query)
+        self.filter = EntryFilter(query)
 
     def open(self) -> None:
         self._sources = open_sources(self._path, self._format, since_ns=self._query.since_ns)
         if self._query.tail != ALL_LINES:
             self._skip(self._query.tail)
 
-    def _skip(self, wanted: int) -> None:
+    def _skip(self, lines: int) -> None:
         """Skip everything before the last `wanted` lines."""
         for index in range(len(self._sources) - 1, -1, -1):
-            wanted -= self._sources[index].skip_all_but(wanted)
-            if wanted == 0:
+            lines -= self._sources[index].skip_all_but(lines)
+            if lines == 0:
                 for source in self._sources[:index]:
                     source.close()
                 del self._sources[:index]
@@ -92,7 +94,7 @@ class History:
         while self._sources:
             data = self._sources[0].read(BATCH_BYTES)
             if data:
-                entries = self.chooser.choose(self._format.entries(data))
+                entries = self.filter.select(self._format.entries(data))
                 return True, render(entries) if entries else None
             if len(self._sources) == 1:
                 return False, None
@@ -101,8 +103,10 @@ class History:
         return False, None
 
     def advance(self) -> bool:
-        """At the end of the data, check whether there is a newer file. If so, it is read after the last lines of this
-        one, which were complete before the newer file was created."""
+        """At the end of the data, return whether there is a newer file.
+
+        It is read after the last lines of this one, which were complete before the newer file was created.
+        """
         if not self._sources:
             self._sources = open_sources(self._path, self._format, since_ns=0)
             return bool(self._sources)
@@ -119,7 +123,7 @@ class History:
 
 
 class FileLogs:
-    """The `Logs` port over files. limiter: for threads that read files."""
+    """Implements `Logs` over files, which it reads in the threads of `limiter`."""
 
     def __init__(self, watches: Watches, *, clock: Clock, limiter: trio.CapacityLimiter) -> None:
         self._watches = watches
@@ -171,36 +175,36 @@ class FileLogs:
     ) -> AsyncIterator[T]:
         await self._in_thread(history.open)
         yield render([])
-        over = False
+        finished = False
         # Measured with trio's clock, because the host's clock can be set while a client follows.
-        left_s = (query.until_ns - self._clock.now_ns()) / NS if query.until_ns else math.inf
-        deadline = trio.current_time() + left_s
+        remaining_s = (query.until_ns - self._clock.now_ns()) / NS if query.until_ns else math.inf
+        deadline = trio.current_time() + remaining_s
         while True:
             async for batch in self._available(history, render):
                 yield batch
-            if history.chooser.done:
+            if history.filter.done:
                 return
             if await self._in_thread(history.advance):
                 continue
-            if over:
+            if finished:
                 return
-            over = await self._wait(watch, deadline, ended)
+            finished = await self._wait(watch, deadline, ended)
 
     async def _available(self, history: History, render: Callable[[list[LogEntry]], T]) -> AsyncIterator[T]:
         more = True
-        while more and not history.chooser.done:
+        while more and not history.filter.done:
             more, batch = await trio.to_thread.run_sync(history.batch, render, limiter=self._limiter)
             if batch is not None:
                 yield batch
 
     async def _wait(self, watch: Watch, deadline: float, ended: Callable[[], Awaitable[object]] | None) -> bool:
         """Wait until something was written. Returns True when no more will be written; one last read is needed then."""
-        over = False
+        finished = False
 
         async def first(wait: Callable[[], Awaitable[object]], *, ends: bool) -> None:
-            nonlocal over
+            nonlocal finished
             await wait()
-            over = over or ends
+            finished = finished or ends
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -208,7 +212,7 @@ class FileLogs:
             nursery.start_soon(lambda: first(watch.changed, ends=False))
             if ended is not None:
                 nursery.start_soon(lambda: first(ended, ends=True))
-        return over or trio.current_time() >= deadline
+        return finished or trio.current_time() >= deadline
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work, limiter=self._limiter)

@@ -19,19 +19,19 @@ NO_TLS = {"verify": True, "ca": "", "cert": "", "key": ""}
 
 
 def server(
-    found: LogServer | None = None, *, paths: tuple[tuple[str, str], ...] = (), tls: Mapping[str, Any] | None = None
+    address: LogServer | None = None, *, paths: tuple[tuple[str, str], ...] = (), tls: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """paths: (unix or unixgram, path), tried in order."""
-    found = found or LogServer(network=paths[0][0])
-    if found.path:
-        paths = ((found.network, found.path),)
-    secure = {**NO_TLS, **(tls or {}), "name": found.host} if found.network == "tls" else None
+    """Return a server's part of a plan. `paths` are (`unix` or `unixgram`, path), and are tried in order."""
+    address = address or LogServer(network=paths[0][0])
+    if address.path:
+        paths = ((address.network, address.path),)
+    tls_settings = {**NO_TLS, **(tls or {}), "name": address.host} if address.network == "tls" else None
     return {
-        "network": found.network,
-        "host": found.host,
-        "port": found.port,
+        "network": address.network,
+        "host": address.host,
+        "port": address.port,
         "paths": list(paths),
-        "tls": secure,
+        "tls": tls_settings,
     }
 
 
@@ -47,6 +47,19 @@ def queue(
     renew_s: float = 0.0,
     acks: bool = False,
 ) -> dict[str, Any]:
+    """Return the rules of a writer's queue.
+
+    Args:
+        options: The log's options, which decide its `limit` in bytes and whether it is `lossy` when full.
+        patience: The failed connections after which entries are dropped; 0 for no limit.
+        wait_s: The first delay between attempts to connect.
+        wait_factor: By which the delay grows.
+        wait_max_s: The longest delay.
+        write_s: How long a write may make no progress; 0 for no limit.
+        ack_s: The same for acknowledgements.
+        renew_s: The maximum age of a connection; 0 for no limit.
+        acks: Each entry ends with an id that the server returns.
+    """
     lossy = options.get("mode") == "non-blocking"
     ring = binary_bytes(options["max-buffer-size"]) if "max-buffer-size" in options else RING_BYTES
     return {

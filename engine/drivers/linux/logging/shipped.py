@@ -28,22 +28,24 @@ _BOOT = (
 
 
 def plan(log: LogSpec) -> dict[str, Any]:
-    """The runtime adds the server's `folder`."""
+    """Return the writer's plan. The runtime adds the server's `folder`."""
     tag(log.subject)  # A start that does not wait for the shipper must fail for an invalid tag too.
     command = [sys.executable, "-I", "-S", "-c", _BOOT, import_path()]
     env = {name: value for name, value in sorted(os.environ.items()) if regexp.fullmatch(_VARIABLES, name)}
     # An engine that was restarted with other credentials gets a shipper of its own.
     name = f"logs-{zlib.crc32(repr((command, env)).encode()):08x}"
     shipper = {"command": command, "env": env, "hello": msgspec.json.encode((log.driver, log.subject))}
-    rules = queue(log.subject.config, patience=3, acks=True)
+    policy = queue(log.subject.config, patience=3, acks=True)
     return {
         "driver": "shipped",
         "server": server(LogServer(network="shipper", host=name))
         | shipper
         | {"name": f"{log.driver} of {log.subject.name}"},
-        "queue": rules if rules["lossy"] else {**rules, "limit": WINDOW_BYTES},
-        "awaited": not (rules["lossy"] and log.driver == log_options.AWSLOGS.name),
+        "queue": policy if policy["lossy"] else {**policy, "limit": WINDOW_BYTES},
+        "awaited": not (policy["lossy"] and log.driver == log_options.AWSLOGS.name),
     }
 
 
-SHIPPED = tuple(LinuxLogDriver(each, plan) for each in (log_options.AWSLOGS, log_options.GCPLOGS, log_options.SPLUNK))
+SHIPPED = tuple(
+    LinuxLogDriver(record, plan) for record in (log_options.AWSLOGS, log_options.GCPLOGS, log_options.SPLUNK)
+)

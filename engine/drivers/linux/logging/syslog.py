@@ -20,7 +20,7 @@ LOCAL_PATHS = tuple(
 
 def plan(log: LogSpec) -> dict[str, Any]:
     options = log.subject.config
-    found = syslog_server(options.get("syslog-address", ""))
+    address = syslog_server(options.get("syslog-address", ""))
     files = {"ca": "syslog-tls-ca-cert", "cert": "syslog-tls-cert", "key": "syslog-tls-key"}
     security = {
         "verify": "syslog-tls-skip-verify" not in options,  # whatever its value is, as in moby
@@ -29,7 +29,7 @@ def plan(log: LogSpec) -> dict[str, Any]:
     }
     return {
         "driver": "syslog",
-        "server": server(found, tls=security) if found is not None else server(paths=LOCAL_PATHS),
+        "server": server(address, tls=security) if address is not None else server(paths=LOCAL_PATHS),
         # moby tries once more, and then drops the message
         "queue": queue(options, patience=2),
         "format": options.get("syslog-format", ""),

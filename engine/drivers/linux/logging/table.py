@@ -26,8 +26,11 @@ LOG_DRIVERS: tuple[LinuxLogDriver, ...] = (
 
 
 def log_plan(log: LogSpec, drivers: Mapping[str, LinuxLogDriver]) -> dict[str, Any]:
-    """Convert a log's options into the writer's plan. Raises ValueError with the message of moby's driver, for example
-    for a tag with an invalid template."""
+    """Convert a log's options into the writer's plan.
+
+    Raises:
+        ValueError: With the message of moby's driver, for example for a tag with an invalid template.
+    """
     if log.driver == "none":
         return {"driver": "none"}
     if log.pipe:

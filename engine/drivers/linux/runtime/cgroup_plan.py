@@ -33,9 +33,15 @@ _Devices = tuple[tuple[tuple[str, Any], ...], ...]
 """The items of `resources.devices`, as the key of a cache: most containers have the same."""
 
 
-def group_plan(facts: HostFacts, path: str, resources: Mapping[str, Any], *, made: bool = False) -> GroupPlan:
-    """Return everything that the supervisor does with a container's cgroup. `path`: below every root, `/docker/<id>`.
-    made: the cgroup exists already (systemd creates its scopes itself)."""
+def group_plan(facts: HostFacts, path: str, resources: Mapping[str, Any], *, exists: bool = False) -> GroupPlan:
+    """Return everything that the supervisor does with a container's cgroup.
+
+    Args:
+        facts: The host's.
+        path: Below every root, such as `/docker/<id>`.
+        resources: `linux.resources` of an OCI spec.
+        exists: The cgroup need not be created, because it is a scope of systemd.
+    """
     trees: list[Tree] = []
     join: list[str] = []
     writes: list[Write] = []
@@ -56,7 +62,7 @@ def group_plan(facts: HostFacts, path: str, resources: Mapping[str, Any], *, mad
     else:
         oom = facts.unified + path + "/memory.events"
     return {
-        "made": made,
+        "exists": exists,
         "trees": trees,
         "join": join,
         "writes": writes,
@@ -116,7 +122,8 @@ def _v1(facts: HostFacts, path: str, resources: Mapping[str, Any]) -> list[Write
         if value is not None and root:
             writes.append((f"{root}{path}/{file}", str(value).encode()))
 
-    memory, cpu = _section(resources, "memory"), _section(resources, "cpu")
+    memory = _section(resources, "memory")
+    cpu = _section(resources, "cpu")
     put("memory", "memory.limit_in_bytes", memory.get("limit"))
     if facts.memory_swap:
         put("memory", "memory.memsw.limit_in_bytes", memory.get("swap"))
@@ -169,8 +176,10 @@ def _v1_block(weight_file: str, block: Mapping[str, Any]) -> list[tuple[str, str
 
 
 def cpu_weight(shares: int) -> int:
-    """Convert v1's shares (2..262144, default 1024) to v2's weight (1..10000, default 100). Minimum, maximum and
-    default correspond. Source: opencontainers/cgroups ConvertCPUSharesToCgroupV2Value."""
+    """Convert v1's shares (2..262144, default 1024) to v2's weight (1..10000, default 100).
+
+    Minimum, maximum and default correspond. Source: opencontainers/cgroups ConvertCPUSharesToCgroupV2Value.
+    """
     if shares <= 2:
         return 1
     if shares >= 262144:
@@ -191,7 +200,8 @@ def _v2(base: str, facts: HostFacts, resources: Mapping[str, Any]) -> list[Write
         if value is not None:
             writes.append((f"{base}/{file}", str(value).encode()))
 
-    memory, cpu = _section(resources, "memory"), _section(resources, "cpu")
+    memory = _section(resources, "memory")
+    cpu = _section(resources, "cpu")
     if facts.memory_swap:
         put("memory.swap.max", swap_alone(memory))
     put("memory.max", _or_max(memory.get("limit")))
@@ -205,15 +215,17 @@ def _v2(base: str, facts: HostFacts, resources: Mapping[str, Any]) -> list[Write
     put("cpuset.mems", cpu.get("mems") or None)
     put("pids.max", _pids(resources))
     block = _section(resources, "blockIO")
-    weighing = facts.block_weight or "io.weight"
-    scale = io_weight if weighing == "io.weight" else int
+    weight_file = facts.block_weight or "io.weight"
+    scale = io_weight if weight_file == "io.weight" else int
     if block.get("weight"):
-        put(weighing, scale(block["weight"]))
+        put(weight_file, scale(block["weight"]))
     for entry in block.get("weightDevice") or ():
-        put(weighing, f"{entry['major']}:{entry['minor']} {scale(entry['weight']) if entry['weight'] else 'default'}")
-    for key, _, word in _THROTTLES:
+        put(
+            weight_file, f"{entry['major']}:{entry['minor']} {scale(entry['weight']) if entry['weight'] else 'default'}"
+        )
+    for key, _, limit_name in _THROTTLES:
         for entry in block.get(key) or ():
-            put("io.max", f"{entry['major']}:{entry['minor']} {word}={entry['rate'] or 'max'}")
+            put("io.max", f"{entry['major']}:{entry['minor']} {limit_name}={entry['rate'] or 'max'}")
     for entry in resources.get("hugepageLimits") or ():
         put(f"hugetlb.{entry['pageSize']}.max", entry["limit"])
     return writes
@@ -225,7 +237,8 @@ def _or_max(value: int | None) -> int | str | None:
 
 def swap_alone(memory: Mapping[str, Any]) -> int | str | None:
     """Return the swap limit. Docker's value includes memory, v2's does not."""
-    swap, limit = memory.get("swap"), memory.get("limit")
+    swap = memory.get("swap")
+    limit = memory.get("limit")
     if swap is None:
         return None
     if swap < 0:

@@ -18,60 +18,65 @@ from engine.aggregates.values.container.checkpoint import Checkpoint
 
 
 class CheckpointCopy:
+    """A container's checkpoint in a user's directory."""
+
     def __init__(self, container_id: str, checkpoint: Checkpoint) -> None:
-        self._directory, self._name = checkpoint.directory, checkpoint.name
+        self._directory = checkpoint.directory
+        self._name = checkpoint.name
         self._draft = self._mark = f".{container_id}"
 
     def prepare(self) -> bool:
         """Return whether the copy is complete already. If not, try the directory before any process is ended."""
-        with _walked(self._directory, create=True) as parent:
-            with suppress(FileNotFoundError), self._own(parent, self._name) as folder:
+        with _open_path(self._directory, create=True) as parent:
+            with suppress(FileNotFoundError), self._open_private(parent, self._name) as folder:
                 if os.listdir(folder):
                     return True
-            with self._drafted(parent):
+            with self._open_draft(parent):
                 return False
 
-    def write(self, source: Path, check_wanted: Callable[[], None]) -> None:
-        """Copy the files of a folder. The copy appears complete and on disk, or not at all. check_wanted: raises if the
-        caller has given up."""
-        with _walked(self._directory, create=True) as parent, self._drafted(parent) as draft:
+    def write(self, source: Path, check_cancelled: Callable[[], None]) -> None:
+        """Copy the files of a folder. The copy appears complete and on disk, or not at all.
+
+        `check_cancelled` raises if the caller has given up.
+        """
+        with _open_path(self._directory, create=True) as parent, self._open_draft(parent) as draft:
             for file in source.iterdir():
-                with open(file, "rb") as original, open(_created(draft, file.name), "wb") as copy:
+                with open(file, "rb") as original, open(_create_file(draft, file.name), "wb") as copy:
                     shutil.copyfileobj(original, copy)
                     copy.flush()
                     os.fsync(copy)
             os.fsync(draft)
-            check_wanted()
+            check_cancelled()
             os.rename(self._draft, self._name, src_dir_fd=parent, dst_dir_fd=parent)
             if not os.path.samestat(os.lstat(self._name, dir_fd=parent), os.fstat(draft)):
                 raise OSError(errno.EBUSY, "another process has replaced the folder", self._name)
             os.fsync(parent)
 
     def remove(self) -> None:
-        """Idempotent."""
-        with suppress(FileNotFoundError), _walked(self._directory, create=False) as parent:
+        """Delete the copy. Idempotent."""
+        with suppress(FileNotFoundError), _open_path(self._directory, create=False) as parent:
             self._delete(parent, self._name)
 
     @contextmanager
-    def _drafted(self, parent: int) -> Iterator[int]:
+    def _open_draft(self, parent: int) -> Iterator[int]:
         self._delete(parent, self._draft)
         os.mkdir(self._draft, 0o700, dir_fd=parent)
         try:
-            with self._own(parent, self._draft) as draft:
-                os.close(_created(draft, self._mark))
+            with self._open_private(parent, self._draft) as draft:
+                os.close(_create_file(draft, self._mark))
                 yield draft
         finally:
             with suppress(OSError):  # the outcome counts; the next draft reports it
                 self._delete(parent, self._draft)
 
     def _delete(self, parent: int, name: str) -> None:
-        with suppress(FileNotFoundError), self._own(parent, name) as folder:
+        with suppress(FileNotFoundError), self._open_private(parent, name) as folder:
             for file in sorted(os.listdir(folder), key=lambda file: file == self._mark):
                 os.unlink(file, dir_fd=folder)
             os.rmdir(name, dir_fd=parent)
 
     @contextmanager
-    def _own(self, parent: int, name: str) -> Iterator[int]:
+    def _open_private(self, parent: int, name: str) -> Iterator[int]:
         """Open a private folder of the engine that is marked or empty."""
         with _opened(parent, name) as folder:
             status = os.fstat(folder)
@@ -82,7 +87,7 @@ class CheckpointCopy:
 
 
 @contextmanager
-def _walked(path: str, *, create: bool) -> Iterator[int]:
+def _open_path(path: str, *, create: bool) -> Iterator[int]:
     """Open an absolute path, one folder after the other."""
     with ExitStack() as stack:
         folder = stack.enter_context(_opened(None, "/"))
@@ -107,5 +112,5 @@ def _opened(parent: int | None, name: str) -> Iterator[int]:
         os.close(folder)
 
 
-def _created(folder: int, name: str) -> int:
+def _create_file(folder: int, name: str) -> int:
     return os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)

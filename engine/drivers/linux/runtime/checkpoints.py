@@ -1,4 +1,4 @@
-"""The port Checkpoints. The supervisor runs the OCI runtime, which runs CRIU (server/external_runs.py).
+"""Implements `Checkpoints`. The supervisor runs the OCI runtime, which runs CRIU (server/external_runs.py).
 
 CRIU writes by path and as root, so it only ever writes below the data root. checkpoint_copies.py does the rest.
 """
@@ -34,10 +34,12 @@ _ACCESS_S_MIN = 60
 
 
 class LinuxCheckpoints:
-    """timeout_s: for a dump, and for each access to a folder."""
+    """Saves and removes checkpoints. `timeout_s` limits a dump, and each access to a folder."""
 
     def __init__(self, runtime: LinuxRuntime, folders: ContainerFolders, timeout_s: int) -> None:
-        self._runtime, self._folders, self._timeout_s = runtime, folders, timeout_s
+        self._runtime = runtime
+        self._folders = folders
+        self._timeout_s = timeout_s
 
     async def exists(self, container_id: ContainerID, checkpoint: Checkpoint) -> bool:
         return await self._in_thread(partial(os.path.lexists, checkpoint.path(self._folders.path(container_id))))
@@ -46,7 +48,8 @@ class LinuxCheckpoints:
         if not checkpoint.directory:
             await self._dump(container_id, run, checkpoint, exits=exits)
             return
-        copy, staged = CheckpointCopy(container_id, checkpoint), Checkpoint(name=f".{run}-{checkpoint.name}")
+        copy = CheckpointCopy(container_id, checkpoint)
+        staged = Checkpoint(name=f".{run}-{checkpoint.name}")
         source = Path(staged.path(self._folders.path(container_id)))
         try:
             if not await self._in_thread(copy.prepare, checkpoint.directory):
@@ -58,8 +61,8 @@ class LinuxCheckpoints:
             if not await self.exists(container_id, staged):
                 raise
             # The processes may have ended, and this is all that is left of them.
-            kept = await self._in_thread(partial(_keep, source, checkpoint.name))
-            raise DriverError("checkpoint", f"{error.message}; the checkpoint is in {kept} instead") from error
+            location = await self._in_thread(partial(_keep, source, checkpoint.name))
+            raise DriverError("checkpoint", f"{error.message}; the checkpoint is in {location} instead") from error
         await self._discard(container_id, staged)
 
     async def remove(self, container_id: ContainerID, checkpoint: Checkpoint) -> None:
@@ -69,7 +72,8 @@ class LinuxCheckpoints:
             await self._in_thread(partial(shutil.rmtree, checkpoint.path(self._folders.path(container_id))))
 
     async def _dump(self, container_id: ContainerID, run: int, checkpoint: Checkpoint, *, exits: bool) -> None:
-        folder, draft = self._folders.path(container_id), Checkpoint(name=f".{container_id}")
+        folder = self._folders.path(container_id)
+        draft = Checkpoint(name=f".{container_id}")
         killed = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
@@ -86,15 +90,15 @@ class LinuxCheckpoints:
             finally:
                 nursery.cancel_scope.cancel()
         if killed.is_set():
-            words = f"the dump was ended after {self._timeout_s} s (--checkpoint-timeout)"
-            failure = DriverError("checkpoint", f"{words}; the container may need a restart")
+            message = f"the dump was ended after {self._timeout_s} s (--checkpoint-timeout)"
+            failure = DriverError("checkpoint", f"{message}; the container may need a restart")
             with contextlib.suppress(DriverError):
                 await self._runtime.thaw(container_id)  # CRIU freezes the cgroup
         await self._discard(container_id, draft)
         raise failure
 
     async def _discard(self, container_id: ContainerID, leftover: Checkpoint) -> None:
-        """A failure does not change the outcome. The folder then goes with its container."""
+        """Delete a leftover. A failure does not change the outcome: the folder then goes with its container."""
         try:
             await self.remove(container_id, leftover)
         except DriverError as error:
@@ -103,12 +107,12 @@ class LinuxCheckpoints:
     async def _kill_when_late(self, container_id: str, draft: str, killed: trio.Event) -> None:
         while True:
             await trio.sleep(self._timeout_s)
-            for pid in await trio.to_thread.run_sync(_runtimes, container_id, draft):
+            for pid in await trio.to_thread.run_sync(_runtime_pids, container_id, draft):
                 killed.set()
                 _kill_tree(pid)
 
     async def _in_thread(self, work: Callable[[], T], directory: str = "") -> T:
-        """directory: the user's, if the work touches it. It may be on a share that does not answer."""
+        """Run blocking work. If it touches a user's `directory`, that may be on a share that does not answer."""
         with trio.move_on_after(max(self._timeout_s, _ACCESS_S_MIN)), as_driver_error("checkpoint"):
             if directory:
                 return await user_paths.run_apart(directory, work, math.inf)
@@ -122,17 +126,19 @@ def _keep(staged: Path, name: str) -> Path:
     return staged.rename(next(place for place in places if not place.exists()))
 
 
-def _runtimes(container_id: str, draft: str) -> list[int]:
-    """Return the processes of the OCI runtime that write to a folder. The supervisor's shell around them is not among
-    them: it must be able to flush and rename a complete dump."""
-    found = []
+def _runtime_pids(container_id: str, draft: str) -> list[int]:
+    """Return the processes of the OCI runtime that write to a folder.
+
+    The supervisor's shell around them is not among them: it must be able to flush and rename a complete dump.
+    """
+    pids = []
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             if os.readlink(f"/proc/{pid}/cwd").endswith(f"/bundles/{container_id}"):
-                words = os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())
-                if f"\0--image-path\0{draft}\0" in words and not words.startswith("/bin/sh\0-c\0"):
-                    found.append(int(pid))
-    return found
+                command_line = os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())
+                if f"\0--image-path\0{draft}\0" in command_line and not command_line.startswith("/bin/sh\0-c\0"):
+                    pids.append(int(pid))
+    return pids
 
 
 def _kill_tree(pid: int) -> None:

@@ -1,8 +1,8 @@
 """The engine's side of the supervisor's socket: sends requests, and any number of them can wait for replies.
 
-Owns: finding, starting and dismissing the supervisor, matching replies to requests, passing on pushed messages. Does
-not know the meaning of other requests. If the connection is lost, waiting requests fail with a retriable DriverError,
-and `open` makes a new one.
+Owns: finding, starting and dismissing the supervisor, checking its protocol version, matching replies to requests,
+passing on notifications. Does not know the meaning of other requests. If the connection is lost, waiting requests fail
+with a retriable DriverError, and `open` makes a new one.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _logger = logging.getLogger(__name__)
 SCRIPT = f"{os.path.dirname(os.path.dirname(__file__))}/supervisor/__main__.py"
 CONNECT_DEADLINE_S = 60.0
 """A supervisor normally starts in 50 ms, but an emulated or overloaded machine can take a thousand times as long."""
-AGAIN_S = 0.1
+RETRY_S = 0.1
 """The delay before another supervisor is started, after the first was killed."""
 KILLED = 2
 """The exit status of the command that starts a supervisor, if that was killed before it could report an error."""
@@ -51,9 +51,9 @@ REQUEST_WAIT_S = 15.0
 """How long a request waits while the supervisor is being replaced."""
 SPARE_S = 60.0
 """A supervisor without work stays this long after the last request. It takes 8 MiB, and the next one 30 ms to start."""
-FIRST_LOOK_S = 2.0
+UNUSED_S = 2.0
 """One that this engine never needed stays this long. It was started to learn that it can be, and for its journal."""
-QUESTIONS = (HELLO.name, LIST.name)
+READ_ONLY_VERBS = (HELLO.name, LIST.name)
 """Requests that do not count as work."""
 
 
@@ -67,19 +67,18 @@ class SupervisorError(Exception):
         self.exit_code = reply["exit_code"]
 
 
-class _Waiting:
+class _PendingRequest:
     def __init__(self) -> None:
         self.done = trio.Event()
-        self.answer: tuple[bool, Any] | None = None
+        self.reply: tuple[bool, Any] | None = None
 
 
-def lost(operation: str) -> DriverError:
+def _unreachable_error(operation: str) -> DriverError:
     return DriverError(operation, "the supervisor is not reachable", kind=ErrorKind.UNAVAILABLE, retriable=True)
 
 
 def _data_root_of(sock: trio.socket.SocketType) -> str:
-    """Return the data root of the supervisor at the other end, which is the last argument of its command; "" if it
-    cannot be read."""
+    """Return the data root of the supervisor at the other end (its last argument); "" if it cannot be read."""
     pid, _, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
@@ -138,59 +137,66 @@ async def _send_last(sock: trio.socket.SocketType, verb: Verb[NoArguments, None]
 
 
 class Connection:
+    """The connection to the supervisor of an exec root, across that process's restarts."""
+
     def __init__(self, exec_root: str, data_root: str) -> None:
-        self._exec_root, self._data_root = exec_root, data_root
+        self._exec_root = exec_root
+        self._data_root = data_root
         self._sock: trio.socket.SocketType | None = None
         self._raw: socket.socket | None = None
         """the same socket, for calls that do not wait"""
         self._sending = trio.Lock()
-        self._waiting: dict[int, _Waiting] = {}
+        self._pending: dict[int, _PendingRequest] = {}
         self._sequence = 0
-        self._up = trio.Event()
-        self._wanted = trio.Event()
+        self._connected = trio.Event()
+        self._needed = trio.Event()
         """Unset from a dismissal until the next request."""
-        self._wanted.set()
+        self._needed.set()
         self._used_at = -math.inf
 
     @property
     def dismissed(self) -> bool:
         """Whether the supervisor was ended because it had nothing, and no request has needed one since."""
-        return not self._wanted.is_set()
+        return not self._needed.is_set()
 
     async def dismiss_when_spare(self) -> None:
         """Return after the supervisor was told to end. Raises DriverError if it is lost."""
-        await trio.sleep(FIRST_LOOK_S)
+        await trio.sleep(UNUSED_S)
         while True:
-            if trio.current_time() - self._used_at >= SPARE_S and not self._waiting:
-                question = self._sequence + 1
+            if trio.current_time() - self._used_at >= SPARE_S and not self._pending:
+                hello_sequence = self._sequence + 1
                 spare = (await self.request(HELLO, {}))["spare"]
-                if spare and self._sequence == question and not self._waiting and self._sock is not None:
+                if spare and self._sequence == hello_sequence and not self._pending and self._sock is not None:
                     break
             await trio.sleep(SPARE_S / 4)
         self.notify(LEAVE, {})
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_WR)  # the connection must end, even if the message could not be sent
         self._disconnect()
-        self._wanted = trio.Event()
+        self._needed = trio.Event()
 
     def _disconnect(self) -> None:
         if self._sock is not None:
-            self._sock, self._up = None, trio.Event()
+            self._sock, self._connected = None, trio.Event()
 
     @property
     def path(self) -> str:
         return self._exec_root + "/supervisor.sock"
 
     async def open(self) -> None:
-        """Connect to the running supervisor, or start one. If it is killed while starting, another one is started.
-        Raises DriverError if it cannot start, or after a minute without success. After a dismissal, waits for a request
-        first."""
-        await self._wanted.wait()
+        """Connect to the running supervisor, or start one. After a dismissal, wait for a request first.
+
+        If the supervisor is killed while it starts, another one is started.
+
+        Raises:
+            DriverError: It cannot start, belongs to another engine or protocol version, or is not reached in a minute.
+        """
+        await self._needed.wait()
         try:
             await self._connect()
         except (OSError, RuntimeError, ExceptionGroup) as error:  # no descriptor, process or thread is left
-            words = str(error.exceptions[0] if isinstance(error, ExceptionGroup) else error)
-            raise DriverError("start supervisor", words, kind=ErrorKind.UNAVAILABLE, retriable=True) from error
+            reason = str(error.exceptions[0] if isinstance(error, ExceptionGroup) else error)
+            raise DriverError("start supervisor", reason, kind=ErrorKind.UNAVAILABLE, retriable=True) from error
 
     async def _connect(self) -> None:
         with trio.move_on_after(CONNECT_DEADLINE_S):
@@ -214,10 +220,11 @@ class Connection:
                 if not is_usable:
                     sock.close()
                     continue
-                self._sock, self._raw = sock, raw
-                self._up.set()
+                self._sock = sock
+                self._raw = raw
+                self._connected.set()
                 return
-        raise lost("connect")
+        raise _unreachable_error("connect")
 
     async def is_there(self) -> bool:
         """Whether a supervisor of this data root is running. A spare one of another protocol version does not count."""
@@ -230,30 +237,34 @@ class Connection:
         return hello is not None and (_protocol_version(hello) == wire.PROTOCOL_VERSION or not hello["spare"])
 
     def _is_own(self, sock: trio.socket.SocketType) -> bool:
-        """Whether the supervisor at the other end writes its exits to this data root. A supervisor outlives its engine,
-        so an unlocked exec root can still have the containers of another engine."""
+        """Whether the supervisor at the other end writes its exits to this data root.
+
+        A supervisor outlives its engine, so an unlocked exec root can still have the containers of another engine.
+        """
         return os.path.realpath(_data_root_of(sock) or self._data_root) == os.path.realpath(self._data_root)
 
     async def _end_idle(self, sock: trio.socket.SocketType) -> None:
         """End another engine's supervisor if it has no containers. Raises DriverError if it has some."""
         with sock:
-            holding = os.listdir(self._exec_root + "/groups")
-            if holding:
+            claims = os.listdir(self._exec_root + "/groups")
+            if claims:
                 raise DriverError(
                     "start supervisor",
                     f"{self._exec_root} is the exec root of the engine with the data root {_data_root_of(sock)}, which "
-                    f"has left {len(holding)} containers running: choose another one with --exec-root",
+                    f"has left {len(claims)} containers running: choose another one with --exec-root",
                     kind=ErrorKind.CONFLICT,
                 )
             await _send_last(sock, SHUTDOWN)
 
     async def _start(self) -> None:
-        """Start a supervisor. Returns when it listens. The interpreter loads few modules (-S -E -I), because a small
-        process forks fast."""
+        """Start a supervisor, and return when it listens.
+
+        The interpreter loads few modules (-S -E -I), because a small process forks fast.
+        """
         command = [sys.executable, "-S", "-E", "-I", SCRIPT, self._exec_root, self._data_root]
         interpreter = kernel.open_read_only(os.fsencode(sys.executable))
         try:
-            done = await trio.run_process(
+            result = await trio.run_process(
                 command,
                 executable=f"/proc/self/fd/{interpreter}",
                 pass_fds=(interpreter,),
@@ -266,17 +277,17 @@ class Connection:
             )
         finally:
             os.close(interpreter)
-        if done.returncode < 0 or done.returncode == KILLED:
+        if result.returncode < 0 or result.returncode == KILLED:
             # by the kernel because of low memory, or by an administrator
             _logger.warning("the supervisor was killed while it started")
-            await trio.sleep(AGAIN_S)
-        elif done.returncode:
-            raise DriverError("start supervisor", done.stderr.decode(errors="replace").strip())
+            await trio.sleep(RETRY_S)
+        elif result.returncode:
+            raise DriverError("start supervisor", result.stderr.decode(errors="replace").strip())
 
-    async def receive(self, on_push: Callable[[Notification], None]) -> None:
-        """Read until the supervisor closes the connection. Replies wake their requests; pushed messages go to
-        `on_push`."""
-        sock, raw = self._sock, self._raw
+    async def receive(self, on_notification: Callable[[Notification], None]) -> None:
+        """Read replies and notifications until the supervisor closes the connection."""
+        sock = self._sock
+        raw = self._raw
         assert sock is not None
         assert raw is not None
         try:
@@ -286,20 +297,20 @@ class Connection:
                     return
                 (sequence, ok, value), _ = received
                 if sequence:
-                    waiting = self._waiting.get(sequence)
-                    if waiting is not None:
-                        waiting.answer = (ok, value)
-                        waiting.done.set()
+                    pending = self._pending.get(sequence)
+                    if pending is not None:
+                        pending.reply = (ok, value)
+                        pending.done.set()
                 else:
-                    on_push(value)
+                    on_notification(value)
         except OSError as error:
             if error.errno not in (errno.ECONNRESET, errno.EPIPE):
                 raise
         finally:
             self._disconnect()
             sock.close()
-            for waiting in self._waiting.values():
-                waiting.done.set()
+            for pending in self._pending.values():
+                pending.done.set()
 
     def notify(self, verb: Verb[Arguments, Reply], arguments: Arguments) -> None:
         """Like `request`, for optional work: does not wait, and ignores the reply."""
@@ -308,16 +319,18 @@ class Connection:
         try:
             data, fds, memory = wire.pack((self._sequence, verb.name, arguments))
             if self._sock is not None and not self._sending.locked():
-                self._sent_at_once(data, fds)
+                self._try_send(data, fds)
         except OSError:
             pass  # a lost connection is noticed by `receive`
         finally:
             if memory >= 0:
                 os.close(memory)
 
-    def _sent_at_once(self, data: bytes, fds: tuple[int, ...]) -> bool:
-        """Send without waiting. There is nearly always space, and no other task needs to run first. Returns False if
-        there is none. Raises OSError if the supervisor has ended."""
+    def _try_send(self, data: bytes, fds: tuple[int, ...]) -> bool:
+        """Send without waiting, and return False if the socket is full.
+
+        There is nearly always space, and no other task needs to run first. Raises OSError if the supervisor has ended.
+        """
         assert self._raw is not None
         try:
             self._raw.sendmsg([data], wire.ancillary(fds))
@@ -333,40 +346,50 @@ class Connection:
         *,
         sent: Callable[[], object] = lambda: None,
     ) -> Reply:
-        """Send a request and return the reply. sent: called when the supervisor has the request; it handles later
-        requests after it. Raises SupervisorError if the supervisor refuses, DriverError (retriable) if it is lost
-        meanwhile."""
-        if verb.name not in QUESTIONS:
+        """Send a request and return the reply.
+
+        Args:
+            verb: The kind of request.
+            arguments: Its arguments.
+            fds: Descriptors to pass.
+            sent: Called when the supervisor has the request. It handles later requests after it.
+
+        Raises:
+            SupervisorError: The request has failed.
+            DriverError: The supervisor was lost meanwhile (retriable).
+        """
+        if verb.name not in READ_ONLY_VERBS:
             self._used_at = trio.current_time()
         if self._sock is None:
-            self._wanted.set()
+            self._needed.set()
             with trio.move_on_after(REQUEST_WAIT_S):
-                await self._up.wait()
+                await self._connected.wait()
         sock = self._sock
         if sock is None:
-            raise lost(verb.name)
+            raise _unreachable_error(verb.name)
         self._sequence += 1
-        sequence, waiting = self._sequence, _Waiting()
+        sequence = self._sequence
+        pending = _PendingRequest()
         try:
             data, fds, memory = wire.pack((sequence, verb.name, arguments), fds)
         except OSError as error:  # a large request needs a descriptor
             raise DriverError(verb.name, str(error), errno=error.errno or 0, kind=ErrorKind.UNAVAILABLE) from error
-        self._waiting[sequence] = waiting
+        self._pending[sequence] = pending
         try:
-            if self._sending.locked() or not self._sent_at_once(data, fds):
+            if self._sending.locked() or not self._try_send(data, fds):
                 async with self._sending:
                     await sock.sendmsg([data], wire.ancillary(fds))
             sent()
-            await waiting.done.wait()
+            await pending.done.wait()
         except OSError as error:
-            raise lost(verb.name) from error
+            raise _unreachable_error(verb.name) from error
         finally:
-            del self._waiting[sequence]
+            del self._pending[sequence]
             if memory >= 0:
                 os.close(memory)
-        if waiting.answer is None:
-            raise lost(verb.name)
-        ok, value = waiting.answer
+        if pending.reply is None:
+            raise _unreachable_error(verb.name)
+        ok, value = pending.reply
         if not ok:
             raise SupervisorError(value)
         reply: Reply = value

@@ -23,7 +23,7 @@ _FILES = trio.CapacityLimiter(4)
 
 
 class ContainerGroups:
-    """claims: the folder in which the supervisor has a file for each cgroup that it created."""
+    """Changes the cgroups of running containers. `claims` is the folder in which the supervisor has a file for each."""
 
     def __init__(self, claims: str, facts: HostFacts) -> None:
         self._claims = claims
@@ -42,26 +42,35 @@ class ContainerGroups:
 
     async def claimed(self) -> dict[str, str]:
         """Return the cgroups that this engine's supervisors created and did not remove: container id -> path."""
-        found = await trio.to_thread.run_sync(_claimed, self._claims, limiter=_FILES)
-        self._paths = found | self._paths
-        return found
+        paths = await trio.to_thread.run_sync(_claimed, self._claims, limiter=_FILES)
+        self._paths = paths | self._paths
+        return paths
 
     async def set_frozen(self, container_id: str, *, frozen: bool) -> None:
-        """Freeze or thaw a container. Returns when all its processes have stopped or continue. With v1 the request may
-        have to be repeated if a process was forking. Raises DriverError, CONFLICT if the container does not run."""
-        path, facts = self.path(container_id), self.facts
+        """Freeze or thaw a container, and return when all its processes have stopped or continue.
+
+        With v1 the request may have to be repeated if a process was forking.
+
+        Raises:
+            DriverError: CONFLICT if the container does not run.
+        """
+        path = self.path(container_id)
+        facts = self.facts
         if facts.version == 1:
             file = facts.mountpoint("freezer") + path + "/freezer.state"
-            word = "FROZEN" if frozen else "THAWED"
-            wanted, state = word, file
+            command = "FROZEN" if frozen else "THAWED"
+            expected = command
+            state_file = file
         else:
-            file, word = facts.unified + path + "/cgroup.freeze", str(int(frozen))
-            wanted, state = f"frozen {int(frozen)}", facts.unified + path + "/cgroup.events"
+            file = facts.unified + path + "/cgroup.freeze"
+            command = str(int(frozen))
+            expected = f"frozen {int(frozen)}"
+            state_file = facts.unified + path + "/cgroup.events"
         try:
             with trio.fail_after(FREEZE_DEADLINE_S):
                 while True:
-                    _write(file, word)
-                    if wanted in _read(state):
+                    _write(file, command)
+                    if expected in _read(state_file):
                         return
                     await trio.sleep(FREEZE_POLL_S)
         except (OSError, trio.TooSlowError) as error:
@@ -70,7 +79,8 @@ class ContainerGroups:
             raise DriverError("freeze", f"cannot change the freezer of {container_id}: {error}") from error
 
     def is_frozen(self, container_id: str) -> bool:
-        path, facts = self.path(container_id), self.facts
+        path = self.path(container_id)
+        facts = self.facts
         try:
             if facts.version == 1:
                 return "THAWED" not in _read(facts.mountpoint("freezer") + path + "/freezer.state")
@@ -90,14 +100,14 @@ class ContainerGroups:
         try:
             undo = await trio.to_thread.run_sync(limits.apply, writes, limiter=_FILES)
             if scope is not None:
-                await self._tell_systemd(scope, resources, undo)
+                await self._update_scope(scope, resources, undo)
         except OSError as error:
             if _is_gone(error):
                 raise _not_running("update", container_id) from error
-            words = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
-            raise DriverError("update", words, errno=error.errno or 0) from error
+            message = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
+            raise DriverError("update", message, errno=error.errno or 0) from error
 
-    async def _tell_systemd(
+    async def _update_scope(
         self, scope: scope_plan.Scope, resources: Mapping[str, Any], undo: list[cgroup_plan.Write]
     ) -> None:
         """Report the new limits to systemd. If that fails, the cgroup's old limits are restored, so that both agree."""
@@ -108,8 +118,11 @@ class ContainerGroups:
             raise
 
     async def leave_scope(self, container_id: str) -> None:
-        """Stop the scope of an ended container. systemd usually notices by itself that the scope is empty. It does not
-        if the supervisor removed the cgroup first; then it would keep the unit and refuse the next start."""
+        """Stop the scope of an ended container.
+
+        systemd usually notices by itself that the scope is empty. It does not if the supervisor removed the cgroup
+        first; then it would keep the unit and refuse the next start.
+        """
         path = self.path(container_id)
         scope = scope_plan.Scope.at(path)
         if scope is not None and (systemd.is_known(scope) or _exists(self.facts.unified + path)):
@@ -118,17 +131,19 @@ class ContainerGroups:
 
 
 def _claimed(folder: str) -> dict[str, str]:
-    found = {}
+    paths = {}
     for name in os.listdir(folder):
         # The supervisor may remove cgroups and their claims at the same time.
         with contextlib.suppress(FileNotFoundError), open(f"{folder}/{name}") as claim:
-            found[name] = claim.read() or f"/docker/{name}"
-    return found
+            paths[name] = claim.read() or f"/docker/{name}"
+    return paths
 
 
 def _is_gone(error: Exception) -> bool:
-    """Whether the error means that the cgroup no longer exists. systemd removes an empty scope at once, possibly
-    between opening a file and reading it."""
+    """Whether the error means that the cgroup no longer exists.
+
+    systemd removes an empty scope at once, possibly between opening a file and reading it.
+    """
     return isinstance(error, OSError) and error.errno in (errno.ENOENT, errno.ENODEV)
 
 

@@ -16,7 +16,14 @@ _ACCESS = {"m": 1, "r": 2, "w": 4}
 
 
 class DeviceRule(msgspec.Struct, frozen=True, kw_only=True):
-    """type: `a`, `b` or `c`. major, minor: -1 for any. access: characters of `rwm`."""
+    """A rule of the device cgroup.
+
+    Attributes:
+        type: `a` (all), `b` or `c`.
+        major: -1 for any.
+        minor: -1 for any.
+        access: Characters of `rwm`.
+    """
 
     allow: bool
     type: str = "a"
@@ -39,8 +46,10 @@ def _instruction(code: int, destination: int, source: int, offset: int, value: i
 
 
 def compile_rules(rules: Sequence[DeviceRule]) -> bytes:
-    """Return the program. Registers: r2 the type, r3 the requested access, r4 and r5 the device numbers. Returns 1 to
-    allow, 0 to deny."""
+    """Return the program, which returns 1 to allow and 0 to deny.
+
+    Its registers are r2 for the type, r3 for the requested access, and r4 and r5 for the device numbers.
+    """
     program = [
         _instruction(0x61, 2, 1, 0, 0),
         _instruction(0x54, 2, 0, 0, 0xFFFF),

@@ -1,9 +1,9 @@
-"""LinuxRuntime: the ports Runtime and Streams, implemented by the supervisor.
+"""Implements `Runtime` and `Streams` with the supervisor.
 
 Owns: a copy of the supervisor's state (running processes, exits that are not forgotten), and the conversion of errors
 to DriverError with Docker's messages. supervisor/ does the actual work.
 
-`run` is the only long-running task: it connects, reads pushed messages, and reconnects. If the supervisor itself died,
+`run` is the only long-running task: it connects, reads notifications, and reconnects. If the supervisor itself died,
 its processes are reported as exits with code 255, because their status is lost.
 """
 
@@ -37,17 +37,17 @@ from engine.drivers.interfaces.runtime import (
 )
 from engine.drivers.linux.host.apparmor import AppArmor
 from engine.drivers.linux.host.cgroups import HostFacts, discover
-from engine.drivers.linux.logging.connect import NoLogServer, connect_to_log
+from engine.drivers.linux.logging.connect import LogServerError, connect_to_log
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.table import LOG_DRIVERS
 from engine.drivers.linux.runtime import cgroup_plan, gate, plan, scope_plan, systemd
 from engine.drivers.linux.runtime.connection import Connection, SupervisorError
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.start_errors import (
+    CREATE_PREFIX,
     EXEC_PREFIX,
-    FOREIGN_PREFIX,
     START_PREFIX,
-    last_complaint,
+    last_runtime_error,
     start_error,
 )
 from engine.drivers.linux.seccomp.compiler import Filter, filter_of
@@ -69,8 +69,15 @@ FILTERS_MAX = 64
 
 
 class LinuxRuntime:
-    """Runtime and Streams. `exec_root`: on a tmpfs, has the socket. `data_root`: has the journal of exits. apparmor:
-    None if the host has none. read_only: do not start a supervisor; if there is none, no containers are running."""
+    """Runs containers through the supervisor.
+
+    Args:
+        exec_root: On a tmpfs; has the supervisor's socket.
+        data_root: Has the journal of exits.
+        apparmor: None if the host has none.
+        log_drivers: The available ones.
+        read_only: Do not start a supervisor. If there is none, no containers are running.
+    """
 
     def __init__(
         self,
@@ -89,22 +96,22 @@ class LinuxRuntime:
         self._exec_root = exec_root
         self._apparmor = apparmor
         self._connection = Connection(exec_root, data_root)
-        self._found_groups: ContainerGroups | None = None
+        self._groups_or_none: ContainerGroups | None = None
         self._running: dict[Key, int] = {}
         self._exits: dict[Key, Exit] = {}
         self._changed = trio.Event()
         self._ooms: dict[tuple[str, int], OutOfMemory] = {}
         self._attachments: dict[int, trio.Event] = {}
         self._dropped_at: dict[ContainerID, float] = {}
-        self._ends: dict[int, StreamEnd] = {}
+        self._stream_ends: dict[int, StreamEnd] = {}
         self._filters: dict[bytes, Filter] = {}
         self._leaving = False
         self._bulkhead = Bulkhead("connection to the supervisor")
 
     @property
     def _groups(self) -> ContainerGroups:
-        assert self._found_groups is not None, "run() has not started"
-        return self._found_groups
+        assert self._groups_or_none is not None, "run() has not started"
+        return self._groups_or_none
 
     @property
     def facts(self) -> HostFacts:
@@ -112,9 +119,8 @@ class LinuxRuntime:
         return self._groups.facts
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the connection until cancelled. Counts as started when it is connected. `_synchronise` follows, and
-        until then no start uses a gate."""
-        self._found_groups = ContainerGroups(self._exec_root + "/groups", discover())
+        """Keep the connection until cancelled. Counts as started when it is connected."""
+        self._groups_or_none = ContainerGroups(self._exec_root + "/groups", discover())
         if self._read_only and not await self._connection.is_there():
             self._has_no_supervisor = True
             task_status.started()
@@ -132,36 +138,42 @@ class LinuxRuntime:
                 await trio.sleep(RESTART_INTERVAL_S)
                 continue
             self._attachments.clear()  # late ends of cancelled ones: a new supervisor uses the same numbers
-            self._ends.clear()
+            self._stream_ends.clear()
             with self._bulkhead.contain():
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._attend, nursery.cancel_scope, first)
+                    nursery.start_soon(self._manage_supervisor, nursery.cancel_scope, first)
                     if first:
                         task_status.started()
                         first = False
-                    await self._connection.receive(self._on_push)
+                    await self._connection.receive(self._on_notification)
                     nursery.cancel_scope.cancel()
             self._wake_attachments()
 
-    async def _attend(self, scope: trio.CancelScope, first: bool) -> None:
-        """Runs beside each connection."""
+    async def _manage_supervisor(self, scope: trio.CancelScope, first: bool) -> None:
+        """Synchronize with a newly connected supervisor, and dismiss it when it is spare."""
         was_dismissed, self._was_dismissed = self._was_dismissed, False
         try:
             if not was_dismissed:
-                await self._synchronise(first)
+                await self._synchronize(first)
             if not (self._read_only or self.facts.rootless):  # a rootless one keeps the namespaces
                 await self._connection.dismiss_when_spare()
                 self._was_dismissed = True
         except DriverError:
             scope.cancel()
 
-    async def _synchronise(self, first: bool) -> None:
-        """After each connection: take over exits that happened meanwhile, report processes that were lost, and remove
-        cgroups that an earlier supervisor did not remove. (At the engine's start, `list` reports those as orphans.)"""
-        found = await self._connection.request(messages.LIST, {})
-        live = {(r["container_id"], r["run"], r["exec_id"]): r["pid"] for r in found["running"]}
-        for raw in found["exits"]:
-            self._add_exit(Exit(**raw))
+    async def _synchronize(self, first: bool) -> None:
+        """Take over the exits that happened while there was no connection, and report processes that were lost.
+
+        Also removes the cgroups that an earlier supervisor has left. At the engine's start, `list` reports those as
+        orphans instead.
+        """
+        listing = await self._connection.request(messages.LIST, {})
+        live = {
+            (process["container_id"], process["run"], process["exec_id"]): process["pid"]
+            for process in listing["running"]
+        }
+        for record in listing["exits"]:
+            self._add_exit(Exit(**record))
         for container_id, run, exec_id in set(self._running) - set(live) - set(self._exits):
             self._add_exit(
                 Exit(
@@ -174,26 +186,30 @@ class LinuxRuntime:
                 )
             )
         self._running = live
-        for process in found["running"]:
+        for process in listing["running"]:
             if process["ooms"]:
                 self._add_oom(
                     OutOfMemory(container_id=process["container_id"], run=process["run"], count=process["ooms"])
                 )
-        self._groups.learn({r["container_id"]: r["group"] for r in found["running"] if r["group"]})
+        self._groups.learn(
+            {process["container_id"]: process["group"] for process in listing["running"] if process["group"]}
+        )
         if not first:
             await self._forget_groups({container_id for container_id, _, _ in (*live, *self._exits)})
 
     async def _forget_groups(self, needed: set[str]) -> None:
-        """Let the supervisor remove all cgroups except those of these containers. A start in progress claims its cgroup
-        again."""
+        """Let the supervisor remove all cgroups except those of these containers.
+
+        A start in progress claims its cgroup again.
+        """
         for container_id, path in (await self._groups.claimed()).items():
             if container_id not in needed:
                 group = cgroup_plan.group_plan(self.facts, path, {})
                 with contextlib.suppress(DriverError):  # the supervisor was lost again; the next one gets the request
                     request = messages.ForgetRequest(container_id=container_id, run=0, exec_id="", group=group)
-                    await self._ask(messages.FORGET, request)
+                    await self._request(messages.FORGET, request)
 
-    def _on_push(self, notification: Notification) -> None:
+    def _on_notification(self, notification: Notification) -> None:
         if notification[0] == "exit":
             self._add_exit(Exit(**notification[1]))
         elif notification[0] == "oom":
@@ -201,9 +217,9 @@ class LinuxRuntime:
         elif notification[0] == "output_dropped":
             self._dropped_at[ContainerID(notification[1])] = trio.current_time()
         else:
-            _, ident, reason, run = notification
-            self._ends[ident] = StreamEnd(reason=reason, run=run)
-            self._attachments.setdefault(ident, trio.Event()).set()
+            _, attachment_id, reason, run = notification
+            self._stream_ends[attachment_id] = StreamEnd(reason=reason, run=run)
+            self._attachments.setdefault(attachment_id, trio.Event()).set()
 
     def _add_exit(self, exit_: Exit) -> None:
         key = (exit_.container_id, exit_.run, exit_.exec_id)
@@ -244,7 +260,7 @@ class LinuxRuntime:
             pid = await (self._start_native(launch, gate_fd) if is_native else self._start_external(launch))
         except SupervisorError as failure:
             await self._groups.leave_scope(launch.container_id)
-            prefix = START_PREFIX + "error during container init: " if is_native else FOREIGN_PREFIX
+            prefix = START_PREFIX + "error during container init: " if is_native else CREATE_PREFIX
             raise start_error("start", prefix, failure) from failure
         key = (launch.container_id, launch.run, "")
         if key not in self._exits:
@@ -258,7 +274,7 @@ class LinuxRuntime:
         self._learn_cgroup(launch)
         async with self._log_connection(start_plan["stdio"]["log"]) as log_fd:
             # Last, because only the supervisor's reply releases the scope.
-            start_plan["placeholder"] = await self._scope(launch)
+            start_plan["placeholder"] = await self._create_scope(launch)
             request = messages.StartRequest(plan=start_plan, has_gate=gate_fd >= 0, has_sources=launch.sources_fd >= 0)
             fds = _valid_fds(gate_fd, launch.sources_fd, launch.netns_fd, log_fd)
             return await self._connection.request(messages.START, request, fds)
@@ -266,7 +282,7 @@ class LinuxRuntime:
     async def _start_external(self, launch: Launch) -> int:
         # runc refuses a link in the path of a root, and /var/run is one.
         exec_root = os.path.realpath(self._exec_root)  # noqa: ASYNC240 - on a tmpfs
-        start_plan = plan.foreign_plan(launch, self.facts, exec_root, self._log_drivers)
+        start_plan = plan.external_runtime_plan(launch, self.facts, exec_root, self._log_drivers)
         self._learn_cgroup(launch)
         async with self._log_connection(start_plan["stdio"]["log"]) as log_fd:
             fds = _valid_fds(launch.netns_fd, log_fd)
@@ -283,7 +299,7 @@ class LinuxRuntime:
             log["server"]["folder"] = self._exec_root
         try:
             fd = await connect_to_log(log)
-        except NoLogServer as error:
+        except LogServerError as error:
             raise plan.no_log(str(error)) from error
         log["handed"] = fd >= 0
         try:
@@ -292,9 +308,12 @@ class LinuxRuntime:
             if fd >= 0:
                 os.close(fd)
 
-    async def _scope(self, launch: Launch) -> int:
-        """If systemd manages cgroups, create the container's scope. Returns the pid of the process that keeps it until
-        the start; 0 if the supervisor creates the cgroup. Raises DriverError."""
+    async def _create_scope(self, launch: Launch) -> int:
+        """Create the container's scope, if systemd manages cgroups.
+
+        Returns:
+            The pid of the placeholder that keeps the scope until the start; 0 if the supervisor creates the cgroup.
+        """
         linux = launch.spec.get("linux") or {}
         scope = scope_plan.scope_of(linux.get("cgroupsPath") or "")
         if scope is None:
@@ -305,16 +324,16 @@ class LinuxRuntime:
         properties = scope_plan.properties(resources, self.facts.block_weight) + (
             [] if self.facts.rootless else devices
         )
-        pid = await self._ask(messages.FORK_PLACEHOLDER, {})
+        pid = await self._request(messages.FORK_PLACEHOLDER, {})
         try:
             description = f"container {launch.container_id}"
             await systemd.start_scope(scope, pid, properties, description=description)
         except BaseException as error:
             with trio.CancelScope(shield=True):
-                await self._ask(messages.KILL_PLACEHOLDER, pid)
+                await self._request(messages.KILL_PLACEHOLDER, pid)
             if isinstance(error, DriverError):
-                words = START_PREFIX + f"unable to apply cgroup configuration: {error.message}"
-                raise DriverError("start", words, errno=error.errno, exit_code=128) from error
+                message = START_PREFIX + f"unable to apply cgroup configuration: {error.message}"
+                raise DriverError("start", message, errno=error.errno, exit_code=128) from error
             raise
         return pid
 
@@ -348,9 +367,9 @@ class LinuxRuntime:
 
     async def signal(self, container_id: str, signal_number: int, *, exec_id: str = "") -> None:
         request = messages.SignalRequest(container_id=container_id, exec_id=exec_id, number=int(signal_number))
-        await self._ask(messages.SIGNAL, request)
+        await self._request(messages.SIGNAL, request)
 
-    async def _ask(
+    async def _request(
         self,
         verb: Verb[Arguments, Reply],
         arguments: Arguments,
@@ -361,21 +380,22 @@ class LinuxRuntime:
         try:
             return await self._connection.request(verb, arguments, fds, sent=sent)
         except SupervisorError as failure:
-            fault = ErrorKind.NOT_FOUND if failure.errno == errno.ESRCH else ErrorKind.SYSTEM
-            raise DriverError(verb.name, failure.message, errno=failure.errno, kind=fault) from failure
+            kind = ErrorKind.NOT_FOUND if failure.errno == errno.ESRCH else ErrorKind.SYSTEM
+            raise DriverError(verb.name, failure.message, errno=failure.errno, kind=kind) from failure
 
     def cgroup_of(self, container_id: str) -> str:
         """Return the path of a container's cgroup below every root."""
         return self._groups.path(container_id)
 
     async def confirm(self, container_id: str, pid: int) -> None:
-        """Check that a pid still belongs to a container. If so, what was opened below `/proc/PID` before this call is
-        the container's.
+        """Check that a pid still belongs to a container.
+
+        If so, what was opened below `/proc/PID` before this call is the container's.
 
         Raises:
             DriverError: The container's process has ended.
         """
-        await self._ask(messages.CONFIRM, messages.ConfirmRequest(container_id=container_id, pid=pid))
+        await self._request(messages.CONFIRM, messages.ConfirmRequest(container_id=container_id, pid=pid))
 
     async def is_responsive(self, timeout_s: float) -> bool:
         if self._connection.dismissed or self._read_only:
@@ -398,10 +418,10 @@ class LinuxRuntime:
         return next((pid for key, pid in self._running.items() if key[0] == container_id and not key[2]), 0)
 
     async def checkpoint(self, container_id: str, run: int, draft: str, path: str, *, exits: bool) -> None:
-        """See `Checkpoints.save`. draft: the folder until it is complete."""
+        """Save a container's processes in the folder `draft`, which becomes `path`. See `Checkpoints.save`."""
         request = CheckpointPlan(container_id=container_id, run=run, draft=draft, path=path, exits=exits)
-        if (log := await self._ask(messages.CHECKPOINT, request)) is not None:
-            raise DriverError("checkpoint", last_complaint(log))
+        if (log := await self._request(messages.CHECKPOINT, request)) is not None:
+            raise DriverError("checkpoint", last_runtime_error(log))
 
     async def freeze(self, container_id: str) -> None:
         await self._groups.set_frozen(container_id, frozen=True)
@@ -413,35 +433,41 @@ class LinuxRuntime:
         await self._groups.update(container_id, resources)
 
     async def list(self) -> Inventory:
-        alone = self._has_no_supervisor or self._connection.dismissed
-        found = messages.ListReply(running=[], exits=[], starting=0) if alone else await self._settled_list()
+        has_no_supervisor = self._has_no_supervisor or self._connection.dismissed
+        listing = (
+            messages.ListReply(running=[], exits=[], starting=0) if has_no_supervisor else await self._settled_list()
+        )
         running = tuple(
             Running(
-                container_id=raw["container_id"],
-                run=raw["run"],
-                exec_id=raw["exec_id"],
-                pid=raw["pid"],
-                paused=not raw["exec_id"] and self._groups.is_frozen(raw["container_id"]),
+                container_id=record["container_id"],
+                run=record["run"],
+                exec_id=record["exec_id"],
+                pid=record["pid"],
+                paused=not record["exec_id"] and self._groups.is_frozen(record["container_id"]),
             )
-            for raw in found["running"]
+            for record in listing["running"]
         )
-        known = {r.container_id for r in running} | {raw["container_id"] for raw in found["exits"]}
+        with_process_or_exit = {process.container_id for process in running} | {
+            record["container_id"] for record in listing["exits"]
+        }
         claims = await self._groups.claimed()
         return Inventory(
             running=running,
-            exits=tuple(Exit(**raw) for raw in found["exits"]),
-            orphans=tuple(sorted(set(claims) - known)),
+            exits=tuple(Exit(**record) for record in listing["exits"]),
+            orphans=tuple(sorted(set(claims) - with_process_or_exit)),
         )
 
     async def _settled_list(self) -> messages.ListReply:
-        """Return the supervisor's list when no start is in progress. An earlier engine may have begun a start, whose
-        container is neither running nor ended for some milliseconds. Starting it again would create a second
-        sandbox."""
+        """Return the supervisor's list when no start is in progress.
+
+        An earlier engine may have begun a start, whose container is neither running nor ended for some milliseconds.
+        Starting it again would create a second sandbox.
+        """
         deadline = trio.current_time() + STARTING_DEADLINE_S
         while True:
-            found = await self._ask(messages.LIST, {})
-            if not found["starting"] or trio.current_time() > deadline:
-                return found
+            listing = await self._request(messages.LIST, {})
+            if not listing["starting"] or trio.current_time() > deadline:
+                return listing
             await trio.sleep(0.005)
 
     async def forget(self, container_id: str, run: int, *, exec_id: str = "") -> None:
@@ -450,7 +476,7 @@ class LinuxRuntime:
             self._ooms.pop((container_id, run), None)
         group = None if exec_id else cgroup_plan.group_plan(self.facts, self.cgroup_of(container_id), {})
         request = messages.ForgetRequest(container_id=container_id, run=run, exec_id=exec_id, group=group)
-        await self._ask(messages.FORGET, request)
+        await self._request(messages.FORGET, request)
         if exec_id:
             return
         await self._groups.leave_scope(container_id)
@@ -485,7 +511,7 @@ class LinuxRuntime:
 
     async def shutdown(self) -> None:
         """Kill all containers and end the supervisor. For `ishmaeld teardown`, never used when an engine stops."""
-        await self._ask(messages.SHUTDOWN, {})
+        await self._request(messages.SHUTDOWN, {})
 
     # ---- Streams
 
@@ -515,8 +541,8 @@ class LinuxRuntime:
             detach_keys=detach_keys,
             early_input=early_input,
         )
-        ident = await self._ask(messages.ATTACH, request, (client_fd,), sent=registered)
-        ended = self._attachments.setdefault(ident, trio.Event())
+        attachment_id = await self._request(messages.ATTACH, request, (client_fd,), sent=registered)
+        ended = self._attachments.setdefault(attachment_id, trio.Event())
         try:
             await ended.wait()
         except trio.Cancelled:
@@ -525,19 +551,19 @@ class LinuxRuntime:
             with trio.move_on_after(1) as scope:
                 scope.shield = True
                 with contextlib.suppress(DriverError):
-                    await self._ask(messages.CANCEL_ATTACHMENT, ident)
+                    await self._request(messages.CANCEL_ATTACHMENT, attachment_id)
             raise
         finally:
-            self._attachments.pop(ident, None)
-            end = self._ends.pop(ident, StreamEnd(reason="gone"))
+            self._attachments.pop(attachment_id, None)
+            end = self._stream_ends.pop(attachment_id, StreamEnd(reason="gone"))
         return end
 
     async def resize(self, container_id: str, height: int, width: int, *, exec_id: str = "") -> None:
         request = messages.ResizeRequest(container_id=container_id, exec_id=exec_id, height=height, width=width)
-        await self._ask(messages.RESIZE, request)
+        await self._request(messages.RESIZE, request)
 
     async def drained(self, container_id: str, run: int, *, exec_id: str = "") -> None:
-        await self._ask(messages.WAIT_DRAINED, messages.RunRef(container_id=container_id, run=run, exec_id=exec_id))
+        await self._request(messages.WAIT_DRAINED, messages.RunRef(container_id=container_id, run=run, exec_id=exec_id))
 
 
 def _valid_fds(*fds: int) -> tuple[int, ...]:
@@ -545,11 +571,11 @@ def _valid_fds(*fds: int) -> tuple[int, ...]:
 
 
 def _runtime_for_hooks() -> str:
-    """NVIDIA's devices have hooks, and `--gpus` should need no other option. Raises DriverError."""
-    if found := shutil.which("runc") or shutil.which("crun"):
-        return shlex.quote(found)
-    words = "the native runtime does not run hooks, which a CDI device needs: install runc or crun"
-    raise DriverError("start", words, kind=ErrorKind.NOT_IMPLEMENTED)
+    """Return an external runtime. NVIDIA's devices have hooks, and `--gpus` should need no other option."""
+    if path := shutil.which("runc") or shutil.which("crun"):
+        return shlex.quote(path)
+    message = "the native runtime does not run hooks, which a CDI device needs: install runc or crun"
+    raise DriverError("start", message, kind=ErrorKind.NOT_IMPLEMENTED)
 
 
 def _read(path: str) -> str:

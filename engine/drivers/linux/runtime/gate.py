@@ -17,13 +17,16 @@ from engine.drivers.linux.runtime.scope_plan import scope_of
 from engine.errors import DriverError
 
 PASSES = b"!!"
-"""One for each way into a container, because the second may follow the first."""
+"""One byte for the fast path, and one for the fallback, which may follow it."""
 
 
 def may_wait(launch: Launch) -> bool:
-    """Whether the process may be begun early. No other container may see it, and no other program (a runtime, systemd,
-    a log server) may learn of a start that can still be withdrawn. The caller has excluded plugins and the namespaces
-    of other containers (reactors/container/start.py)."""
+    """Whether the process may be created before its prerequisite is met.
+
+    No other container may see it, and no other program (a runtime, systemd, a log server) may learn of a start that can
+    still be withdrawn. The caller has excluded plugins and the namespaces of other containers
+    (reactors/container/start.py).
+    """
     linux = launch.spec.get("linux") or {}
     namespaces = {entry["type"]: entry.get("path") or "" for entry in linux.get("namespaces") or ()}
     is_alone = namespaces.get("pid") == "" and "user" not in namespaces
@@ -32,13 +35,16 @@ def may_wait(launch: Launch) -> bool:
 
 
 async def start_behind(prerequisite: Prerequisite, start: Callable[[int], Awaitable[int]]) -> int:
-    """Run both to their ends, and return the pid. start: gets the gate, which opens when the prerequisite has returned.
-    If both fail, the prerequisite's error is raised."""
+    """Run a start and its prerequisite to their ends, and return the pid.
+
+    `start` gets the gate, which opens when the prerequisite has returned. If both fail, the prerequisite's error is
+    raised.
+    """
     errors: list[Exception] = []
     withdrawn = False
     gate, opener = os.pipe()
 
-    async def keep() -> None:
+    async def open_gate() -> None:
         try:
             await prerequisite()
             os.write(opener, PASSES)
@@ -49,7 +55,7 @@ async def start_behind(prerequisite: Prerequisite, start: Callable[[int], Awaita
 
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keep, name="gate")
+            nursery.start_soon(open_gate, name="gate")
             try:
                 pid = await start(gate)
             except DriverError as error:

@@ -17,44 +17,46 @@ HIGHEST = "max"
 
 
 def apply(writes: Sequence[Write]) -> list[Write]:
-    """Apply the writes and return those that undo them. Raises OSError with `filename` and message; all limits are
-    unchanged then.
+    """Apply the writes, and return those that undo them.
 
     A refused write is tried once more after the others: the kernel accepts memory and swap, and period and quota, only
     in an order that depends on the current values.
+
+    Raises:
+        OSError: With `filename` and a message. All limits are unchanged then.
     """
-    done: list[Write] = []
+    undo: list[Write] = []
     try:
-        refused = [write for write in writes if not _tried(write, done)]
+        refused = [write for write in writes if not _try_write(write, undo)]
         for path, data in refused:
-            before = _undoing(path, data)
+            previous = _undo_value(path, data)
             _write(path, data)
-            done.append((path, before))
+            undo.append((path, previous))
     except OSError:
-        for path, data in reversed(done):
+        for path, data in reversed(undo):
             with contextlib.suppress(OSError):
                 _write(path, data)
-        for path, data in done:  # undoing needs an order too, so try in both directions
+        for path, data in undo:  # undoing needs an order too, so try in both directions
             with contextlib.suppress(OSError):
                 _write(path, data)
         raise
-    return done[::-1]
+    return undo[::-1]
 
 
-def _tried(write: Write, done: list[Write]) -> bool:
+def _try_write(write: Write, undo: list[Write]) -> bool:
     path, data = write
-    before = _undoing(path, data)
+    previous = _undo_value(path, data)
     try:
         _write(path, data)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.EBUSY):
             raise
         return False
-    done.append((path, before))
+    undo.append((path, previous))
     return True
 
 
-def _undoing(path: str, data: bytes) -> bytes:
+def _undo_value(path: str, data: bytes) -> bytes:
     """Return what undoes a write. A file with limits of devices has a line for each, and takes one at a time."""
     device, _, value = data.partition(b" ")
     if b":" not in device:
@@ -75,10 +77,10 @@ def _write(path: str, data: bytes) -> None:
         with open(path, "wb", buffering=0) as file:
             file.write(data)
     except OSError as error:
-        words = (error.strerror or "").lower()
+        reason = (error.strerror or "").lower()
         if error.errno == errno.EBUSY and path.endswith("/memory.limit_in_bytes"):
             raise _too_small(path.rpartition("/")[0], data.decode(), "usage_in_bytes", "max_usage_in_bytes") from error
-        raise OSError(error.errno, f"failed to write {data.decode()!r}: {words}", path) from error
+        raise OSError(error.errno, f"failed to write {data.decode()!r}: {reason}", path) from error
 
 
 def make_room(group: str, limit: str) -> None:

@@ -53,16 +53,17 @@ V2_MEMORY = tuple(
 
 
 class LinuxMeter:
-    """The Meter port."""
+    """Implements `Meter`."""
 
     def __init__(self, runtime: LinuxRuntime, limiter: trio.CapacityLimiter) -> None:
         self._runtime = runtime
         self._limiter = limiter
-        self._kept: dict[str, Gauge] = {}
-        self._kept_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 32
+        self._gauges: dict[str, Gauge] = {}
+        self._gauges_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 32
 
     def memory_peak(self, container_id: str) -> int:
-        facts, path = self._runtime.facts, self._runtime.cgroup_of(container_id)
+        facts = self._runtime.facts
+        path = self._runtime.cgroup_of(container_id)
         root, name = (
             (facts.unified, "peak") if facts.version == 2 else (facts.mountpoint("memory"), "max_usage_in_bytes")
         )
@@ -74,47 +75,54 @@ class LinuxMeter:
 
     async def samples(self, pids: Mapping[str, int], *, again: bool = False) -> Mapping[str, Sample]:
         if not self._runtime.facts.has_cgroups:
-            found = {key: (await self.processes(key), pid) for key, pid in pids.items()}
+            processes = {key: (await self.processes(key), pid) for key, pid in pids.items()}
             return await trio.to_thread.run_sync(
-                lambda: {key: _sum_of(*each) for key, each in found.items() if each[0]}, limiter=self._limiter
+                lambda: {key: _sample_processes(*entry) for key, entry in processes.items() if entry[0]},
+                limiter=self._limiter,
             )
         paths = {container_id: self._runtime.cgroup_of(container_id) for container_id in pids}
         return await trio.to_thread.run_sync(self._samples, pids, paths, again, limiter=self._limiter)
 
     def _samples(self, pids: Mapping[str, int], paths: Mapping[str, str], again: bool) -> dict[str, Sample]:
         if again:
-            for container_id in [known for known in self._kept if known not in pids]:
-                self._kept.pop(container_id).close()
-        found: dict[str, Sample] = {}
+            for container_id in [cached_id for cached_id in self._gauges if cached_id not in pids]:
+                self._gauges.pop(container_id).close()
+        samples: dict[str, Sample] = {}
         for container_id, pid in pids.items():
             sample = self._sample(container_id, paths[container_id], pid, keep=again)
             if sample is not None:
-                found[container_id] = sample
-        return found
+                samples[container_id] = sample
+        return samples
 
     def _sample(self, container_id: str, path: str, pid: int, *, keep: bool) -> Sample | None:
-        """Measure one container. Returns None if it has ended. Open files may belong to the cgroup of an earlier run,
-        so after an error the files are opened again."""
+        """Measure one container.
+
+        Returns None if it has ended. Open files may belong to the cgroup of an earlier run, so after an error the files
+        are opened again.
+        """
         facts = self._runtime.facts
         read = _sample_v1 if facts.version == 1 else _sample_v2
-        kept = self._kept.pop(container_id, None) if keep else None
-        for gauge in (kept, Gauge()) if kept is not None else (Gauge(),):
+        cached = self._gauges.pop(container_id, None) if keep else None
+        for gauge in (cached, Gauge()) if cached is not None else (Gauge(),):
             try:
                 sample = read(facts, path, pid, gauge)
             except OSError:
                 gauge.close()
                 continue
-            if keep and len(self._kept) < self._kept_max:
-                self._kept[container_id] = gauge
+            if keep and len(self._gauges) < self._gauges_max:
+                self._gauges[container_id] = gauge
             else:
                 gauge.close()
             return sample
         return None
 
     async def processes(self, container_id: str) -> tuple[int, ...]:
-        facts, path = self._runtime.facts, self._runtime.cgroup_of(container_id)
+        facts = self._runtime.facts
+        path = self._runtime.cgroup_of(container_id)
         if not facts.has_cgroups:
-            return await trio.to_thread.run_sync(_beside, self._runtime.pid_of(container_id), limiter=self._limiter)
+            return await trio.to_thread.run_sync(
+                _pids_in_mount_namespace, self._runtime.pid_of(container_id), limiter=self._limiter
+            )
         root = facts.mountpoint("pids") or facts.mountpoint("memory") or facts.unified
         return await trio.to_thread.run_sync(members, root + path, limiter=self._limiter)
 
@@ -125,33 +133,34 @@ class LinuxMeter:
 
 def members(directory: str) -> tuple[int, ...]:
     """Return the pids in a cgroup and those below it, sorted."""
-    found: set[int] = set()
-    for here in cgroups.walk(directory):
+    pids: set[int] = set()
+    for cgroup in cgroups.walk(directory):
         try:
-            with open(here + "/cgroup.procs") as file:
-                found.update(int(line) for line in file)
+            with open(cgroup + "/cgroup.procs") as file:
+                pids.update(int(line) for line in file)
         except OSError:
             continue
-    return tuple(sorted(found))
+    return tuple(sorted(pids))
 
 
-def _beside(first: int) -> tuple[int, ...]:
+def _pids_in_mount_namespace(first: int) -> tuple[int, ...]:
     """Return the processes of a container without a cgroup: those in the mount namespace of its first process."""
     namespaces = {}
     for name in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             namespaces[int(name)] = os.readlink(f"/proc/{name}/ns/mnt")
-    return tuple(sorted(pid for pid, each in namespaces.items() if each == namespaces.get(first)))
+    return tuple(sorted(pid for pid, namespace in namespaces.items() if namespace == namespaces.get(first)))
 
 
-def _sum_of(processes: tuple[int, ...], pid: int) -> Sample:
+def _sample_processes(processes: tuple[int, ...], pid: int) -> Sample:
     """Measure a container without a cgroup. Shared memory counts once for each process. Source: proc_pid_stat(5)."""
     rows = list(filter(None, map(status_fields, processes)))
 
     def total(*columns: int) -> int:
         return sum(int(row[column]) for row in rows for column in columns)
 
-    user_ns, system_ns = total(14, 16) * TICK_NS, total(15, 17) * TICK_NS
+    user_ns = total(14, 16) * TICK_NS
+    system_ns = total(15, 17) * TICK_NS
     return Sample(
         read_at_ns=time.time_ns(),
         cpu_total_ns=user_ns + system_ns,
@@ -213,8 +222,8 @@ class Gauge:
 
 
 def _pairs(data: bytes) -> dict[bytes, int]:
-    words = data.split()
-    return dict(zip(words[::2], map(int, words[1::2]), strict=True))
+    fields = data.split()
+    return dict(zip(fields[::2], map(int, fields[1::2]), strict=True))
 
 
 def _memory_of_host() -> int:
@@ -230,8 +239,10 @@ def _throttling(cpu: Mapping[bytes, int], time_ns: int) -> dict[str, int]:
 
 
 def _sample_v1(facts: HostFacts, path: str, pid: int, gauge: Gauge) -> Sample:
-    memory, pids = facts.mountpoint("memory") + path, facts.mountpoint("pids") + path
-    accounting, block = facts.mountpoint("cpuacct") + path, facts.mountpoint("blkio") + path
+    memory = facts.mountpoint("memory") + path
+    pids = facts.mountpoint("pids") + path
+    accounting = facts.mountpoint("cpuacct") + path
+    block = facts.mountpoint("blkio") + path
     ticks = gauge.pairs(accounting + "/cpuacct.stat")
     throttling = gauge.pairs(facts.mountpoint("cpu") + path + "/cpu.stat")
     percpu = tuple(map(int, gauge.read(accounting + "/cpuacct.usage_percpu").split()))
@@ -257,13 +268,13 @@ def _sample_v1(facts: HostFacts, path: str, pid: int, gauge: Gauge) -> Sample:
 
 
 def _block_v1(lines: list[str]) -> Block:
-    found = []
+    entries = []
     for line in lines:
-        words = line.split()
-        if len(words) == 3:
-            major, _, minor = words[0].partition(":")
-            found.append((int(major), int(minor), words[1], int(words[2])))
-    return tuple(found)
+        fields = line.split()
+        if len(fields) == 3:
+            major, _, minor = fields[0].partition(":")
+            entries.append((int(major), int(minor), fields[1], int(fields[2])))
+    return tuple(entries)
 
 
 def _sample_v2(facts: HostFacts, path: str, pid: int, gauge: Gauge) -> Sample:
@@ -289,31 +300,36 @@ def _sample_v2(facts: HostFacts, path: str, pid: int, gauge: Gauge) -> Sample:
 
 
 def _memory_v2(stats: Mapping[bytes, int]) -> dict[str, int]:
-    """Return the memory statistics with Docker's keys. Since version 5.9 the kernel counts refaults and activations
-    separately for anonymous memory and files; Docker's keys are the sums."""
-    found = {}
+    """Return the memory statistics with Docker's keys.
+
+    Since version 5.9 the kernel counts refaults and activations separately for anonymous memory and files; Docker's
+    keys are the sums.
+    """
+    result = {}
     for name in V2_MEMORY:
         value = stats.get(name)
         if value is None:
             value = stats.get(name + b"_anon", 0) + stats.get(name + b"_file", 0)
-        found[name.decode()] = value
-    return found
+        result[name.decode()] = value
+    return result
 
 
 def _block_v2(lines: list[str]) -> Block:
-    moved = []
+    entries = []
     for line in lines:
         device, *pairs = line.split()
         major, _, minor = device.partition(":")
         values = dict(pair.partition("=")[::2] for pair in pairs)
-        for word, name in (("rbytes", "read"), ("wbytes", "write")):
-            moved.append((int(major), int(minor), name, int(values.get(word, 0))))
-    return tuple(moved)
+        for key, name in (("rbytes", "read"), ("wbytes", "write")):
+            entries.append((int(major), int(minor), name, int(values.get(key, 0))))
+    return tuple(entries)
 
 
 def networks(pid: int) -> Mapping[str, Mapping[str, int]]:
-    """Return the counters of each interface except lo, as a process sees them; none for pid 0. The file is not kept
-    open, because it would keep the network namespace of an ended container."""
+    """Return the counters of each interface except lo, as a process sees them; none for pid 0.
+
+    The file is not kept open, because it would keep the network namespace of an ended container.
+    """
     if not pid:
         return {}
     gauge = Gauge()
@@ -323,10 +339,10 @@ def networks(pid: int) -> Mapping[str, Mapping[str, int]]:
         return {}
     finally:
         gauge.close()
-    found = {}
+    interfaces = {}
     for line in lines:
         name, _, counters = line.partition(":")
         numbers = counters.split()
         if name.strip() != "lo":
-            found[name.strip()] = {word: int(numbers[column]) for column, word in NETWORK_COLUMNS}
-    return found
+            interfaces[name.strip()] = {key: int(numbers[column]) for column, key in NETWORK_COLUMNS}
+    return interfaces

@@ -34,6 +34,8 @@ ATTRIBUTES = MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC
 
 
 class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of a mount, by kind. `flags` are those of mount(2), and `data` is for the file system."""
+
     flags: int
     data: str
     propagation: tuple[int, ...]
@@ -46,7 +48,8 @@ class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
 def parse_options(options: tuple[str, ...]) -> MountOptions:
     """Each option is a flag, a propagation, or for the file system. A later flag overrides an earlier one."""
     flags = recursive = 0
-    data, propagation = [], []
+    data = []
+    propagation = []
     bind = recursive_bind = False
     for option in options:
         if option in FLAGS:
@@ -74,11 +77,14 @@ def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
     """Convert an entry of `spec.mounts` for the supervisor (init/rootfs.py)."""
     options = parse_options(tuple(mount.get("options") or ()))
     kind = mount.get("type") or ("bind" if options.bind else "")
-    attributes, recursive = 0, False
+    attributes = 0
+    recursive = False
     if options.bind or kind == "bind":
-        kind, attributes = "bind", options.flags & ATTRIBUTES
+        kind = "bind"
+        attributes = options.flags & ATTRIBUTES
     elif kind in ("cgroup", "cgroup2"):
-        kind, attributes = "cgroup", options.flags & MS_RDONLY
+        kind = "cgroup"
+        attributes = options.flags & MS_RDONLY
     if options.recursive_attributes:
         attributes, recursive = attributes | options.recursive_attributes, True
     return {

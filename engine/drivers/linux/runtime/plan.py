@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from engine.drivers.linux.supervisor.protocol.plans import (
         ContainerPlan,
         ExecPlan,
-        ForeignPlan,
+        ExternalRuntimePlan,
         MountPlan,
         ProcessPlan,
         RootfsPlan,
@@ -65,17 +65,18 @@ def unsupported(what: str) -> DriverError:
     return DriverError("start", f"{what} is not implemented", kind=ErrorKind.NOT_IMPLEMENTED)
 
 
-def no_log(why: str) -> DriverError:
-    """Return an error with the words that moby's shim and daemon put around a driver's message."""
-    return DriverError("start", f"failed to create task for container: failed to initialize logging driver: {why}")
+def no_log(reason: str) -> DriverError:
+    """Return an error with the text that moby's shim and daemon put around a log driver's message."""
+    return DriverError("start", f"failed to create task for container: failed to initialize logging driver: {reason}")
 
 
 def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogDrivers) -> ContainerPlan:
-    """Return the plan of a start. filter_: linux.seccomp compiled. logs: the log drivers that there are."""
+    """Return the plan of a native start. `filter_` is the spec's `linux.seccomp`, compiled."""
     spec = launch.spec
     linux = spec.get("linux") or {}
-    text = linux.get("cgroupsPath") or f"/docker/{launch.container_id}"
-    path, scope = cgroup_path(text), scope_of(text)
+    cgroups_path = linux.get("cgroupsPath") or f"/docker/{launch.container_id}"
+    path = cgroup_path(cgroups_path)
+    scope = scope_of(cgroups_path)
     resources = linux.get("resources") or {}
     if scope is not None:
         resources = rounded(resources)
@@ -83,14 +84,16 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
     user = user_namespace(linux, namespaces, launch.netns_fd) if "user" in namespaces else None
     if "mount" not in namespaces or namespaces["mount"]:
         raise unsupported("a container without a mount namespace of its own")
-    new = sum(NAMESPACES[kind] for kind, joined in namespaces.items() if not joined and kind not in ("cgroup", "user"))
+    clone_flags = sum(
+        NAMESPACES[kind] for kind, joined in namespaces.items() if not joined and kind not in ("cgroup", "user")
+    )
     if launch.netns_fd >= 0:
-        new &= ~NAMESPACES["network"]
+        clone_flags &= ~NAMESPACES["network"]
     mounts = [_with_cgroups(mount_entry(m), facts, path, "cgroup" in namespaces) for m in spec.get("mounts") or ()]
     mounts = [entry if user is None else _shifted(entry, user) for entry in mounts]
     if namespaces.get("pid"):
-        mounts = [_proc_of_donor(entry, namespaces["pid"], locked=user is not None) for entry in mounts]
-    if facts.rootless and not _brings_devices(mounts):
+        mounts = [_proc_of_namespace_owner(entry, namespaces["pid"], locked=user is not None) for entry in mounts]
+    if facts.rootless and not _mounts_dev(mounts):
         mounts += _bound_devices({entry["destination"] for entry in mounts})
     propagation = linux.get("rootfsPropagation") or ""
     return {
@@ -98,7 +101,7 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "exec_id": "",
         "run": launch.run,
         "namespace_owners": dict(launch.namespace_owners),
-        "clone_flags": new,
+        "clone_flags": clone_flags,
         "joins": [
             (joined, NAMESPACES[kind])
             for kind, joined in namespaces.items()
@@ -109,14 +112,14 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "pid_namespace": namespaces.get("pid", ""),
         "own_pid_namespace": "pid" in namespaces and not namespaces["pid"],
         "cgroup_namespace": "cgroup" in namespaces,
-        "loopback": bool(new & NAMESPACES["network"]),
-        "cgroup": cgroup_plan.group_plan(facts, path, resources, made=scope is not None),
+        "loopback": bool(clone_flags & NAMESPACES["network"]),
+        "cgroup": cgroup_plan.group_plan(facts, path, resources, exists=scope is not None),
         "placeholder": 0,
         "rootfs": rootfs_plan(launch.rootfs, linux.get("mountLabel") or ""),
         "propagation": PROPAGATION[propagation or "rslave"],
         "root_propagation": PROPAGATION[propagation] if propagation else 0,
         "mounts": mounts,
-        "devices": None if _brings_devices(mounts) else [] if facts.rootless else devices(linux),
+        "devices": None if _mounts_dev(mounts) else [] if facts.rootless else devices(linux),
         "readonly": bool((spec.get("root") or {}).get("readonly")),
         "masked_paths": list(linux.get("maskedPaths") or ()),
         "readonly_paths": list(linux.get("readonlyPaths") or ()),
@@ -128,13 +131,15 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
     }
 
 
-def foreign_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDrivers) -> ForeignPlan:
-    """Return the plan of a start by another OCI runtime: its config.json, and what the engine does itself (overlay,
-    stdio, removing the cgroup)."""
+def external_runtime_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDrivers) -> ExternalRuntimePlan:
+    """Return the plan of a start by an external OCI runtime.
+
+    It has the runtime's config.json, and what the engine does itself: overlay, stdio, and removing the cgroup.
+    """
     spec = launch.spec
     linux = spec.get("linux") or {}
-    text = linux.get("cgroupsPath") or f"/docker/{launch.container_id}"
-    path = cgroup_path(text)
+    cgroups_path = linux.get("cgroupsPath") or f"/docker/{launch.container_id}"
+    path = cgroup_path(cgroups_path)
     bundle = f"{exec_root}/bundles/{launch.container_id}"
     namespaces = [dict(entry) for entry in linux.get("namespaces") or ()]
     if any(entry["type"] == "user" for entry in namespaces):
@@ -148,7 +153,7 @@ def foreign_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDriv
         **spec,
         "root": {**(spec.get("root") or {}), "path": bundle + "/rootfs"},
         "process": {**spec["process"], "terminal": launch.stdio.tty},
-        "linux": {**linux, "cgroupsPath": text if scope_of(text) else path, "namespaces": namespaces},
+        "linux": {**linux, "cgroupsPath": cgroups_path if scope_of(cgroups_path) else path, "namespaces": namespaces},
     }
     if not facts.has_cgroups:
         del config["linux"]["cgroupsPath"]
@@ -159,7 +164,7 @@ def foreign_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDriv
         "run": launch.run,
         "namespace_owners": dict(launch.namespace_owners),
         "runtime": shutil.which(binary) or binary,
-        "runtime_flags": [*arguments, *(["--systemd-cgroup"] if scope_of(text) else [])],
+        "runtime_flags": [*arguments, *(["--systemd-cgroup"] if scope_of(cgroups_path) else [])],
         "config": msgspec.json.encode(config),
         "own_pid_namespace": any(e["type"] == "pid" and not e.get("path") for e in namespaces),
         "cgroup": {**group, "writes": [], "device_program": b""},
@@ -207,28 +212,29 @@ def user_namespace(linux: Mapping[str, Any], namespaces: Mapping[str, str], netn
         "path": namespaces["user"],
         "uids": ranges["uid"],
         "gids": ranges["gid"],
-        "root": (_on_host(ranges["uid"], 0), _on_host(ranges["gid"], 0)),
+        "root": (_host_id(ranges["uid"], 0), _host_id(ranges["gid"], 0)),
     }
 
 
-def _on_host(ranges: Iterable[tuple[int, int, int]], inside: int) -> int:
-    found = outside((IdRange(*each) for each in ranges), inside)
-    if found is None:
+def _host_id(ranges: Iterable[tuple[int, int, int]], inside: int) -> int:
+    host_id = outside((IdRange(*id_range) for id_range in ranges), inside)
+    if host_id is None:
         raise DriverError("start", f"no mapping for the id {inside}", kind=ErrorKind.INVALID)
-    return found
+    return host_id
 
 
 def _shifted(entry: MountPlan, user: UserNamespace) -> MountPlan:
     """The host mounts the file system, so convert the owners in its options to ids of the host."""
     if entry["type"] not in ("tmpfs", "devpts"):
         return entry
-    words, ranges = [], {"uid": user["uids"], "gid": user["gids"]}
-    for word in entry["data"].split(","):
-        name, _, value = word.partition("=")
+    options = []
+    ranges = {"uid": user["uids"], "gid": user["gids"]}
+    for option in entry["data"].split(","):
+        name, _, value = option.partition("=")
         if name in ranges and value.isdecimal():
-            word = f"{name}={_on_host(ranges[name], int(value))}"
-        words.append(word)
-    return {**entry, "data": ",".join(words)}
+            option = f"{name}={_host_id(ranges[name], int(value))}"
+        options.append(option)
+    return {**entry, "data": ",".join(options)}
 
 
 def keyring(container_id: str) -> bytes:
@@ -237,8 +243,11 @@ def keyring(container_id: str) -> bytes:
 
 
 def cgroup_path(text: str) -> str:
-    """Return the cgroup path. `docker/<id>` and `/docker/<id>` are both below the root of each hierarchy;
-    `a.slice:docker:<id>` is a systemd scope."""
+    """Return the cgroup path.
+
+    `docker/<id>` and `/docker/<id>` are both below the root of each hierarchy; `a.slice:docker:<id>` is a systemd
+    scope.
+    """
     scope = scope_of(text)
     if scope is not None:
         return scope.path
@@ -249,7 +258,8 @@ def cgroup_path(text: str) -> str:
 
 
 def process_plan(process: Mapping[str, Any], filter_: Filter) -> ProcessPlan:
-    user, sets = process.get("user") or {}, process.get("capabilities") or {}
+    user = process.get("user") or {}
+    sets = process.get("capabilities") or {}
     args = list(process.get("args") or ())
     if not args:
         raise DriverError("start", "no command specified", kind=ErrorKind.INVALID)
@@ -285,7 +295,7 @@ def _capability_mask(names: Iterable[str]) -> int:
 
 
 def stdio_plan(stdio: Stdio, log: LogSpec, logs: LogDrivers) -> StdioPlan:
-    """Raises DriverError for log options that do not work with this container."""
+    """Return the plan of a process's streams. Raises DriverError for log options that do not work."""
     try:
         planned_log = log_plan(log, logs)
     except ValueError as error:
@@ -304,33 +314,40 @@ def devices(linux: Mapping[str, Any]) -> list[tuple[str, int, int, int, int, int
     return [*DEFAULT_DEVICES, *(_device(d) for d in linux.get("devices") or ())]
 
 
-def _bound_devices(taken: set[str]) -> list[MountPlan]:
+def _bound_devices(destinations: set[str]) -> list[MountPlan]:
     """A user namespace cannot create the usual device nodes."""
-    paths = (path for path, *_ in DEFAULT_DEVICES if path not in taken)
+    paths = (path for path, *_ in DEFAULT_DEVICES if path not in destinations)
     return [mount_entry({"destination": path, "source": path, "options": ["bind"]}) for path in paths]
 
 
 def check_user(process: Mapping[str, Any], facts: HostFacts) -> None:
-    """Raises DriverError for ids that the namespace of a rootless engine lacks."""
+    """Raise DriverError for ids that the namespace of a rootless engine lacks."""
     user, (uids, gids) = process.get("user") or {}, facts.mapped_ids
     if facts.rootless and (
         user.get("uid", 0) >= uids or max((user.get("gid", 0), *user.get("additionalGids", ()))) >= gids
     ):
-        words = (
+        message = (
             f"unable to setup user: /etc/subuid and /etc/subgid give this engine the ids up to {uids - 1}:{gids - 1}"
         )
-        raise DriverError("start", words, kind=ErrorKind.INVALID, exit_code=128)
+        raise DriverError("start", message, kind=ErrorKind.INVALID, exit_code=128)
 
 
-def _brings_devices(mounts: Iterable[MountPlan]) -> bool:
+def _mounts_dev(mounts: Iterable[MountPlan]) -> bool:
     """Whether the user mounts a directory on /dev. It may be the host's, so it is not changed (as in runc)."""
     return any(entry["type"] == "bind" and entry["destination"].rstrip("/") == "/dev" for entry in mounts)
 
 
-def _proc_of_donor(entry: MountPlan, pid_namespace: str, *, locked: bool) -> MountPlan:
-    """Bind-mount the /proc of the container whose pid namespace is shared. A procfs shows the pid namespace of the
-    process that mounts it, and that process stays outside a shared namespace (init/child.py). pid_namespace: its
-    path. locked: inside a user namespace, the masks on it cannot be removed, so they are included."""
+def _proc_of_namespace_owner(entry: MountPlan, pid_namespace: str, *, locked: bool) -> MountPlan:
+    """Replace a new /proc by a bind mount of that of the container whose pid namespace is shared.
+
+    A procfs shows the pid namespace of the process that mounts it, and that process stays outside a shared namespace
+    (init/child.py).
+
+    Args:
+        entry: Any mount.
+        pid_namespace: The namespace's path.
+        locked: The masks on /proc are included, because inside a user namespace they cannot be removed.
+    """
     if entry["type"] != "proc":
         return entry
     source = pid_namespace.removesuffix("ns/pid") + "root/proc"

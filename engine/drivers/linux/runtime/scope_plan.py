@@ -32,7 +32,7 @@ _IO_MAX = {
 
 
 class Scope(msgspec.Struct, frozen=True, kw_only=True):
-    """A transient unit. slice: the unit that contains it."""
+    """A transient unit, and the slice that contains it."""
 
     name: str
     slice: str
@@ -59,8 +59,11 @@ def scope_of(text: str) -> Scope | None:
 
 
 def slice_path(name: str) -> str:
-    """Return the path of a slice: `a-b.slice` is in `a.slice`, so `/a.slice/a-b.slice`. Raises ValueError. Source:
-    systemd.slice(5)."""
+    """Return the path of a slice: `a-b.slice` is in `a.slice`, so `/a.slice/a-b.slice`. Source: systemd.slice(5).
+
+    Raises:
+        ValueError: The name is invalid.
+    """
     stem = name.removesuffix(".slice")
     if name == "-.slice":
         return ""
@@ -73,77 +76,89 @@ def slice_path(name: str) -> str:
 def rounded(resources: Mapping[str, Any]) -> Mapping[str, Any]:
     """Round CPU quotas up to whole percents, as systemd stores them, so that cgroup and unit have the same value."""
     cpu = resources.get("cpu") or {}
-    quota, period = cpu.get("quota") or 0, cpu.get("period") or PERIOD_US
+    quota = cpu.get("quota") or 0
+    period = cpu.get("period") or PERIOD_US
     if quota <= 0:
         return resources
-    each_second = quota * 1_000_000 // period
-    whole = -(-each_second // PERCENT_US) * PERCENT_US
-    return {**resources, "cpu": {**cpu, "quota": whole * period // 1_000_000}} if whole != each_second else resources
+    per_second = quota * 1_000_000 // period
+    rounded_up = -(-per_second // PERCENT_US) * PERCENT_US
+    return (
+        {**resources, "cpu": {**cpu, "quota": rounded_up * period // 1_000_000}}
+        if rounded_up != per_second
+        else resources
+    )
 
 
 def complete(resources: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the limits of a new scope. Sets an unlimited number of processes explicitly, because otherwise systemd
-    applies DefaultTasksMax."""
+    """Return the limits of a new scope.
+
+    Sets an unlimited number of processes explicitly, because otherwise systemd applies DefaultTasksMax.
+    """
     return {**resources, "pids": resources.get("pids") or {"limit": -1}}
 
 
 def properties(resources: Mapping[str, Any], block_weight: str) -> list[Property]:
-    """Return the limits as properties. `resources`: rounded."""
-    found: list[Property] = []
+    """Return the limits as properties. `resources` must be `rounded`."""
+    result: list[Property] = []
 
     def put(name: str, value: int | None) -> None:
         if value is not None:
-            found.append((name, ("t", INFINITY if value < 0 else value)))
+            result.append((name, ("t", INFINITY if value < 0 else value)))
 
-    memory, cpu = resources.get("memory") or {}, resources.get("cpu") or {}
+    memory = resources.get("memory") or {}
+    cpu = resources.get("cpu") or {}
     put("MemoryMax", memory.get("limit"))
     put("MemoryLow", memory.get("reservation"))
     swap = swap_alone(memory)
     put("MemorySwapMax", -1 if swap == "max" else swap if isinstance(swap, int) else None)
     put("CPUWeight", cpu_weight(cpu["shares"]) if cpu.get("shares") else None)
     if cpu.get("quota") is not None or cpu.get("period") is not None:
-        period, quota = cpu.get("period") or PERIOD_US, cpu.get("quota") or 0
+        period = cpu.get("period") or PERIOD_US
+        quota = cpu.get("quota") or 0
         put("CPUQuotaPeriodUSec", period)
         put("CPUQuotaPerSecUSec", quota * 1_000_000 // period if quota > 0 else -1)
     for name, key in (("AllowedCPUs", "cpus"), ("AllowedMemoryNodes", "mems")):
         if cpu.get(key):
-            found.append((name, ("ay", bits(numbers(cpu[key])))))
+            result.append((name, ("ay", bits(numbers(cpu[key])))))
     pids = (resources.get("pids") or {}).get("limit")
     put("TasksMax", pids if pids is None or pids > 0 else -1)
-    return found + _block_io(resources.get("blockIO") or {}, block_weight)
+    return result + _block_io(resources.get("blockIO") or {}, block_weight)
 
 
 def _block_io(block: Mapping[str, Any], block_weight: str) -> list[Property]:
-    found: list[Property] = []
+    result: list[Property] = []
     if block_weight != "io.bfq.weight":  # systemd knows only the other file
         if block.get("weight"):
-            found.append(("IOWeight", ("t", io_weight(block["weight"]))))
+            result.append(("IOWeight", ("t", io_weight(block["weight"]))))
         weights = [
             (_block_node(entry), io_weight(entry["weight"]) if entry["weight"] else 100)
             for entry in block.get("weightDevice") or ()
         ]
         if weights:
-            found.append(("IODeviceWeight", ("a(st)", weights)))
+            result.append(("IODeviceWeight", ("a(st)", weights)))
     for key, name in _IO_MAX.items():
         rates = [(_block_node(entry), entry["rate"] or 2**64 - 1) for entry in block.get(key) or ()]
         if rates:
-            found.append((name, ("a(st)", rates)))
-    return found
+            result.append((name, ("a(st)", rates)))
+    return result
 
 
 def _block_node(entry: Mapping[str, Any]) -> str:
     return f"/dev/block/{entry['major']}:{entry['minor']}"
 
 
-def bits(wanted: Iterable[int]) -> bytes:
+def bits(positions: Iterable[int]) -> bytes:
     """Return a bitmap; the lowest number is the lowest bit of the first byte."""
-    value = sum(1 << number for number in wanted)
+    value = sum(1 << number for number in positions)
     return value.to_bytes(max(1, (value.bit_length() + 7) // 8), "little")
 
 
 def device_properties(rules: Iterable[DeviceRule], names: Mapping[tuple[str, int], str]) -> list[Property]:
-    """Convert device rules for systemd, which only knows allowed devices and no exceptions. If that is not enough,
-    return nothing, and only the cgroup's own program applies. names: of major numbers."""
+    """Convert device rules for systemd, which only knows allowed devices and no exceptions.
+
+    If that is not enough, nothing is returned, and only the cgroup's own program applies. `names` is the result of
+    `device_names`.
+    """
     allowed: list[tuple[str, str]] = []
     for rule in rules:
         if rule.type == "a":
@@ -168,12 +183,12 @@ def device_properties(rules: Iterable[DeviceRule], names: Mapping[tuple[str, int
 
 def device_names(text: str) -> dict[tuple[str, int], str]:
     """Return the names of major numbers by type and number, from /proc/devices."""
-    found: dict[tuple[str, int], str] = {}
+    names: dict[tuple[str, int], str] = {}
     kind = "c"
     for line in text.splitlines():
         if line.startswith("Block"):
             kind = "b"
         number, _, name = line.strip().partition(" ")
         if number.isdecimal():
-            found.setdefault((kind, int(number)), name)
-    return found
+            names.setdefault((kind, int(number)), name)
+    return names

@@ -1,4 +1,4 @@
-"""Docker's words and exit codes for a process that could not be started. Clients match them."""
+"""Docker's messages and exit codes for a process that could not be started. Clients match them."""
 
 from __future__ import annotations
 
@@ -9,18 +9,21 @@ import msgspec
 from engine.drivers.linux.runtime.connection import SupervisorError
 from engine.errors import DriverError, ErrorKind
 
-FOREIGN_PREFIX = "failed to create task for container: OCI runtime create failed: "
+CREATE_PREFIX = "failed to create task for container: OCI runtime create failed: "
 """Docker's message also names containerd's shim and runc, which are not involved here."""
-START_PREFIX = FOREIGN_PREFIX + "unable to start container process: "
+START_PREFIX = CREATE_PREFIX + "unable to start container process: "
 EXEC_PREFIX = "OCI runtime exec failed: exec failed: unable to start container process: "
 
 
 def start_error(operation: str, prefix: str, failure: SupervisorError) -> DriverError:
-    """Convert a failed start to DriverError. The exit code and the fault are derived from the runtime's message, as in
-    moby (daemon/errors.go)."""
-    text, code = failure.message, failure.exit_code
+    """Convert a failed start to DriverError.
+
+    The exit code and the kind are derived from the runtime's message, as in moby (daemon/errors.go).
+    """
+    text = failure.message
+    code = failure.exit_code
     if text.startswith("runtime log: "):
-        text = last_complaint(text.removeprefix("runtime log: "))
+        text = last_runtime_error(text.removeprefix("runtime log: "))
     lower = text.lower()
     if "executable file not found" in lower or "no such file or directory" in lower:
         code = 127
@@ -33,14 +36,14 @@ def start_error(operation: str, prefix: str, failure: SupervisorError) -> Driver
             "Check if the specified host path exists and is the expected type"
         )
     code = code or 128
-    fault = ErrorKind.INVALID if code in (126, 127) else ErrorKind.SYSTEM
-    return DriverError(operation, prefix + text, kind=fault, errno=failure.errno, exit_code=code)
+    kind = ErrorKind.INVALID if code in (126, 127) else ErrorKind.SYSTEM
+    return DriverError(operation, prefix + text, kind=kind, errno=failure.errno, exit_code=code)
 
 
-def last_complaint(log: str) -> str:
-    """Return the last message of a foreign runtime's JSON log, which moby shows, and the errors of CRIU."""
-    found = "the OCI runtime gave no reason"
+def last_runtime_error(log: str) -> str:
+    """Return the last message of an external runtime's JSON log, which moby shows, and the errors of CRIU."""
+    message = "the OCI runtime gave no reason"
     for line in log.splitlines():
         with contextlib.suppress(msgspec.DecodeError):
-            found = msgspec.json.decode(line, type=dict[str, str]).get("msg", found)
-    return "; ".join((found, *(line for line in log.splitlines() if line.startswith("Error ("))))
+            message = msgspec.json.decode(line, type=dict[str, str]).get("msg", message)
+    return "; ".join((message, *(line for line in log.splitlines() if line.startswith("Error ("))))

@@ -35,17 +35,19 @@ MANAGER = DBusAddress("/org/freedesktop/systemd1", "org.freedesktop.systemd1", "
 
 
 class SystemdError(DriverError):
-    """systemd returned an error. name: `org.freedesktop.systemd1.UnitExists` ..."""
+    """An error of systemd, with its D-Bus `name`, such as `org.freedesktop.systemd1.UnitExists`."""
 
-    def __init__(self, operation: str, name: str, words: str) -> None:
-        super().__init__(operation, words, kind=ErrorKind.SYSTEM)
+    def __init__(self, operation: str, name: str, message: str) -> None:
+        super().__init__(operation, message, kind=ErrorKind.SYSTEM)
         self.name = name
 
 
 async def start_scope(scope: Scope, pid: int, properties: Iterable[Property], *, description: str) -> None:
-    """Create a scope around a process. Returns when its cgroup exists. If a unit with this name is being removed, waits
-    for that. Raises DriverError."""
-    everything: list[Property] = [
+    """Create a scope around a process.
+
+    Returns when its cgroup exists. If a unit with this name is being removed, waits for that. Raises DriverError.
+    """
+    all_properties: list[Property] = [
         ("Description", ("s", description)),
         ("Slice", ("s", scope.slice)),
         ("Delegate", ("b", True)),
@@ -55,16 +57,16 @@ async def start_scope(scope: Scope, pid: int, properties: Iterable[Property], *,
         *((f"{kind}Accounting", ("b", True)) for kind in ("Memory", "CPU", "IO", "Tasks")),
         *properties,
     ]
-    body: tuple[Any, ...] = (scope.name, "replace", everything, [])
+    body: tuple[Any, ...] = (scope.name, "replace", all_properties, [])
     try:
         with trio.fail_after(DEADLINE_S):
             while True:
                 try:
                     await _job("StartTransientUnit", "ssa(sv)a(sa(sv))", body)
-                except SystemdError as refused:
-                    if not refused.name.endswith(".UnitExists"):
+                except SystemdError as failure:
+                    if not failure.name.endswith(".UnitExists"):
                         raise
-                    await _call("ResetFailedUnit", "s", (scope.name,), missing_is_fine=True)
+                    await _call("ResetFailedUnit", "s", (scope.name,), missing_ok=True)
                     await trio.sleep(RETRY_S)
                 else:
                     return
@@ -80,7 +82,7 @@ def is_known(scope: Scope) -> bool:
 
 async def stop_scope(scope: Scope) -> None:
     """Stop an empty scope, so that systemd removes it. Idempotent."""
-    await _call("StopUnit", "ss", (scope.name, "replace"), missing_is_fine=True)
+    await _call("StopUnit", "ss", (scope.name, "replace"), missing_ok=True)
 
 
 async def set_properties(scope: Scope, properties: list[Property]) -> None:
@@ -88,80 +90,82 @@ async def set_properties(scope: Scope, properties: list[Property]) -> None:
     await _call("SetUnitProperties", "sba(sv)", (scope.name, True, properties))
 
 
-async def _call(method: str, signature: str, body: tuple[Any, ...], *, missing_is_fine: bool = False) -> None:
-    async with _dialogue() as dialogue:
+async def _call(method: str, signature: str, body: tuple[Any, ...], *, missing_ok: bool = False) -> None:
+    async with _open_session() as session:
         try:
-            await dialogue.ask(method, signature, body)
-        except SystemdError as refused:
-            if not (missing_is_fine and refused.name.endswith(".NoSuchUnit")):
+            await session.call(method, signature, body)
+        except SystemdError as failure:
+            if not (missing_ok and failure.name.endswith(".NoSuchUnit")):
                 raise
 
 
 async def _job(method: str, signature: str, body: tuple[Any, ...]) -> None:
     """Make a call that returns a job, and wait for the job's end."""
-    async with _dialogue() as dialogue:
-        await dialogue.listen("JobRemoved")
-        (job,) = await dialogue.ask(method, signature, body)
+    async with _open_session() as session:
+        await session.listen("JobRemoved")
+        (job,) = await session.call(method, signature, body)
         while True:
-            _, path, unit, result = await dialogue.signal()
+            _, path, unit, result = await session.signal()
             if path == job:
                 break
     if result != "done":
         raise DriverError("systemd", f"error creating systemd unit `{unit}`: got `{result}`")
 
 
-class Dialogue:
-    """A connection that handles one call at a time, and keeps the signals that arrive meanwhile. (jeepney's router
-    would need a task of its own, and wrap every error in a group.)"""
+class BusSession:
+    """A connection that handles one call at a time, and keeps the signals that arrive meanwhile.
+
+    jeepney's router would need a task of its own, and wrap every error in a group.
+    """
 
     def __init__(self, connection: DBusConnection) -> None:
         self._connection = connection
         self._signals: deque[tuple[Any, ...]] = deque()
 
-    async def ask(self, method: str, signature: str, body: tuple[Any, ...]) -> tuple[Any, ...]:
-        return await self._answered(new_method_call(MANAGER, method, signature or None, body))
+    async def call(self, method: str, signature: str, body: tuple[Any, ...]) -> tuple[Any, ...]:
+        return await self._send_and_wait(new_method_call(MANAGER, method, signature or None, body))
 
     async def greet(self) -> None:
         """A bus requires this before any other call."""
-        (self._connection.unique_name,) = await self._answered(message_bus.Hello())
+        (self._connection.unique_name,) = await self._send_and_wait(message_bus.Hello())
 
     async def listen(self, member: str) -> None:
         """Subscribe to a signal of systemd's manager."""
-        await self.ask("Subscribe", "", ())
+        await self.call("Subscribe", "", ())
         if self._connection.unique_name:
             rule = MatchRule(type="signal", interface=MANAGER.interface, member=member, path=MANAGER.object_path)
-            await self._answered(message_bus.AddMatch(rule))
+            await self._send_and_wait(message_bus.AddMatch(rule))
 
     async def signal(self) -> tuple[Any, ...]:
         """Return the content of the next signal."""
         while not self._signals:
-            self._keep(await self._connection.receive())
+            self._queue_signal(await self._connection.receive())
         return self._signals.popleft()
 
-    def _keep(self, message: Message) -> None:
+    def _queue_signal(self, message: Message) -> None:
         if message.header.fields.get(HeaderFields.member) == "JobRemoved":
             self._signals.append(message.body)
 
-    async def _answered(self, question: Message) -> tuple[Any, ...]:
+    async def _send_and_wait(self, request: Message) -> tuple[Any, ...]:
         serial = next(self._connection.outgoing_serial)
-        await self._connection.send(question, serial=serial)
+        await self._connection.send(request, serial=serial)
         while True:
             message = await self._connection.receive()
             if message.header.fields.get(HeaderFields.reply_serial) != serial:
-                self._keep(message)
+                self._queue_signal(message)
             elif message.header.message_type is MessageType.error:
                 name = str(message.header.fields.get(HeaderFields.error_name, ""))
-                method = str(question.header.fields[HeaderFields.member])
+                method = str(request.header.fields[HeaderFields.member])
                 raise SystemdError(method, name, f"{method}: {message.body[0] if message.body else name}")
             else:
                 return tuple(message.body)
 
 
 @asynccontextmanager
-async def _dialogue() -> AsyncIterator[Dialogue]:
+async def _open_session() -> AsyncIterator[BusSession]:
     try:
         async with await _open() as connection:
-            yield Dialogue(connection)
+            yield BusSession(connection)
     except (OSError, trio.BrokenResourceError, trio.EndOfChannel) as error:
         raise DriverError("systemd", f"cannot talk to systemd: {error}") from error
 
@@ -170,7 +174,7 @@ async def _open() -> DBusConnection:
     """Open a connection. systemd's own socket has no bus, so there is no greeting on it."""
     if rootless.owner():
         connection = await _authenticated(f"{rootless.runtime_folder()}/bus")
-        await Dialogue(connection).greet()
+        await BusSession(connection).greet()
         return connection
     with suppress(FileNotFoundError):
         return await open_dbus_connection(f"unix:path={SYSTEM_BUS}")

@@ -1,4 +1,4 @@
-"""The Identities port: looks users up in a worker (storage/tasks/users.py), and caches the results.
+"""Implements `Identities`: looks users up in a worker (storage/tasks/users.py), and caches the results.
 
 The engine never reads a container's passwd or group file. It only compares their inodes and times with those of the
 cached results, so that most starts and execs need no worker.
@@ -60,7 +60,7 @@ _Query = tuple[str, tuple[str, ...]]
 
 
 class _Key(NamedTuple):
-    """Of the cache. One of the last three fields says which files the result is from."""
+    """A key of the cache. One of the last three fields says which files the result is from."""
 
     query: _Query
     layers: tuple[str, ...] | None = None
@@ -69,12 +69,13 @@ class _Key(NamedTuple):
 
 
 class LinuxIdentities:
-    """See engine/drivers/interfaces/identities.py.
+    """Looks users up, with a cache.
 
     A result that was read from an image serves all containers with the same files. One that was read from a container
     serves only that container, which could have changed its files during the look-up.
 
     Args:
+        launcher: Starts the workers.
         limiter: For the threads that wait for the disk, and for the workers.
     """
 

@@ -78,8 +78,13 @@ def _data(name: str) -> bytes:
 
 
 class Filter(msgspec.Struct, frozen=True):
-    """program: struct sock_filter[], b"" for none. flags: of seccomp(2). early: whether it can be loaded before the
-    last steps to the program, because it allows them."""
+    """A compiled seccomp filter.
+
+    Attributes:
+        program: An array of struct sock_filter; b"" for none.
+        flags: Those of seccomp(2).
+        early: It allows the last steps before exec, so it can be loaded before them.
+    """
 
     program: bytes = b""
     flags: int = 0
@@ -107,7 +112,7 @@ def _lets_fork(test: Mapping[str, Any]) -> bool:
 
 
 def allows(seccomp: Mapping[str, Any], calls: Iterable[str]) -> bool:
-    """Whether these system calls are allowed with any arguments. seccomp: `linux.seccomp` of an OCI spec."""
+    """Whether `linux.seccomp` of an OCI spec allows these system calls with any arguments."""
     passing = ("SCMP_ACT_ALLOW", "SCMP_ACT_LOG")
     decided: dict[str, bool] = {}
     for rule in seccomp.get("syscalls") or ():
@@ -161,8 +166,10 @@ def _action(name: str, errno_return: int | None) -> int:
 
 
 def _table(seccomp: Mapping[str, Any], numbers: Mapping[str, int], default: int) -> dict[int, _Target]:
-    """Return for each call an action, or rules in order. A rule without arguments takes precedence, as in
-    libseccomp."""
+    """Return for each call an action, or rules in order.
+
+    A rule without arguments takes precedence, as in libseccomp.
+    """
     table: dict[int, _Target] = {}
     for call in seccomp.get("syscalls") or ():
         action = _action(call["action"], call.get("errnoRet"))
@@ -172,26 +179,30 @@ def _table(seccomp: Mapping[str, Any], numbers: Mapping[str, int], default: int)
             number = numbers.get(name)
             if number is None:
                 continue
-            known = table.get(number)
+            existing = table.get(number)
             if not call.get("args"):
                 table[number] = action
-            elif not isinstance(known, int):
-                table[number] = (known or ()) + _rules(action, call["args"])
+            elif not isinstance(existing, int):
+                table[number] = (existing or ()) + _rules(action, call["args"])
     return table
 
 
 def _edges(seccomp: Mapping[str, Any], architecture: str, numbers: Mapping[str, int], default: int) -> dict[int, int]:
-    """Return the actions of calls without a rule, by the number from which they apply. Calls that are newer than all
-    those in the profile return ENOSYS, so that programs try an older call; with EPERM they would fail. Source: runc
-    libcontainer/seccomp/patchbpf."""
-    known = [numbers[name] for call in seccomp.get("syscalls") or () for name in call["names"] if name in numbers]
+    """Return the actions of calls without a rule, by the number from which they apply.
+
+    Calls that are newer than all those in the profile return ENOSYS, so that programs try an older call; with EPERM
+    they would fail. Source: runc libcontainer/seccomp/patchbpf.
+    """
+    listed = [numbers[name] for call in seccomp.get("syscalls") or () for name in call["names"] if name in numbers]
     first = X32_FIRST if architecture == "SCMP_ARCH_X32" else 0
-    return {first: default, max(known) + 1: NO_SUCH_CALL} if known else {}
+    return {first: default, max(listed) + 1: NO_SUCH_CALL} if listed else {}
 
 
 def _rules(action: int, arguments: Sequence[Mapping[str, Any]]) -> tuple[Rule, ...]:
-    """Conditions on different arguments must all hold. Several conditions on the same argument are alternatives (as in
-    runc)."""
+    """Convert the conditions of a rule.
+
+    Those on different arguments must all hold. Several on the same argument are alternatives, as in runc.
+    """
     conditions = tuple((int(a["index"]), str(a["op"]), int(a["value"]), int(a.get("valueTwo") or 0)) for a in arguments)
     indexes = [condition[0] for condition in conditions]
     if len(set(indexes)) == len(indexes):
@@ -200,9 +211,10 @@ def _rules(action: int, arguments: Sequence[Mapping[str, Any]]) -> tuple[Rule, .
 
 
 def _compile_table(table: Mapping[int, _Target], default: int, edges: Mapping[int, int]) -> list[Instruction]:
-    """edges: see `_edges`."""
+    """Return the binary search over a table's calls. `edges` is the result of `_edges`."""
     ranges: list[tuple[int, _Target]] = []
-    following, otherwise = 0, default
+    following = 0
+    otherwise = default
 
     def start(number: int, target: _Target) -> None:
         if not ranges or ranges[-1][1] != target:
@@ -225,7 +237,8 @@ def _search(ranges: Sequence[tuple[int, _Target]], default: int) -> list[Instruc
         target = ranges[0][1]
         return [(RETURN, 0, 0, target)] if isinstance(target, int) else _tests(target, default)
     middle = len(ranges) // 2
-    low, high = _search(ranges[:middle], default), _search(ranges[middle:], default)
+    low = _search(ranges[:middle], default)
+    high = _search(ranges[middle:], default)
     if len(low) <= 255:
         return [(JUMP_GE, len(low), 0, ranges[middle][0]), *low, *high]
     return [(JUMP_GE, 0, 1, ranges[middle][0]), (JUMP, 0, 0, len(low)), *low, *high]
@@ -253,8 +266,10 @@ def _condition(
     body: list[Instruction], misses: list[tuple[int, str]], index: int, operator: str, value: int, second: int
 ) -> None:
     """Append the test of one 64-bit argument, high half first. `misses` collects the jumps out of the rule."""
-    low_offset, high_offset = 16 + 8 * index, 20 + 8 * index
-    high, low = value >> 32 & 0xFFFFFFFF, value & 0xFFFFFFFF
+    low_offset = 16 + 8 * index
+    high_offset = 20 + 8 * index
+    high = value >> 32 & 0xFFFFFFFF
+    low = value & 0xFFFFFFFF
 
     def miss(code: int, constant: int, side: str) -> None:
         misses.append((len(body), side))
@@ -267,9 +282,9 @@ def _condition(
             body.append((LOAD, 0, 0, low_offset))
             miss(JUMP_EQ, low, "false")
         case "MASKED_EQ":
-            for offset, mask, wanted in ((high_offset, high, second >> 32), (low_offset, low, second & 0xFFFFFFFF)):
+            for offset, mask, expected in ((high_offset, high, second >> 32), (low_offset, low, second & 0xFFFFFFFF)):
                 body += [(LOAD, 0, 0, offset), (AND, 0, 0, mask)]
-                miss(JUMP_EQ, wanted, "false")
+                miss(JUMP_EQ, expected, "false")
         case "NE":
             # If the high half differs, the test of the low half is skipped.
             body += [(LOAD, 0, 0, high_offset), (JUMP_EQ, 0, 2, high), (LOAD, 0, 0, low_offset)]

@@ -21,28 +21,28 @@ if TYPE_CHECKING:
 def main(exec_root: str, data_root: str) -> None:
     os.makedirs(exec_root, 0o711, exist_ok=True)
     os.makedirs(data_root + "/supervisor/exits", 0o700, exist_ok=True)
-    ready, telling = os.pipe2(os.O_CLOEXEC)
+    status_reader, status_writer = os.pipe2(os.O_CLOEXEC)
     if os.fork():
-        os.close(telling)
-        word = os.read(ready, 4096)
-        if word != b"ready":
-            sys.stderr.write(word.decode(errors="replace") or "the supervisor did not start\n")
-        os._exit(0 if word == b"ready" else 1 if word else 2)
+        os.close(status_writer)
+        status = os.read(status_reader, 4096)
+        if status != b"ready":
+            sys.stderr.write(status.decode(errors="replace") or "the supervisor did not start\n")
+        os._exit(0 if status == b"ready" else 1 if status else 2)
     os.setsid()
     if os.fork():
         os._exit(0)
-    os.close(ready)
+    os.close(status_reader)
     try:
-        supervisor = prepared(exec_root, data_root, telling)
+        supervisor = prepare(exec_root, data_root, status_writer)
     except BaseException as error:
-        os.write(telling, f"{type(error).__name__}: {error}\n".encode())
+        os.write(status_writer, f"{type(error).__name__}: {error}\n".encode())
         os._exit(1)
     try:
-        os.write(telling, b"ready")
+        os.write(status_writer, b"ready")
     except BrokenPipeError:
         pass  # the process that waited was killed; the next one finds this supervisor running
     finally:
-        os.close(telling)
+        os.close(status_writer)
     try:
         supervisor.run()
     except BaseException:
@@ -50,13 +50,13 @@ def main(exec_root: str, data_root: str) -> None:
     os._exit(0)
 
 
-def prepared(exec_root: str, data_root: str, telling: int) -> Supervisor:
+def prepare(exec_root: str, data_root: str, status_writer: int) -> Supervisor:
     """Do everything that can fail at the start. Exits if another supervisor is running."""
     lock = os.open(exec_root + "/supervisor.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        os.write(telling, b"ready")
+        os.write(status_writer, b"ready")
         os._exit(0)
     # As a script, this package is found in its parent directory, not as a part of `engine`.
     from supervisor import kernel  # type: ignore[import-not-found] # only there at run time
@@ -74,7 +74,7 @@ def prepared(exec_root: str, data_root: str, telling: int) -> Supervisor:
     os.umask(0o022)
     os.chdir("/")
     kernel.prctl(kernel.PR_SET_CHILD_SUBREAPER, 1)
-    _redirect(exec_root + "/supervisor.log")
+    _redirect_stdio(exec_root + "/supervisor.log")
     supervisor: Supervisor = server.Supervisor(listener, exec_root, data_root)
     supervisor.prepare()
     gc.collect()
@@ -83,7 +83,7 @@ def prepared(exec_root: str, data_root: str, telling: int) -> Supervisor:
     return supervisor
 
 
-def _redirect(log: str) -> None:
+def _redirect_stdio(log: str) -> None:
     """Read stdin from /dev/null, and write error messages to a log file."""
     null = os.open("/dev/null", os.O_RDONLY)
     out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)

@@ -24,57 +24,62 @@ LEFTOVER_ATTEMPTS, LEFTOVER_PAUSE_S = 50, 0.01
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
-def make(group: GroupPlan) -> None:
-    """Create the cgroup with its limits. A leftover of an earlier run is removed first, because its counters belong to
-    that run. Raises OSError; the caller removes what was created."""
-    for tree in () if group["made"] else group["trees"]:
-        _make_one(tree["root"], tree["path"], tree["controller"])
-    for path, writes in groupby(group["writes"], lambda each: each[0]):
+def create(group: GroupPlan) -> None:
+    """Create the cgroup with its limits.
+
+    A leftover of an earlier run is removed first, because its counters belong to that run.
+
+    Raises:
+        OSError: The caller must then remove what was created.
+    """
+    for tree in () if group["exists"] else group["trees"]:
+        _create_directory(tree["root"], tree["path"], tree["controller"])
+    for path, writes in groupby(group["writes"], lambda entry: entry[0]):
         write(path, *(data for _, data in writes))
     if group["device_program"]:
         devices_bpf.attach(group["into"], group["device_program"])
 
 
-def _make_one(root: str, path: str, controller: str) -> None:
-    full = root + path
+def _create_directory(root: str, path: str, controller: str) -> None:
+    directory = root + path
     try:
-        os.mkdir(full)
+        os.mkdir(directory)
     except FileNotFoundError:
-        _make_parents(root, path, controller)
-        os.mkdir(full)
+        _create_parents(root, path, controller)
+        os.mkdir(directory)
     except FileExistsError:
-        _remove_leftover(full)
-        os.mkdir(full)
+        _remove_leftover(directory)
+        os.mkdir(directory)
     if controller == "cpuset":
-        _inherit_cpuset(full)
+        _inherit_cpuset(directory)
 
 
-def _remove_leftover(full: str) -> None:
+def _remove_leftover(directory: str) -> None:
     """Wait for the cgroup's last processes, which may still be exiting."""
     for _ in range(LEFTOVER_ATTEMPTS):
         try:
-            remove_tree(full)
+            remove_tree(directory)
         except OSError as error:
             if error.errno != errno.EBUSY:
                 raise
             time.sleep(LEFTOVER_PAUSE_S)
         else:
             return
-    remove_tree(full)
+    remove_tree(directory)
 
 
-def _make_parents(root: str, path: str, controller: str) -> None:
-    here = root
+def _create_parents(root: str, path: str, controller: str) -> None:
+    cgroup = root
     for part in path.strip("/").split("/")[:-1]:
         if controller == "unified":
-            enable_controllers(here)
-        here += "/" + part
-        if not os.path.isdir(here):
-            os.mkdir(here)  # no other process creates cgroups here between these two lines
+            enable_controllers(cgroup)
+        cgroup += "/" + part
+        if not os.path.isdir(cgroup):
+            os.mkdir(cgroup)  # no other process creates cgroups here between these two lines
         if controller == "cpuset":
-            _inherit_cpuset(here)
+            _inherit_cpuset(cgroup)
     if controller == "unified":
-        enable_controllers(here)
+        enable_controllers(cgroup)
 
 
 def enable_controllers(directory: str) -> None:
@@ -116,16 +121,15 @@ def write(path: str, *values: bytes) -> None:
 
 
 def oom_kills(path: str) -> int:
-    """Return the `oom_kill` count of memory.oom_control (v1) or memory.events (v2, which includes the cgroups
-    below)."""
+    """Return the `oom_kill` count of memory.oom_control (v1) or memory.events (v2), including the cgroups below."""
     directory, _, name = path.rpartition("/")
     if name != "memory.oom_control" or not _has_subgroups(directory):
         return _oom_kills(path)
     # On v1, kills in cgroups that the container created are counted only there.
-    return sum(_oom_kills(here + "/" + name) for here in walk(directory))
+    return sum(_oom_kills(cgroup + "/" + name) for cgroup in walk(directory))
 
 
-def is_spared(path: str) -> bool:
+def is_oom_kill_disabled(path: str) -> bool:
     """Whether a v1 memory.oom_control lets processes wait instead of killing them."""
     try:
         return b"oom_kill_disable 1" in _read(path)
@@ -161,10 +165,10 @@ def kill(group: GroupPlan) -> None:
 def _kill_members(group: GroupPlan) -> None:
     """Kill all processes in the cgroup. Errors are ignored, because `remove` fails then."""
     for tree in group["trees"]:
-        full = tree["root"] + tree["path"]
+        directory = tree["root"] + tree["path"]
         if tree["controller"] == "unified":
             try:
-                write(full + "/cgroup.kill", b"1")
+                write(directory + "/cgroup.kill", b"1")
             except OSError:
                 continue
             return
@@ -173,9 +177,9 @@ def _kill_members(group: GroupPlan) -> None:
 
 
 def _kill_listed(directory: str) -> None:
-    for here in walk(directory):
+    for cgroup in walk(directory):
         try:
-            with open(here + "/cgroup.procs") as members:
+            with open(cgroup + "/cgroup.procs") as members:
                 pids = [int(line) for line in members]
         except OSError:
             continue
@@ -187,7 +191,7 @@ def _kill_listed(directory: str) -> None:
 
 
 def _kill_member(pid: int, cgroup_name: str) -> None:
-    """The pid may have been used again since it was listed. So the process is checked after its pidfd is open."""
+    """Kill a listed process. It is checked after its pidfd is open, because the pid may have been reused."""
     pidfd = os.pidfd_open(pid)
     try:
         with open(f"/proc/{pid}/cgroup", "rb") as cgroups:
@@ -199,14 +203,14 @@ def _kill_member(pid: int, cgroup_name: str) -> None:
 
 def remove(group: GroupPlan) -> bool:
     """Remove the directories. Returns True if none is left, False if a process in one is still exiting (try again)."""
-    done = True
+    removed = True
     for tree in group["trees"]:
         try:
             remove_tree(tree["root"] + tree["path"])
         except OSError as error:
             if error.errno != errno.ENOENT:
-                done = False
-    return done
+                removed = False
+    return removed
 
 
 def remove_tree(directory: str) -> None:
@@ -216,8 +220,8 @@ def remove_tree(directory: str) -> None:
     except FileNotFoundError:
         return
     except OSError:
-        for here in walk(directory):
-            os.rmdir(here)
+        for cgroup in walk(directory):
+            os.rmdir(cgroup)
 
 
 def walk(directory: str) -> Iterator[str]:
@@ -254,9 +258,9 @@ def walk(directory: str) -> Iterator[str]:
 
 
 def _change_directory(fd: int, name: str) -> int:
-    following = os.open(name, _DIRECTORY, dir_fd=fd)
+    next_fd = os.open(name, _DIRECTORY, dir_fd=fd)
     os.close(fd)
-    return following
+    return next_fd
 
 
 def _subgroups(fd: int) -> list[str]:

@@ -6,7 +6,7 @@ import ctypes
 import os
 import struct
 
-from . import kernel as k
+from . import kernel
 
 _PROG_LOAD, _PROG_ATTACH = 5, 8
 _TYPE_CGROUP_DEVICE, _ATTACH_CGROUP_DEVICE = 15, 6
@@ -28,11 +28,11 @@ def attach(cgroup: str, program: bytes) -> None:
         0,
         0,
     )
-    program_fd = k.bpf(_PROG_LOAD, load)
+    program_fd = kernel.bpf(_PROG_LOAD, load)
     try:
         cgroup_fd = os.open(cgroup, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            k.bpf(_PROG_ATTACH, struct.pack("IIII", cgroup_fd, program_fd, _ATTACH_CGROUP_DEVICE, _ALLOW_MULTI))
+            kernel.bpf(_PROG_ATTACH, struct.pack("IIII", cgroup_fd, program_fd, _ATTACH_CGROUP_DEVICE, _ALLOW_MULTI))
         finally:
             os.close(cgroup_fd)
     finally:

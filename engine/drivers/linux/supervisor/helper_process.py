@@ -24,37 +24,42 @@ if TYPE_CHECKING:
 def in_helper_process(
     loop: Loop, work: Callable[[], tuple[Any, tuple[int, ...]]], done: Callable[[Any, list[int]], None]
 ) -> None:
-    """Fork. `work` returns a value and descriptors, with which `done` is called in the loop. If the child dies or
-    cannot be created, `done` gets None and no descriptors."""
+    """Run a function in a forked child.
+
+    Args:
+        loop: The loop in which `done` is called.
+        work: Returns a value and descriptors.
+        done: Gets them; or None and no descriptors, if the child dies or cannot be created.
+    """
     try:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        parent_sock, child_sock = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     except OSError:
         done(None, [])
         return
     try:
         pid = os.fork()
     except OSError:
-        ours.close()
-        theirs.close()
+        parent_sock.close()
+        child_sock.close()
         done(None, [])
         return
     if pid == 0:
         try:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            kernel.close_all_but({0, 1, 2, theirs.fileno()})
-            wire.send(theirs, *work())
+            kernel.close_all_but({0, 1, 2, child_sock.fileno()})
+            wire.send(child_sock, *work())
         finally:
             os._exit(0)
-    theirs.close()
+    child_sock.close()
 
-    def ended(events: int) -> None:
-        loop.unwatch(ours.fileno())
+    def on_result(events: int) -> None:
+        loop.unwatch(parent_sock.fileno())
         try:
-            answer = wire.receive(ours)
+            result = wire.receive(parent_sock)
         except OSError:
-            answer = None
-        ours.close()
+            result = None
+        parent_sock.close()
         os.waitpid(pid, 0)
-        done(*(answer or (None, [])))
+        done(*(result or (None, [])))
 
-    loop.watch(ours.fileno(), ended)
+    loop.watch(parent_sock.fileno(), on_result)

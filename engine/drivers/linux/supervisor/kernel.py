@@ -23,10 +23,10 @@ MNT_DETACH = 2
 CLONE_NEWNS, CLONE_NEWCGROUP, CLONE_NEWUTS, CLONE_NEWIPC = 0x20000, 0x02000000, 0x04000000, 0x08000000
 CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x10000000, 0x20000000, 0x40000000
 EXEC_NAMESPACES = CLONE_NEWNS | CLONE_NEWIPC | CLONE_NEWUTS | CLONE_NEWNET | CLONE_NEWCGROUP | CLONE_NEWPID
+"""Joining a pid namespace affects only children of the process."""
 _PROC_USER_INIT_INO = 0xEFFFFFFD
 UNPRIVILEGED = os.path.exists("/proc/self/ns/user") and os.stat("/proc/self/ns/user").st_ino != _PROC_USER_INIT_INO
 """Whether this process was started in another user namespace than the host's: rootless, or as root in LXC."""
-"""Joining a pid namespace affects only children of the process."""
 CLONE_INTO_CGROUP = 0x200000000
 SIGCHLD = 17
 
@@ -121,8 +121,10 @@ def setns(fd: int, flags: int) -> None:
 
 
 def namespaces_to_enter(pid: int) -> int:
-    """Return the flags for an exec beside a process. Only the host's root may name namespaces of the host, even those
-    in which the caller is already."""
+    """Return the setns flags for an exec in the namespaces of a process.
+
+    Only the host's root may name namespaces of the host, even those in which the caller is already.
+    """
     if not UNPRIVILEGED:
         return EXEC_NAMESPACES
     flags = {
@@ -162,9 +164,11 @@ def pidfd_open(pid: int) -> int:
 
 
 def clone3(flags: int, cgroup_fd: int = -1) -> int:
-    """Fork. Returns 0 in the child. With `cgroup_fd` the child is created in that v2 cgroup, which avoids the wait for
-    an RCU grace period when writing cgroup.procs. With CLONE_PARENT it is a sibling, with the same exit signal as the
-    caller."""
+    """Fork, and return the child's pid, or 0 in the child.
+
+    With `cgroup_fd` the child is created in that v2 cgroup, which avoids the wait for an RCU grace period when writing
+    cgroup.procs. With CLONE_PARENT it is a sibling, with the same exit signal as the caller.
+    """
     if cgroup_fd >= 0:
         flags |= CLONE_INTO_CGROUP
     exit_signal = 0 if flags & CLONE_PARENT else SIGCHLD
@@ -173,13 +177,16 @@ def clone3(flags: int, cgroup_fd: int = -1) -> int:
 
 
 def clone_sibling(pid_address: int) -> int:
-    """Fork a child of this process's parent. The kernel writes its pid to the address before it runs. This is the older
-    system call, whose arguments seccomp profiles can check, so that they may allow it."""
+    """Fork a child of this process's parent.
+
+    The kernel writes its pid to the address before it runs. This is the older system call, whose arguments seccomp
+    profiles can check, so that they may allow it.
+    """
     return _call("clone", SIBLING_FLAGS, 0, pid_address, 0, 0)
 
 
 def map_shared(fd: int, size: int, *, inherited: bool = True) -> int:
-    """Map a file, and return its address. inherited: by children."""
+    """Map a file, and return its address. Children see the mapping only if it is `inherited`."""
     address = _call("mmap", 0, size, PROT_READ_WRITE, MAP_SHARED, fd, 0)
     if not inherited:
         _call("madvise", address, size, MADV_DONTFORK)
@@ -199,10 +206,10 @@ def inotify_remove(fd: int, watch: int) -> None:
     _libc.inotify_rm_watch(fd, watch)
 
 
-def close_all_but(kept: set[int]) -> None:
+def close_all_but(keep_fds: set[int]) -> None:
     """Close all descriptors except `kept`."""
     first = 0
-    for fd in sorted(kept):
+    for fd in sorted(keep_fds):
         if fd > first:
             _call("close_range", first, fd - 1, 0)
         first = fd + 1
@@ -220,7 +227,7 @@ def open_beneath(base_fd: int, path: bytes) -> int:
 
 
 def _openat2(directory: int, path: bytes, flags: int, resolve: int) -> int:
-    """The kernel answers EAGAIN if it meets `..` while anything on the host is renamed or mounted."""
+    """Call openat2, again after EAGAIN: `..` causes that while anything on the host is renamed or mounted."""
     how = struct.pack("3Q", flags | os.O_CLOEXEC, 0, resolve | RESOLVE_NO_MAGICLINKS)
     for _ in range(0 if resolve & RESOLVE_CACHED else OPEN_RETRIES):
         try:
@@ -238,8 +245,10 @@ def filesystem_type(fd: int) -> int:
 
 
 def join_session_keyring(name: bytes) -> None:
-    """Replace the session keyring, which was inherited, by one with this name, which is created if it is missing. Does
-    nothing if the kernel has no keyrings."""
+    """Replace the session keyring, which was inherited, by one with this name, which is created if it is missing.
+
+    Does nothing if the kernel has no keyrings.
+    """
     try:
         keyring = _call("keyctl", KEYCTL_JOIN_SESSION_KEYRING, name)
         _call("keyctl", KEYCTL_SETPERM, keyring, KEYRING_PERMISSIONS)
@@ -294,8 +303,11 @@ def open_tree(path: bytes, *, recursive: bool, dir_fd: int = AT_FDCWD) -> int:
 
 
 def open_read_only(program: bytes) -> int:
-    """Return a descriptor of a program on a read-only mount of its own. A container can obtain the /proc/<pid>/exe of a
-    process that was executed through it, but cannot write to it (CVE-2019-5736)."""
+    """Return a descriptor of a program on a read-only mount of its own.
+
+    A container can obtain the /proc/<pid>/exe of a process that was executed through it, but cannot write to it
+    (CVE-2019-5736).
+    """
     tree = open_tree(program, recursive=False)
     try:
         set_mount_attributes(tree, b"", MOUNT_ATTR_RDONLY, recursive=False)
@@ -306,8 +318,11 @@ def open_read_only(program: bytes) -> int:
 
 
 def open_null() -> int:
-    """Return a descriptor of a read-only /dev/null of its own. A container could change the mode of the host's through
-    its stdin, unless this engine has no root, and so can make no device either."""
+    """Return a descriptor of a read-only /dev/null of its own.
+
+    A container could change the mode of the host's through its stdin, unless this engine has no root, and so can make
+    no device either.
+    """
     try:
         tree = make_filesystem(b"tmpfs", [])
         try:
@@ -327,8 +342,10 @@ def move_mount(tree_fd: int, target_fd: int) -> None:
 
 
 def make_filesystem(fstype: bytes, options: list[tuple[bytes, bytes]]) -> int:
-    """Return a detached mount of a new file system. The options are set one by one, so their total size is not limited
-    to a page."""
+    """Return a detached mount of a new file system.
+
+    The options are set one by one, so their total size is not limited to a page.
+    """
     context = _call("fsopen", fstype, 1)
     try:
         for key, value in options:
@@ -350,6 +367,7 @@ def mount_overlay_by_descriptors(lowers: list[bytes], target: bytes, options: by
 
     Args:
         lowers: Topmost first.
+        target: The mount point.
         options: All other options. Like `target`, their paths must be absolute.
     """
     descriptors = [os.open(".", os.O_PATH | os.O_CLOEXEC)]
@@ -371,7 +389,8 @@ def capset(effective: int, permitted: int, inheritable: int) -> None:
 
 def capability_sets(effective: int, permitted: int, inheritable: int) -> bytes:
     """Return the second argument of capset(2)."""
-    low, high = 0xFFFFFFFF, 32
+    low = 0xFFFFFFFF
+    high = 32
     sets = (effective, permitted, inheritable)
     return struct.pack("6I", *(s & low for s in sets), *(s >> high for s in sets))
 
@@ -399,8 +418,11 @@ def erase(memory: tuple[int, int]) -> None:
 
 
 def keep_memory(size: int) -> None:
-    """Let malloc keep freed blocks up to `size`. By default, blocks above 128 KiB are mapped and unmapped each time,
-    which halves the speed of a loop that allocates them."""
+    """Let malloc keep freed blocks up to `size`.
+
+    By default, blocks above 128 KiB are mapped and unmapped each time, which halves the speed of a loop that allocates
+    them.
+    """
     _libc.mallopt(-3, size)
     _libc.mallopt(-1, 2 * size)
 
@@ -412,9 +434,9 @@ def return_memory() -> None:
 
 
 def bpf(command: int, attributes: bytes) -> int:
-    """Signals wait meanwhile, because the verifier gives up with EAGAIN if one is pending."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, range(1, 32))
+    """Call bpf(2) with signals blocked, because the verifier gives up with EAGAIN if one is pending."""
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, range(1, 32))
     try:
         return _call("bpf", command, attributes, len(attributes))
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)

@@ -16,30 +16,35 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 READ, WRITE, HANGUP = select.EPOLLIN, select.EPOLLOUT, select.EPOLLHUP
-FAILURES_MAX, REST_S = 10, 1.0
-"""After this many failures in a row, and after each further one, a descriptor is not watched for REST_S. It may stay
+FAILURES_MAX, SUSPEND_S = 10, 1.0
+"""After this many failures in a row, and after each further one, a descriptor is not watched for SUSPEND_S. It may stay
 ready, and what the handler lacks (descriptors, memory) may become available again."""
 
 
 class Watched:
-    __slots__ = ("events", "failures", "handler", "resting")
+    """A watched descriptor. It is `suspended` while its handler keeps failing."""
+
+    __slots__ = ("events", "failures", "handler", "suspended")
 
     def __init__(self, handler: Callable[[int], None], events: int) -> None:
-        self.handler, self.events = handler, events
+        self.handler = handler
+        self.events = events
         self.failures = 0
-        self.resting = False
+        self.suspended = False
 
 
 class Loop:
+    """Calls handlers for ready descriptors and for deadlines."""
+
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._watched: dict[int, Watched] = {}
-        self._due: dict[object, tuple[float, Callable[[], None]]] = {}
+        self._timers: dict[object, tuple[float, Callable[[], None]]] = {}
 
     @property
-    def handlers(self) -> int:
+    def handler_count(self) -> int:
         """The number of watched descriptors and of deadlines."""
-        return len(self._watched) + len(self._due)
+        return len(self._watched) + len(self._timers)
 
     def watch(self, fd: int, handler: Callable[[int], None], events: int = READ) -> None:
         self._watched[fd] = Watched(handler, events)
@@ -47,7 +52,7 @@ class Loop:
 
     def unwatch(self, fd: int) -> None:
         watched = self._watched.pop(fd, None)
-        if watched is not None and not watched.resting:
+        if watched is not None and not watched.suspended:
             self._epoll.unregister(fd)
 
     def replace(self, fd: int, other: int) -> None:
@@ -59,42 +64,42 @@ class Loop:
         if watched is not None:
             self.watch(fd, watched.handler, watched.events)
 
-    def want(self, fd: int, events: int) -> None:
+    def set_events(self, fd: int, events: int) -> None:
         watched = self._watched.get(fd)
         if watched is not None and watched.events != events:
             watched.events = events
-            if not watched.resting:
+            if not watched.suspended:
                 self._epoll.modify(fd, events)
 
-    def want_write(self, fd: int, wanted: bool) -> None:
-        self.want(fd, READ | WRITE if wanted else READ)
+    def watch_writable(self, fd: int, enabled: bool) -> None:
+        self.set_events(fd, READ | WRITE if enabled else READ)
 
-    def after(self, seconds: float, key: object, handler: Callable[[], None]) -> None:
+    def call_later(self, seconds: float, key: object, handler: Callable[[], None]) -> None:
         """Call the handler once, later. A key has one deadline: the newest."""
-        self._due[key] = time.monotonic() + seconds, handler
+        self._timers[key] = time.monotonic() + seconds, handler
 
-    def forget(self, key: object) -> None:
-        self._due.pop(key, None)
+    def cancel(self, key: object) -> None:
+        self._timers.pop(key, None)
 
-    def turn(self, timeout_s: float) -> None:
+    def run_once(self, timeout_s: float) -> None:
         """Wait for the first event, at most `timeout_s` (-1 for no limit), and call its handler."""
-        if self._due:
-            left = max(0.0, min(when for when, _ in self._due.values()) - time.monotonic())
-            timeout_s = left if timeout_s < 0 else min(timeout_s, left)
+        if self._timers:
+            remaining_s = max(0.0, min(deadline for deadline, _ in self._timers.values()) - time.monotonic())
+            timeout_s = remaining_s if timeout_s < 0 else min(timeout_s, remaining_s)
         for fd, watched, events in [(fd, self._watched.get(fd), events) for fd, events in self._epoll.poll(timeout_s)]:
-            # An earlier handler of this turn may have removed this one, and the descriptor's number may be in use
+            # An earlier handler of this iteration may have removed this one, and the descriptor's number may be in use
             # again.
             if watched is not None and self._watched.get(fd) is watched:
                 self._call(fd, watched, events)
-        if self._due:
+        if self._timers:
             now = time.monotonic()
-            for key, (when, call) in list(self._due.items()):
-                if when <= now and self._due.get(key) == (when, call):
-                    del self._due[key]
+            for key, (deadline, call) in list(self._timers.items()):
+                if deadline <= now and self._timers.get(key) == (deadline, call):
+                    del self._timers[key]
                     try:
                         call()
                     except Exception:
-                        _tell()
+                        _print_exception()
 
     def _call(self, fd: int, watched: Watched, events: int) -> None:
         try:
@@ -102,22 +107,22 @@ class Loop:
         except Exception:
             watched.failures += 1
             if watched.failures <= FAILURES_MAX:
-                _tell()
+                _print_exception()
             if watched.failures >= FAILURES_MAX and self._watched.get(fd) is watched:
-                self._rest(fd, watched)
+                self._suspend(fd, watched)
         else:
             watched.failures = 0
 
-    def _rest(self, fd: int, watched: Watched) -> None:
+    def _suspend(self, fd: int, watched: Watched) -> None:
         def wake() -> None:
             if self._watched.get(fd) is watched:
-                watched.resting = False
+                watched.suspended = False
                 self._epoll.register(fd, watched.events)
 
         self._epoll.unregister(fd)
-        watched.resting = True
-        self.after(REST_S, watched, wake)
+        watched.suspended = True
+        self.call_later(SUSPEND_S, watched, wake)
 
 
-def _tell() -> None:
+def _print_exception() -> None:
     sys.excepthook(*sys.exc_info())

@@ -22,7 +22,7 @@ CONTROL: Any = Control(os.environ[VARIABLE])
 QUIET = ("run", "_is_abandoned", "<lambda>", "<listcomp>", "<genexpr>", "<dictcomp>", "<setcomp>")
 
 BY_THE_CLOCK = frozenset(
-    {"loop.turn", "container_cgroups.sweep", "journal.write", "ooms.count", "ooms._look", "ooms._grown"}
+    {"loop.run_once", "container_cgroups.sweep", "journal.write", "ooms.count", "ooms._check", "ooms._update_count"}
 )
 """Functions that are called periodically. The work that they find is in separate functions."""
 

@@ -28,18 +28,21 @@ _loader = functools.cache(create_loader)
 
 
 class CloudWatch(Destination):
+    """A log stream of CloudWatch Logs."""
+
     def __init__(self, subject: LogSubject) -> None:
         options = self._options = subject.config
         stream = options.get("awslogs-stream") or tag(subject, "{{.FullID}}")
-        self._place = {"logGroupName": options["awslogs-group"], "logStreamName": stream}
-        self._beginning = multiline_pattern(options)
+        self._stream_address = {"logGroupName": options["awslogs-group"], "logStreamName": stream}
+        self._multiline_pattern = multiline_pattern(options)
         self.linger_s = min(int(options.get("awslogs-force-flush-interval-seconds") or 5), _LINGER_S_MAX)
         self.batch_records = min(int(options.get("awslogs-max-buffered-events") or 4096), _EVENTS_MAX)
         self._session = get_session()
         self._http = BoundedHttp(self._session.get_config_variable("ca_bundle"))
 
     def open(self) -> None:
-        options, session = self._options, self._session
+        options = self._options
+        session = self._session
         session.register_component("data_loader", _loader())
         region = options.get("awslogs-region") or os.environ.get("AWS_REGION")
         if not (region := region or InstanceMetadataRegionFetcher().retrieve_region()):
@@ -67,30 +70,33 @@ class CloudWatch(Destination):
     def _create(self) -> None:
         if not flag(self._options, "awslogs-create-stream", default=True):
             return
-        client, errors = self._client, self._client.exceptions
+        client = self._client
+        errors = self._client.exceptions
         with contextlib.suppress(errors.ResourceAlreadyExistsException):
             try:
-                client.create_log_stream(**self._place)
+                client.create_log_stream(**self._stream_address)
             except errors.ResourceNotFoundException:
                 if not flag(self._options, "awslogs-create-group"):
                     raise
                 with contextlib.suppress(errors.ResourceAlreadyExistsException):
-                    client.create_log_group(logGroupName=self._place["logGroupName"])
-                client.create_log_stream(**self._place)
+                    client.create_log_group(logGroupName=self._stream_address["logGroupName"])
+                client.create_log_stream(**self._stream_address)
 
     def continues(self, record: LogRecord, following: LogRecord) -> bool:
         if record.is_partial:
             return record.stream == following.stream
-        return self._beginning is not None and not self._beginning.search(following.text.decode())
+        return self._multiline_pattern is not None and not self._multiline_pattern.search(following.text.decode())
 
     def send(self, records: Sequence[LogRecord]) -> None:
-        """The records of a request must be sorted by time, and not empty."""
-        ending = "" if self._beginning is None else "\n"
+        """Send records. Those of a request must be sorted by time, and not empty."""
+        ending = "" if self._multiline_pattern is None else "\n"
         ordered = sorted((record for record in records if record.text), key=lambda record: record.time_ns)
-        messages = [{"timestamp": each.time_ns // 10**6, "message": each.text.decode() + ending} for each in ordered]
+        messages = [
+            {"timestamp": record.time_ns // 10**6, "message": record.text.decode() + ending} for record in ordered
+        ]
         try:
             if messages:
-                self._client.put_log_events(**self._place, logEvents=messages)
+                self._client.put_log_events(**self._stream_address, logEvents=messages)
         except self._client.exceptions.InvalidParameterException as error:
             raise DestinationError(str(error), 400) from error
 

@@ -21,20 +21,27 @@ _host_authorities = functools.cache(ssl.create_default_context)
 
 
 class BoundedHttp:
-    """One connection. authority: a file that replaces the host's. name: in the certificate, if not that of the URL."""
+    """One HTTP connection with limits on time and size.
+
+    Args:
+        authority: A file of CA certificates that replaces the host's.
+        name: The name in the server's certificate, if not that of the URL.
+        verifies: Whether the certificate is checked.
+    """
 
     def __init__(self, authority: str | None = None, name: str | None = None, *, verifies: bool = True) -> None:
         trusted = ssl.create_default_context(cafile=authority) if authority else _host_authorities()
         self._client = httpx.Client(
             verify=verifies and trusted, timeout=REQUEST_S, headers={"Accept-Encoding": "identity"}
         )
-        self._name, self._is_late = name, False
+        self._name = name
+        self._is_late = False
         self._socket: socket.socket | None = None
 
     def request(self, method: str, url: str, body: bytes, headers: Mapping[str, str]) -> tuple[httpx.Response, bytes]:
         """Return the response and the beginning of its body. Raises DestinationError."""
         extensions = {"sni_hostname": self._name, "trace": self._trace}
-        timer = threading.Timer(DEADLINE_S, self._cut)  # httpx limits only the time between two bytes.
+        timer = threading.Timer(DEADLINE_S, self._abort)  # httpx limits only the time between two bytes.
         self._is_late = False
         timer.start()
         try:
@@ -56,9 +63,9 @@ class BoundedHttp:
                 self._socket.close()
             self._socket = facts["return_value"].get_extra_info("socket").dup()  # TLS takes the original over.
         if self._is_late:
-            self._cut()
+            self._abort()
 
-    def _cut(self) -> None:
+    def _abort(self) -> None:
         self._is_late = True
         if self._socket is not None:
             with contextlib.suppress(OSError):

@@ -13,8 +13,13 @@ RECORD_BYTES_MAX = (256 << 10) - 26
 
 
 class LogRecord(msgspec.Struct):
-    """A line, or several that belong together. text: valid UTF-8. is_partial: its last line has not ended. ids: of its
-    entries, joined."""
+    """A line, or several that belong together.
+
+    Attributes:
+        text: Valid UTF-8.
+        is_partial: Its last line has not ended.
+        ids: Those of its entries, joined.
+    """
 
     stream: str
     time_ns: int
@@ -24,7 +29,7 @@ class LogRecord(msgspec.Struct):
 
 
 class DestinationError(Exception):
-    """status: of HTTP, or 0."""
+    """A destination has failed, with the HTTP `status`, or 0."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -48,7 +53,7 @@ class Destination(abc.ABC):
 
     @abc.abstractmethod
     def close(self) -> None:
-        """Also after `open` has failed."""
+        """Release the connection. Also called after `open` has failed."""
 
     def continues(self, record: LogRecord, following: LogRecord) -> bool:
         """Whether a line belongs to the record before it."""

@@ -28,10 +28,12 @@ _PING = {"textPayload": "ping", "timestamp": "1970-01-01T00:00:00Z", "insertId":
 
 
 class CloudLogging(Destination):
+    """A project's log in Google Cloud Logging."""
+
     def __init__(self, subject: LogSubject) -> None:
         self._options = subject.config
         self._opened = contextlib.ExitStack()
-        self._container = _filled(
+        self._container = _non_empty(
             name=f"/{subject.name}",
             id=subject.container_id,
             imageName=subject.image_name,
@@ -42,14 +44,15 @@ class CloudLogging(Destination):
         )
 
     def open(self) -> None:
-        options, host = self._options, _metadata(time.monotonic() // _METADATA_S)
+        options = self._options
+        host = _metadata(time.monotonic() // _METADATA_S)
         self._project = options.get("gcp-project", host.get("project"))
         if not self._project:
             raise DestinationError(
                 "No project was specified and couldn't read project from the metadata server. Please specify a project"
             )
         named = {key: host.get(key) or options.get(f"gcp-meta-{key}", "") for key in ("zone", "name", "id")}
-        self._instance = _filled(**named)
+        self._instance = _non_empty(**named)
         self._resource = {"type": "global", "labels": {"project_id": self._project}}
         if self._instance:
             self._resource = {"type": "gce_instance", "labels": {"instance_id": named["id"], "zone": named["zone"]}}
@@ -66,7 +69,7 @@ class CloudLogging(Destination):
             {
                 "timestamp": fixed_time_of(record.time_ns),
                 "insertId": record.ids.hex(),  # It orders lines of one moment, and makes a repetition harmless.
-                "jsonPayload": _filled(
+                "jsonPayload": _non_empty(
                     instance=self._instance, container=self._container, message=record.text.decode()
                 ),
             }
@@ -87,8 +90,10 @@ class CloudLogging(Destination):
 
 @functools.lru_cache(maxsize=1)
 def _metadata(_period: float) -> Mapping[str, str]:
-    """Return what Compute Engine says about this host; nothing on other hosts. The answer holds for one period, because
-    a failure may pass."""
+    """Return what Compute Engine says about this host; nothing on other hosts.
+
+    The result is cached for one period, because a failure may pass.
+    """
     base = f"http://{os.environ.get('GCE_METADATA_HOST', '169.254.169.254')}/computeMetadata/v1/"
     try:
         with httpx.Client(base_url=base, headers={"Metadata-Flavor": "Google"}, trust_env=False) as client:
@@ -97,5 +102,5 @@ def _metadata(_period: float) -> Mapping[str, str]:
         return {}
 
 
-def _filled(**fields: object) -> dict[str, object]:
+def _non_empty(**fields: object) -> dict[str, object]:
     return {name: value for name, value in fields.items() if value}

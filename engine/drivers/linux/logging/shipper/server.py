@@ -1,5 +1,7 @@
-"""The shipper's process: a thread for each container, because the clients of the destinations block. It ends when
-idle."""
+"""The shipper's process, which ends when it is idle.
+
+It has a thread for each container, because the clients of the destinations block.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from engine.drivers.linux.logging.shipper.session import Session
 from engine.drivers.linux.supervisor.kernel import close_all_but
 from engine.printable import printable
 
-IDLE_S, LOOK_AGAIN_S = 10.0, 1.0
+IDLE_S, ACCEPT_TIMEOUT_S = 10.0, 1.0
 LOG_BYTES_MAX = 10 << 20
 _DESTINATIONS = {"awslogs": "CloudWatch", "gcplogs": "CloudLogging", "splunk": "Splunk"}
 """The class in each driver's module. A module is imported at its first use."""
@@ -27,13 +29,14 @@ _EXTRAS = {"awslogs": "aws", "gcplogs": "gcp"}
 
 
 def main(path: str) -> None:
-    """Serve the listening socket that is stdin. path: its name."""
+    """Serve the listening socket that is stdin, and is bound to `path`."""
     close_all_but({0, 1, 2})
     os.fchmod(2, 0o600)
     os.chdir("/")
     logging.basicConfig(format="%(asctime)s %(message)s")
-    listener, busy_at = socket.socket(fileno=0), time.monotonic()
-    listener.settimeout(LOOK_AGAIN_S)
+    listener = socket.socket(fileno=0)
+    busy_at = time.monotonic()
+    listener.settimeout(ACCEPT_TIMEOUT_S)
     with listener:
         while time.monotonic() < busy_at + IDLE_S and os.path.exists(path):
             with contextlib.suppress(TimeoutError):
@@ -61,7 +64,7 @@ def _serve(copier: socket.socket) -> None:
 
 
 def _destination(driver: str, subject: LogSubject) -> Destination:
-    """Raises ImportError, with the remedy, if the driver's library is not installed."""
+    """Create a driver's destination. Raises ImportError, with the remedy, if its library is not installed."""
     try:
         module = importlib.import_module(f"{__package__}.{driver}")
     except ModuleNotFoundError as error:

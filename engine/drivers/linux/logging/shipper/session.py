@@ -29,18 +29,22 @@ WAIT_S_MIN, WAIT_S_MAX = 0.25, 30.0
 
 
 class Session:
+    """Ships what one connection of the copier sends. `name` identifies the container in warnings."""
+
     def __init__(self, copier: socket.socket, destination: Destination, name: str) -> None:
-        self._copier, self._destination, self._name = copier, destination, name
+        self._copier = copier
+        self._destination = destination
+        self._name = name
         self._records: deque[LogRecord] = deque()
         self._rest = self._end_marker = b""
         self._size = self._failures = self._lost = 0
         self._due_at = math.inf
 
     def run(self) -> None:
-        """Until the copier closes the connection. Raises OSError."""
+        """Ship entries until the copier closes the connection. Raises OSError."""
         try:
             while self._receive():
-                self._work()
+                self._send_due()
         finally:
             self._report_loss()
 
@@ -50,19 +54,19 @@ class Session:
         self._lost = 0
 
     def _receive(self) -> bool:
-        left_s = max(self._due_at - time.monotonic(), 0.001)
+        remaining_s = max(self._due_at - time.monotonic(), 0.001)
         if self._failures and self._size > KEPT_BYTES:
-            time.sleep(left_s)
+            time.sleep(remaining_s)
             return True
-        self._copier.settimeout(left_s if self._records else None)
+        self._copier.settimeout(remaining_s if self._records else None)
         try:
             data = self._copier.recv(BATCH_BYTES)
         except TimeoutError:
             return True
-        self._take(self._rest + data)
+        self._parse(self._rest + data)
         return bool(data)
 
-    def _take(self, data: bytes) -> None:
+    def _parse(self, data: bytes) -> None:
         start = 0
         while len(data) - start >= HEAD.size:
             length, time_ns, flags = HEAD.unpack_from(data, start)
@@ -74,7 +78,8 @@ class Session:
                 self._end_marker += entry_id
                 self._due_at = 0.0
             else:
-                stream, text = "stderr" if flags & STDERR else "stdout", line.decode(errors="replace").encode()
+                stream = "stderr" if flags & STDERR else "stdout"
+                text = line.decode(errors="replace").encode()
                 self._add(LogRecord(stream, time_ns, bytearray(text), bool(flags & PARTIAL), bytearray(entry_id)))
         self._rest = data[start:]
 
@@ -90,7 +95,7 @@ class Session:
         self._records.append(new)
         self._size += _size_of(new)
 
-    def _work(self) -> None:
+    def _send_due(self) -> None:
         while batch := self._batch():
             self._send(batch)
         while self._failures >= PATIENCE and self._size > KEPT_BYTES:
@@ -101,14 +106,17 @@ class Session:
 
     def _batch(self) -> list[LogRecord]:
         """Return the records that are to be sent now."""
-        count, most = len(self._records), self._destination.batch_records
-        is_full = count > 1 and (self._size > BATCH_BYTES or count > most)
+        count = len(self._records)
+        limit = self._destination.batch_records
+        is_full = count > 1 and (self._size > BATCH_BYTES or count > limit)
         if time.monotonic() < self._due_at and (self._failures or not is_full):
             return []
         if count > 1 and not self._end_marker:
             count -= 1  # The newest may be continued.
-        oldest = itertools.islice(self._records, min(count, most))
-        records = list(itertools.takewhile(lambda it: abs(it.time_ns - self._records[0].time_ns) < SPAN_NS, oldest))
+        oldest = itertools.islice(self._records, min(count, limit))
+        records = list(
+            itertools.takewhile(lambda record: abs(record.time_ns - self._records[0].time_ns) < SPAN_NS, oldest)
+        )
         fitting = sum(size <= BATCH_BYTES for size in itertools.accumulate(map(_size_of, records)))
         return records[: fitting + 1]
 

@@ -21,6 +21,8 @@ _VARIABLE = "SPLUNK_LOGGING_DRIVER_POST_MESSAGES_"
 
 
 class Splunk(Destination):
+    """An HTTP Event Collector."""
+
     def __init__(self, subject: LogSubject) -> None:
         options = self._options = subject.config
         for name in ("splunk-url", "splunk-token"):
@@ -30,7 +32,8 @@ class Splunk(Destination):
         self._format = options.get("splunk-format", "inline")
         named = {name: value for name in ("source", "sourcetype", "index") if (value := options.get(f"splunk-{name}"))}
         self._envelope = {"host": subject.hostname, **named}
-        label, extra = "" if options.get("tag") == "" else tag(subject), attributes(subject)
+        label = "" if options.get("tag") == "" else tag(subject)
+        extra = attributes(subject)
         self._fields = {name: value for name, value in (("tag", label), ("attrs", extra)) if value}
         self._prefix = "".join(f"{word} " for word in (label, *map("=".join, extra.items())) if word)
         self.linger_s = parse_duration(os.environ.get(f"{_VARIABLE}FREQUENCY") or "1s") / 1e9

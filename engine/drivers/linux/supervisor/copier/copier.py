@@ -3,8 +3,8 @@
 Owns: reading output, writing logs, attached clients, their input. The supervisor sends `open`, `exited` and similar
 messages, and passes the descriptors.
 
-One epoll loop reads at most 64 KiB per ready descriptor and turn, so that a container with much output does not block
-others. Without a supervisor, the copier continues until the last stream ends.
+One epoll loop reads at most 64 KiB per ready descriptor and iteration, so that a container with much output does not
+block others. Without a supervisor, the copier continues until the last stream ends.
 
 Back-pressure: if more than 1 MiB waits for a client, its process is not read until half of it was sent. Nothing is
 dropped. A full log has the same effect (logs/). The supervisor has duplicates of all descriptors, so that a new copier
@@ -26,7 +26,7 @@ from ..logs.writers import open_writer
 from ..loop import Loop
 from ..protocol import wire
 from .clients import BACKLOG_MAX, Client
-from .pipes import READ_SIZE, Pipes, behind_a_thread
+from .pipes import READ_SIZE, Pipes, relay_in_thread
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from ..protocol.messages import AttachRequest, FromCopier
     from ..protocol.plans import StreamPlan
 
-NAMES = {1: "stdout", 2: "stderr"}
+STREAM_NAMES = {1: "stdout", 2: "stderr"}
 GRACE_S = 2.0
 """How long the output of an ended process may stay open because a child of it holds it, as in moby."""
 LAST_READS = 64
@@ -45,28 +45,57 @@ LAST_READS = 64
 IDLE_S = 2.0
 """After this time without work the copier offers to exit."""
 HUNG_TERMINAL_S = 0.1
-LOOK_AGAIN_S = 0.001
+HEADERS_POLL_S = 0.001
 """How often the copier checks a client that has not read the response headers, while there is output for it."""
 LOG_GRACE_S = 10.0
 """How long the log of an ended process may delay its last output (moby's loggerCloseTimeout)."""
 
 
 class Stream:
-    """The stdio of one process."""
+    """The stdio of one process.
 
-    __slots__ = ("clients", "deadline", "ended", "exited", "key", "log", "loss_reported_at", "lost", "once", "outputs",
-                 "over", "paused", "retired", "run", "stdin", "stdin_closing", "stdin_waits", "tty")  # fmt: skip
+    Attributes:
+        outputs: The stream numbers (1 stdout, 2 stderr) of the open descriptors.
+        paused: The outputs are not read, because of back-pressure.
+        exited: The supervisor has reported the end of the process.
+        output_ended: All outputs are closed.
+        retired: The supervisor was told that the stream is drained.
+        deadline: When the outputs are closed although they have not ended; 0 if the process runs.
+    """
 
-    def __init__(self, key: tuple[str, str], run: int, shape: StreamPlan) -> None:
-        self.key, self.run = key, run
-        self.tty, self.once = shape["tty"], shape["stdin_once"]
+    __slots__ = (
+        "clients",
+        "deadline",
+        "exited",
+        "finished",
+        "key",
+        "log",
+        "loss_reported_at",
+        "lost",
+        "output_ended",
+        "outputs",
+        "paused",
+        "retired",
+        "run",
+        "stdin",
+        "stdin_blocked",
+        "stdin_closing",
+        "stdin_once",
+        "tty",
+    )  # fmt: skip
+
+    def __init__(self, key: tuple[str, str], run: int, plan: StreamPlan) -> None:
+        self.key = key
+        self.run = run
+        self.tty = plan["tty"]
+        self.stdin_once = plan["stdin_once"]
         self.outputs: dict[int, int] = {}
         self.log: Writer | None = None
         self.stdin = -1
-        self.stdin_waits = self.stdin_closing = False
+        self.stdin_blocked = self.stdin_closing = False
         self.clients: list[Client] = []
-        self.paused = self.exited = self.ended = self.retired = False
-        self.over = False
+        self.paused = self.exited = self.output_ended = self.retired = False
+        self.finished = False
         """Both the output and the process have ended, so clients and input are closed."""
         self.deadline = 0.0
         self.lost = 0
@@ -75,17 +104,19 @@ class Stream:
 
 
 class Copier:
+    """Copies between processes, their logs and their clients. `control` is the socket to the supervisor."""
+
     def __init__(self, control: socket.socket) -> None:
         self._control = control
         self._loop = Loop()
-        self._pipes = Pipes(self._loop, self._turn_forever)
-        self._held: list[int] = []
+        self._pipes = Pipes(self._loop, self._run_loop)
+        self._held_fds: list[int] = []
         self._streams: dict[tuple[str, str], Stream] = {}
-        self._early: dict[tuple[str, str], list[Client]] = {}
+        self._early_clients: dict[tuple[str, str], list[Client]] = {}
         self._clients: dict[int, tuple[Client, tuple[str, str]]] = {}
-        self._parting: dict[int, Client] = {}
+        self._finished_clients: dict[int, Client] = {}
         """Clients whose stream has ended. Their connection is closed when the supervisor sends `disconnect`."""
-        self._hung: dict[int, tuple[Stream, float]] = {}
+        self._hung_terminals: dict[int, tuple[Stream, float]] = {}
         self._supervised = True
         self._received = 0
         self._handlers: dict[str, Callable[..., None]] = {
@@ -105,38 +136,38 @@ class Copier:
         self._loop.watch(self._control.fileno(), self._on_control)
         self._pipes.run()
 
-    def _turn_forever(self) -> NoReturn:
+    def _run_loop(self) -> NoReturn:
         while self._supervised or self._streams:
-            self._loop.turn(self._patience())
-            self._on_time()
+            self._loop.run_once(self._next_timeout())
+            self._handle_deadlines()
             if not self._streams:
-                self._loop.after(IDLE_S, self, self._offer_to_exit)
+                self._loop.call_later(IDLE_S, self, self._offer_to_exit)
         os._exit(0)
 
     def _offer_to_exit(self) -> None:
-        """A log that is being compressed has no stream any more, but a descriptor in the loop."""
-        if not (self._streams or self._clients or self._parting) and self._loop.handlers == 1:
-            self._tell(("idle", self._received))
+        """Report idleness, unless the loop still watches something, such as the compression of a log."""
+        if not (self._streams or self._clients or self._finished_clients) and self._loop.handler_count == 1:
+            self._send(("idle", self._received))
 
     # ---- the loop's plumbing
 
-    def _tell(self, message: FromCopier) -> None:
+    def _send(self, message: FromCopier) -> None:
         if self._supervised:
             try:
                 wire.send(self._control, message)
             except OSError:
                 self._supervised = False
 
-    def _patience(self) -> float:
+    def _next_timeout(self) -> float:
         deadlines = [s.deadline for s in self._streams.values() if s.deadline]
-        deadlines += [when for _, when in self._hung.values()]
+        deadlines += [deadline for _, deadline in self._hung_terminals.values()]
         return max(0.0, min(deadlines) - time.monotonic()) if deadlines else -1
 
-    def _on_time(self) -> None:
+    def _handle_deadlines(self) -> None:
         now = time.monotonic()
-        for fd, (stream, when) in list(self._hung.items()):
-            if when <= now:
-                del self._hung[fd]
+        for fd, (stream, deadline) in list(self._hung_terminals.items()):
+            if deadline <= now:
+                del self._hung_terminals[fd]
                 self._watch_output(stream, fd)
         for stream in list(self._streams.values()):
             if stream.deadline and stream.deadline <= now:
@@ -152,8 +183,8 @@ class Copier:
         if message is None:
             self._supervised = False
             self._loop.unwatch(self._control.fileno())
-            for ident in list(self._parting):
-                self._on_disconnect([], ident)
+            for attachment_id in list(self._finished_clients):
+                self._on_disconnect([], attachment_id)
             for stream in list(self._streams.values()):
                 self._finish(stream)
             return
@@ -161,89 +192,89 @@ class Copier:
         (verb, *arguments), fds = message
         self._handlers[verb](fds, *arguments)
 
-    def _on_open(self, fds: list[int], container: str, exec_id: str, run: int, shape: StreamPlan) -> None:
-        """The descriptors come in the order stdout, stderr, stdin, log, spool, as far as `shape` has them."""
-        stream = Stream((container, exec_id), run, shape)
-        for number, there in ((1, shape["stdout"]), (2, shape["stderr"])):
-            if there:
+    def _on_open(self, fds: list[int], container_id: str, exec_id: str, run: int, plan: StreamPlan) -> None:
+        """Begin copying. The descriptors are stdout, stderr, stdin, log and spool, as far as `plan` has them."""
+        stream = Stream((container_id, exec_id), run, plan)
+        for number, is_present in ((1, plan["stdout"]), (2, plan["stderr"])):
+            if is_present:
                 fd = fds.pop(0)
                 os.set_blocking(fd, False)
                 stream.outputs[fd] = number
-        if shape["stdin"]:
+        if plan["stdin"]:
             stream.stdin = fds.pop(0)
             os.set_blocking(stream.stdin, False)
             if not stream.tty:
-                stream.stdin = behind_a_thread(stream.stdin)
-        log_fd = fds.pop(0) if shape["log_fd"] else -1
-        log = {**shape["log"], "spool_fd": fds.pop(0) if shape["spool_fd"] else -1}
+                stream.stdin = relay_in_thread(stream.stdin)
+        log_fd = fds.pop(0) if plan["log_fd"] else -1
+        log = {**plan["log"], "spool_fd": fds.pop(0) if plan["spool_fd"] else -1}
         try:
             stream.log = open_writer(log, log_fd, self._loop, lambda: self._resume(stream))
         except Exception as error:
             # Continue without this log. If the copier crashed, all logs would stop, and the next copier would get the
             # same plan.
-            sys.stderr.write(f"cannot open the log of {container}: {error!r}\n")
+            sys.stderr.write(f"cannot open the log of {container_id}: {error!r}\n")
         self._streams[stream.key] = stream
-        stream.clients = self._early.pop(stream.key, [])
+        stream.clients = self._early_clients.pop(stream.key, [])
         for fd in stream.outputs:
             self._watch_output(stream, fd)
         for client in stream.clients:
-            self._pass_input(stream, client, b"")
+            self._queue_input(stream, client, b"")
             self._watch_client(stream, client)
 
-    def _on_attach(self, fds: list[int], ident: int, request: AttachRequest) -> None:
-        client = Client(ident, fds[0], request)
+    def _on_attach(self, fds: list[int], attachment_id: int, request: AttachRequest) -> None:
+        client = Client(attachment_id, fds[0], request)
         key = (request["container_id"], request["exec_id"])
-        self._clients[ident] = (client, key)
+        self._clients[attachment_id] = (client, key)
         stream = self._streams.get(key)
         if stream is not None:
             stream.clients.append(client)
-            self._pass_input(stream, client, b"")
+            self._queue_input(stream, client, b"")
             self._watch_client(stream, client)
         elif request["run"]:
-            self._leave(None, client, "eof")  # it requested a run that has ended meanwhile, not the next one
+            self._detach(None, client, "eof")  # it requested a run that has ended meanwhile, not the next one
         else:
-            self._early.setdefault(key, []).append(client)
+            self._early_clients.setdefault(key, []).append(client)
             # Input stays in the socket until there is a process. Only a disconnect is handled.
-            self._loop.watch(client.fileno, lambda events: self._leave(None, client, "gone"), 0)
+            self._loop.watch(client.fileno, lambda events: self._detach(None, client, "gone"), 0)
 
-    def _on_exited(self, fds: list[int], container: str, exec_id: str, run: int) -> None:
-        stream = self._streams.get((container, exec_id))
+    def _on_exited(self, fds: list[int], container_id: str, exec_id: str, run: int) -> None:
+        stream = self._streams.get((container_id, exec_id))
         if stream is None or stream.run != run:
-            self._tell(("drained", container, exec_id, run))
+            self._send(("drained", container_id, exec_id, run))
             return
         stream.exited = True
         if stream.log is not None:
-            self._loop.after(LOG_GRACE_S, stream, lambda: self._hurry_log(stream))
-        if stream.ended:
+            self._loop.call_later(LOG_GRACE_S, stream, lambda: self._hurry_log(stream))
+        if stream.output_ended:
             self._finish(stream)
             return
         stream.deadline = time.monotonic() + GRACE_S
-        for fd in [fd for fd, (of, _) in self._hung.items() if of is stream]:
-            del self._hung[fd]
+        for fd in [fd for fd, (owner, _) in self._hung_terminals.items() if owner is stream]:
+            del self._hung_terminals[fd]
             self._end_output(stream, fd)
 
-    def _on_abort(self, fds: list[int], container: str, exec_id: str) -> None:
+    def _on_abort(self, fds: list[int], container_id: str, exec_id: str) -> None:
         """The start failed or was never requested: disconnect the clients that waited for output."""
-        for client in self._early.pop((container, exec_id), []):
-            self._leave(None, client, "aborted")
+        for client in self._early_clients.pop((container_id, exec_id), []):
+            self._detach(None, client, "aborted")
 
     def _on_hold(self, fds: list[int]) -> None:
-        self._held += fds
+        self._held_fds += fds
 
     def _on_release(self, fds: list[int]) -> None:
         """The supervisor has closed what it sent with `hold`, so these may be the last descriptors of their pipes."""
-        while self._held:
-            self._loop.after(0, object(), partial(self._pipes.close, self._held.pop()))
+        while self._held_fds:
+            self._loop.call_later(0, object(), partial(self._pipes.close, self._held_fds.pop()))
 
-    def _on_disconnect(self, fds: list[int], ident: int) -> None:
-        client = self._parting.pop(ident, None)
+    def _on_disconnect(self, fds: list[int], attachment_id: int) -> None:
+        client = self._finished_clients.pop(attachment_id, None)
         if client is not None:
             client.close()
 
-    def _on_cancel(self, fds: list[int], ident: int) -> None:
-        client, key = self._clients.get(ident, (None, ("", "")))
+    def _on_cancel(self, fds: list[int], attachment_id: int) -> None:
+        client, key = self._clients.get(attachment_id, (None, ("", "")))
         if client is not None:
-            self._leave(self._streams.get(key), client, "gone")
+            self._detach(self._streams.get(key), client, "gone")
 
     # ---- output
 
@@ -260,7 +291,7 @@ class Copier:
             if error.errno == errno.EIO and stream.tty and not stream.exited:
                 # No process has the terminal open now, but a getty may open it again.
                 self._loop.unwatch(fd)
-                self._hung[fd] = (stream, time.monotonic() + HUNG_TERMINAL_S)
+                self._hung_terminals[fd] = (stream, time.monotonic() + HUNG_TERMINAL_S)
                 return
             data = b""
         if not data:
@@ -272,13 +303,13 @@ class Copier:
         number = stream.outputs[fd]
         log = stream.log
         if log is not None:
-            log.feed(NAMES[number], data, time.time_ns())
+            log.feed(STREAM_NAMES[number], data, time.time_ns())
             self._report_loss(stream)
             if log.full:
                 self._pause(stream)
         for client in stream.clients[:]:
             if client.stdout if number == 1 else client.stderr:
-                client.give(number, data)
+                client.send_output(number, data)
                 self._after_send(stream, client)
 
     def _report_loss(self, stream: Stream) -> None:
@@ -289,11 +320,11 @@ class Copier:
             and time.monotonic() >= stream.loss_reported_at + 1
         ):
             stream.lost, stream.loss_reported_at = stream.log.lost, time.monotonic()
-            self._tell(("output_dropped", stream.key[0]))
+            self._send(("output_dropped", stream.key[0]))
 
     def _after_send(self, stream: Stream, client: Client) -> None:
-        if client.gone:
-            self._leave(stream, client, "gone")
+        if client.disconnected:
+            self._detach(stream, client, "gone")
             return
         if client.backlog:
             self._set_client_events(stream, client)
@@ -314,7 +345,7 @@ class Copier:
         if all(client.backlog <= BACKLOG_MAX // 2 for client in stream.clients):
             stream.paused = False
             for fd in stream.outputs:
-                if fd not in self._hung:
+                if fd not in self._hung_terminals:
                     self._watch_output(stream, fd)
 
     def _drain_and_close(self, stream: Stream) -> None:
@@ -337,22 +368,26 @@ class Copier:
         self._loop.unwatch(fd)
         number = stream.outputs.pop(fd)
         if stream.log is not None:
-            stream.log.finish(NAMES[number], time.time_ns())
+            stream.log.finish(STREAM_NAMES[number], time.time_ns())
         os.close(fd)
         if stream.outputs:
             return
-        stream.ended, stream.deadline = True, 0.0
+        stream.output_ended = True
+        stream.deadline = 0.0
         if stream.log is not None:
             stream.log.leave(lambda: self._on_log_done(stream))
         self._finish(stream)
 
     def _finish(self, stream: Stream) -> None:
-        """Disconnect clients and close the input after both output and process have ended. For a client, the end of its
-        stream means that the process has ended; a process that only closed its output keeps running and may still read
-        input. Without a supervisor there are no reports of exits, so the end of the output is enough."""
-        if not stream.ended or (self._supervised and not stream.exited):
+        """Disconnect the clients and close the input, if both the output and the process have ended.
+
+        For a client, the end of its stream means that the process has ended. A process that only closed its output
+        keeps running and may still read input. Without a supervisor there are no reports of exits, so the end of the
+        output is enough.
+        """
+        if not stream.output_ended or (self._supervised and not stream.exited):
             return
-        stream.over = True
+        stream.finished = True
         self._close_stdin(stream)
         for client in stream.clients[:]:
             self._end_client(stream, client)
@@ -362,7 +397,7 @@ class Copier:
         # Closed, not shut down. If the engine holds the socket too, it ends the connection when the exit is in the log,
         # so that a client that then asks for the exit code finds it.
         if not client.backlog:
-            self._leave(stream, client, "eof")
+            self._detach(stream, client, "eof")
 
     def _hurry_log(self, stream: Stream) -> None:
         """An unreachable log server must not delay the last output, and the report of the exit, without limit."""
@@ -373,15 +408,15 @@ class Copier:
     def _on_log_done(self, stream: Stream) -> None:
         self._report_loss(stream)
         stream.log = None
-        self._loop.forget(stream)
+        self._loop.cancel(stream)
         self._retire(stream)
 
     def _retire(self, stream: Stream) -> None:
-        if stream.over and not stream.clients and stream.log is None and not stream.retired:
+        if stream.finished and not stream.clients and stream.log is None and not stream.retired:
             stream.retired = True
             if self._streams.get(stream.key) is stream:
                 del self._streams[stream.key]
-            self._tell(("drained", stream.key[0], stream.key[1], stream.run))
+            self._send(("drained", stream.key[0], stream.key[1], stream.run))
 
     # ---- clients and input
 
@@ -393,31 +428,31 @@ class Copier:
     def _set_client_events(self, stream: Stream, client: Client) -> None:
         events = select.EPOLLOUT if client.backlog and client.listening else 0
         if client.backlog and not events:
-            self._loop.after(LOOK_AGAIN_S, client, lambda: self._on_client(stream, client, select.EPOLLOUT))
-        if client.stdin and not client.to_process and not stream.over:
+            self._loop.call_later(HEADERS_POLL_S, client, lambda: self._on_client(stream, client, select.EPOLLOUT))
+        if client.stdin and not client.pending_input and not stream.finished:
             events |= select.EPOLLIN
-        self._loop.want(client.fileno, events)
+        self._loop.set_events(client.fileno, events)
 
     def _on_client(self, stream: Stream, client: Client, events: int) -> None:
         if events & select.EPOLLOUT:
             client.flush()
-            if client.gone:
-                self._leave(stream, client, "gone")
+            if client.disconnected:
+                self._detach(stream, client, "gone")
                 return
             self._resume(stream)
-            if stream.over:
+            if stream.finished:
                 self._end_client(stream, client)
-                if client.gone or client.ident not in self._clients:
+                if client.disconnected or client.attachment_id not in self._clients:
                     return
-        left = bool(events & (select.EPOLLHUP | select.EPOLLERR))
-        if client.stdin and not stream.over and (left or events & select.EPOLLIN):
-            self._on_input(stream, client, everything=left)
-        if left and client.ident in self._clients:
-            self._leave(stream, client, "gone")
-        elif client.ident in self._clients:
+        hung_up = bool(events & (select.EPOLLHUP | select.EPOLLERR))
+        if client.stdin and not stream.finished and (hung_up or events & select.EPOLLIN):
+            self._on_input(stream, client, until_eof=hung_up)
+        if hung_up and client.attachment_id in self._clients:
+            self._detach(stream, client, "gone")
+        elif client.attachment_id in self._clients:
             self._set_client_events(stream, client)
 
-    def _on_input(self, stream: Stream, client: Client, *, everything: bool) -> None:
+    def _on_input(self, stream: Stream, client: Client, *, until_eof: bool) -> None:
         while True:
             try:
                 data = client.read()
@@ -429,56 +464,55 @@ class Copier:
             detached = False
             if stream.tty:
                 data, detached = client.filter_keys(data)
-            self._pass_input(stream, client, data)
+            self._queue_input(stream, client, data)
             if detached:
-                self._leave(stream, client, "detached")
+                self._detach(stream, client, "detached")
                 return
-            if not everything:
+            if not until_eof:
                 return
 
     def _on_input_end(self, stream: Stream, client: Client) -> None:
-        """As in moby, the end of a client's input closes the process's stdin if it was opened for one client, and
-        otherwise ends the attachment."""
+        """Close the process's stdin if it was opened for one client, and otherwise end the attachment, as moby does."""
         client.stdin = False
-        if stream.once and not stream.tty:
+        if stream.stdin_once and not stream.tty:
             stream.stdin_closing = True
             self._flush_input(stream)
         else:
-            self._leave(stream, client, "gone")
+            self._detach(stream, client, "gone")
 
-    def _pass_input(self, stream: Stream, client: Client, data: bytes) -> None:
-        client.to_process += data
+    def _queue_input(self, stream: Stream, client: Client, data: bytes) -> None:
+        client.pending_input += data
         if stream.stdin < 0:
-            client.to_process.clear()
-        elif client.to_process:
+            client.pending_input.clear()
+        elif client.pending_input:
             self._flush_input(stream)
 
     def _flush_input(self, stream: Stream) -> None:
         if stream.stdin < 0:
             return
         for client in stream.clients:
-            while client.to_process:
+            while client.pending_input:
                 try:
-                    written = os.write(stream.stdin, memoryview(client.to_process)[:READ_SIZE])
+                    written = os.write(stream.stdin, memoryview(client.pending_input)[:READ_SIZE])
                 except BlockingIOError:
                     self._await_stdin(stream)
                     return
                 except OSError:  # the process has closed its stdin, so input is discarded from now on
                     self._close_stdin(stream)
                     return
-                del client.to_process[:written]
-        if stream.stdin_waits:
-            stream.stdin_waits = False
+                del client.pending_input[:written]
+        if stream.stdin_blocked:
+            stream.stdin_blocked = False
             self._loop.unwatch(stream.stdin)
         if stream.stdin_closing:
             self._close_stdin(stream)
 
     def _await_stdin(self, stream: Stream) -> None:
-        if not stream.stdin_waits:
-            stream.stdin_waits = True
-            self._loop.watch(stream.stdin, lambda events: self._on_stdin_room(stream), select.EPOLLOUT)
+        if not stream.stdin_blocked:
+            stream.stdin_blocked = True
+            self._loop.watch(stream.stdin, lambda events: self._on_stdin_writable(stream), select.EPOLLOUT)
 
-    def _on_stdin_room(self, stream: Stream) -> None:
+    def _on_stdin_writable(self, stream: Stream) -> None:
         self._flush_input(stream)
         for client in stream.clients:
             self._set_client_events(stream, client)
@@ -487,62 +521,66 @@ class Copier:
         if stream.stdin >= 0:
             self._loop.unwatch(stream.stdin)
             os.close(stream.stdin)
-            stream.stdin, stream.stdin_waits = -1, False
+            stream.stdin = -1
+            stream.stdin_blocked = False
             for client in stream.clients:
-                client.to_process.clear()
-            self._tell(("stdin_closed", stream.key[0], stream.key[1], stream.run))
+                client.pending_input.clear()
+            self._send(("stdin_closed", stream.key[0], stream.key[1], stream.run))
 
-    def _leave(self, stream: Stream | None, client: Client, reason: str) -> None:
-        if client.ident not in self._clients:
+    def _detach(self, stream: Stream | None, client: Client, reason: str) -> None:
+        if client.attachment_id not in self._clients:
             return
-        _, key = self._clients.pop(client.ident)
+        _, key = self._clients.pop(client.attachment_id)
         self._loop.unwatch(client.fileno)
-        self._loop.forget(client)
+        self._loop.cancel(client)
         had_stdin = client.stdin
         if stream is not None:
-            if client.to_process and stream.stdin >= 0:
+            if client.pending_input and stream.stdin >= 0:
                 self._keep_input(stream, client)
             stream.clients.remove(client)
-            if had_stdin and stream.once and not stream.tty and reason != "detached":
+            if had_stdin and stream.stdin_once and not stream.tty and reason != "detached":
                 stream.stdin_closing = True
                 self._flush_input(stream)
             self._resume(stream)
-        elif waiting := [other for other in self._early.pop(key, ()) if other is not client]:
-            self._early[key] = waiting
+        elif waiting := [other for other in self._early_clients.pop(key, ()) if other is not client]:
+            self._early_clients[key] = waiting
         if reason == "eof" and self._supervised:
-            self._parting[client.ident] = client
+            self._finished_clients[client.attachment_id] = client
         else:
             client.close()
-        self._tell(("end", client.ident, reason, stream.run if stream is not None else 0))
+        self._send(("end", client.attachment_id, reason, stream.run if stream is not None else 0))
         if stream is not None:
             self._retire(stream)
 
     def _keep_input(self, stream: Stream, client: Client) -> None:
-        """A client disconnected before the process read all its input. Give the rest to another client, or write it
-        when the process reads again."""
+        """Hand the unread input of a disconnected client to another one, or write it when the process reads again."""
         for other in stream.clients:
             if other is not client:
-                other.to_process[:0] = client.to_process
+                other.pending_input[:0] = client.pending_input
                 return
-        Orphan(self._loop, stream, bytes(client.to_process))
+        PendingInput(self._loop, stream, bytes(client.pending_input))
 
 
-class Orphan:
-    """The remaining input of a disconnected client. It is written when the process reads again; then the process's
-    stdin may be closed."""
+class PendingInput:
+    """The remaining input of a disconnected client.
+
+    It is written when the process reads again. Only then can the process's stdin be closed.
+    """
 
     def __init__(self, loop: Loop, stream: Stream, data: bytes) -> None:
-        self._loop, self._stream, self._data = loop, stream, data
+        self._loop = loop
+        self._stream = stream
+        self._data = data
         self._fd = os.dup(stream.stdin)
-        loop.watch(self._fd, self._on_room, select.EPOLLOUT)
+        loop.watch(self._fd, self._on_writable, select.EPOLLOUT)
 
-    def _on_room(self, events: int) -> None:
+    def _on_writable(self, events: int) -> None:
         try:
             self._data = self._data[os.write(self._fd, self._data[:READ_SIZE]) :]
         except BlockingIOError:
             return
         except OSError:
             self._data = b""
-        if not self._data or self._stream.over:
+        if not self._data or self._stream.finished:
             self._loop.unwatch(self._fd)
             os.close(self._fd)

@@ -24,13 +24,18 @@ if TYPE_CHECKING:
     from ..loop import Loop
 
 READ_SIZE = 65536
-AGAIN_S = 1.0
-LOOK_S = 0.05
+RETRY_S = 1.0
+WATCHDOG_INTERVAL_S = 0.05
 """A call is stuck if the watchdog finds it twice at this distance."""
 
 
 class _Call:
-    """fd: what is read; -1 for a close. relay: source and destination for the thread, once it has lost the loop."""
+    """A read or close in progress.
+
+    Attributes:
+        fd: The descriptor that is read; -1 for a close.
+        relay: The source and destination between which the thread copies, once it has lost the loop.
+    """
 
     __slots__ = ("fd", "relay")
 
@@ -40,20 +45,28 @@ class _Call:
 
 
 class Pipes:
-    """run: runs the loop. A stuck `read` or `close` never returns, so its handler must need nothing after it."""
+    """Reads and closes pipes for a loop, and moves the loop to another thread if a call is stuck.
+
+    A stuck `read` or `close` never returns, so its handler must need nothing after it.
+
+    Args:
+        loop: The loop whose handlers make the calls.
+        run: Runs that loop.
+    """
 
     def __init__(self, loop: Loop, run: Callable[[], NoReturn]) -> None:
-        self._loop, self._run = loop, run
+        self._loop = loop
+        self._run = run
         self._call: _Call | None = None
-        self._runs_loop = 0
-        self._handing_over = _thread.allocate_lock()
-        self._quiet = _thread.allocate_lock()
-        """Locked while there was no call since the watchdog's last look, so that an idle copier does not wake up."""
+        self._loop_thread_id = 0
+        self._handover_lock = _thread.allocate_lock()
+        self._idle_lock = _thread.allocate_lock()
+        """Locked while there was no call since the watchdog's last check, so that an idle copier does not wake up."""
 
     def run(self) -> NoReturn:
         """Run the loop on this thread, with a watchdog."""
         try:
-            self._runs_loop = _thread.get_native_id()
+            self._loop_thread_id = _thread.get_native_id()
             self._start_watchdog()
             self._run()
         except Exception:
@@ -62,13 +75,14 @@ class Pipes:
 
     def _start_watchdog(self) -> None:
         try:
-            _thread.start_new_thread(self._watch, ())
+            _thread.start_new_thread(self._watchdog, ())
         except RuntimeError:  # the host has no thread left; the output is still copied
-            self._loop.after(AGAIN_S, self, self._start_watchdog)
+            self._loop.call_later(RETRY_S, self, self._start_watchdog)
 
     def read(self, fd: int) -> bytes:
         """Like os.read on a non-blocking descriptor."""
-        call, data = self._begin(fd), b""
+        call = self._begin(fd)
+        data = b""
         try:
             data = os.read(fd, READ_SIZE)
         finally:
@@ -84,12 +98,12 @@ class Pipes:
 
     def _begin(self, fd: int) -> _Call:
         call = self._call = _Call(fd)
-        if self._quiet.locked():
-            self._quiet.release()
+        if self._idle_lock.locked():
+            self._idle_lock.release()
         return call
 
     def _end(self, call: _Call, data: bytes) -> None:
-        with self._handing_over:
+        with self._handover_lock:
             if self._call is call:
                 self._call = None
                 return
@@ -99,21 +113,24 @@ class Pipes:
             time.sleep(1 << 24)
         _thread.exit()
 
-    def _watch(self) -> NoReturn:
+    def _watchdog(self) -> NoReturn:
         while True:
-            seen = self._call
-            if seen is None:
-                self._quiet.acquire()
-            time.sleep(LOOK_S)
-            with self._handing_over:
-                if seen is not None and self._call is seen and self._take_over(seen):
+            call = self._call
+            if call is None:
+                self._idle_lock.acquire()
+            time.sleep(WATCHDOG_INTERVAL_S)
+            with self._handover_lock:
+                if call is not None and self._call is call and self._take_over(call):
                     break
         self.run()
 
     def _take_over(self, call: _Call) -> bool:
-        """Returns False if the thread only waits for a processor, or if there are no descriptors now."""
+        """Take the loop from a stuck call.
+
+        Return False if its thread only waits for a processor, or descriptors are short.
+        """
         try:
-            with open(f"/proc/self/task/{self._runs_loop}/stat") as stat:
+            with open(f"/proc/self/task/{self._loop_thread_id}/stat") as stat:
                 if stat.read().rpartition(")")[2].split()[0] != "D":
                     return False
             if call.fd >= 0:
@@ -126,7 +143,7 @@ class Pipes:
         return True
 
 
-def behind_a_thread(fd: int) -> int:
+def relay_in_thread(fd: int) -> int:
     """Return the non-blocking end of a pipe from which a thread copies to `fd`. The thread closes `fd`."""
     readable, writable = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
     try:
@@ -140,7 +157,8 @@ def behind_a_thread(fd: int) -> int:
 
 def _relay(source: int, destination: int, data: bytes) -> None:
     """Write `data`, then copy between two non-blocking pipes until either ends, and close both."""
-    readable, writable = select.poll(), select.poll()
+    readable = select.poll()
+    writable = select.poll()
     readable.register(source, select.POLLIN)
     readable.register(destination, 0)
     writable.register(destination, select.POLLOUT)

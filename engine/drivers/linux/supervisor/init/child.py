@@ -1,8 +1,8 @@
 """The steps of a child process from the clone to exec, in the order that the kernel requires.
 
 Covers a container's first process, additional processes (execs), and the builder of a remapped container's file tree.
-Forking and reaping are done elsewhere (launch.py, process_table.py). steps.py has the same steps as a list for the
-runner; a change here needs the same change there.
+Forking and reaping are done elsewhere (server/launch.py, server/process_table.py). This is the fallback:
+runner/steps.py has the same steps for the fast path, and a change here needs the same change there.
 
 The child's report (report.py) says whether the program runs. Children never return: they exec or `_exit`.
 
@@ -28,11 +28,10 @@ import signal
 import socket
 import sys
 
-from .. import kernel as k
+from .. import kernel
 from ..protocol import wire
-from . import process as p
-from . import rootfs
-from .report import Reporter, StopHandler
+from . import pre_exec, rootfs
+from .report import ChildFds, Reporter
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -48,13 +47,21 @@ class Stdio:
     __slots__ = ("stderr", "stdin", "stdout")
 
     def __init__(self, stdin: int, stdout: int, stderr: int) -> None:
-        self.stdin, self.stdout, self.stderr = stdin, stdout, stderr
+        self.stdin = stdin
+        self.stdout = stdout
+        self.stderr = stderr
 
 
 class Settings:
-    """The settings that all children share. mountpoint: an empty directory, on which each child mounts only in its own
-    mount namespace. limits: those with which the engine was started. ignored_signals: to be restored. supervisor: a
-    pidfd of the supervisor. title: the memory that /proc/PID/cmdline and environ show."""
+    """The settings that all children share.
+
+    Attributes:
+        mountpoint: An empty directory, on which each child mounts only in its own mount namespace.
+        limits: The rlimits with which the engine was started, as (resource, soft, hard).
+        ignored_signals: Those whose default action a child restores.
+        supervisor: A pidfd of the supervisor.
+        title: The address and length of the memory that /proc/PID/cmdline and environ show.
+    """
 
     __slots__ = ("ignored_signals", "limits", "mountpoint", "supervisor", "title")
 
@@ -65,27 +72,33 @@ class Settings:
         ignored_signals: tuple[int, ...],
         supervisor: int,
     ) -> None:
-        self.mountpoint, self.limits, self.ignored_signals = mountpoint, limits, ignored_signals
-        self.supervisor, self.title = supervisor, k.title_memory()
+        self.mountpoint = mountpoint
+        self.limits = limits
+        self.ignored_signals = ignored_signals
+        self.supervisor = supervisor
+        self.title = kernel.title_memory()
 
 
 def guard(
-    ends: StopHandler, stdio: Stdio, settings: Settings, kept: set[int], steps: Callable[[Reporter], None]
+    report_fds: ChildFds, stdio: Stdio, settings: Settings, keep_fds: set[int], steps: Callable[[Reporter], None]
 ) -> NoReturn:
-    """Run the child's steps, and report a failure to the supervisor. kept: descriptors that the child needs."""
+    """Shield the child, run its steps, and report a failure to the supervisor.
+
+    All descriptors are closed except those of the report, of `stdio`, and `keep_fds`.
+    """
     try:
-        k.prctl(k.PR_SET_DUMPABLE, 0)
-        report = Reporter(ends)
-        k.erase(settings.title)
-        own = {0, 1, 2, report.sock.fileno(), stdio.stdin, stdio.stdout, stdio.stderr, settings.supervisor}
-        k.close_all_but({fd for fd in own | kept if fd >= 0})
+        kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
+        report = Reporter(report_fds)
+        kernel.erase(settings.title)
+        standard_fds = {0, 1, 2, report.sock.fileno(), stdio.stdin, stdio.stdout, stdio.stderr, settings.supervisor}
+        kernel.close_all_but({fd for fd in standard_fds | keep_fds if fd >= 0})
         sys.path.clear()
         sys.meta_path.clear()
         steps(report)
-    except p.ExecError as error:
-        report.fail(str(error), error.exit_code, error.number)
+    except pre_exec.ExecError as error:
+        report.fail(str(error), error.exit_code, error.errno)
     except OSError as error:
-        report.fail(_words(error), 0, error.errno or 0)
+        report.fail(_describe_error(error), 0, error.errno or 0)
     except BaseException as error:
         report.fail(f"{type(error).__name__}: {error}", 128, 0)
     finally:
@@ -93,7 +106,7 @@ def guard(
     raise AssertionError
 
 
-def _words(error: OSError) -> str:
+def _describe_error(error: OSError) -> str:
     if isinstance(error, rootfs.MountError):
         return str(error.strerror)
     text = (error.strerror or "").lower()
@@ -102,9 +115,12 @@ def _words(error: OSError) -> str:
 
 
 def container(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: Reporter) -> None:
-    """request: the plan, the network namespace or -1, and other namespaces to join with their flags."""
+    """Run the steps of a container's first process.
+
+    `request` has the plan, the network namespace or -1, and other namespaces to join with their flags.
+    """
     plan, netns_fd, joins = request
-    label = _settle(plan, netns_fd, joins, settings)
+    label_fd = _join_namespaces(plan, netns_fd, joins, settings)
     if plan["loopback"]:
         _raise_loopback()
     if plan["oom_score_adj"] is not None:
@@ -112,44 +128,43 @@ def container(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report
     if "gate" in plan:
         _pass_gate(plan["gate"], report)
     _build_tree(plan, settings.mountpoint)
-    _name(plan)
+    _set_hostname(plan)
     _write_sysctls(plan)
-    slave = _terminal(plan, report, console=True)
-    _restrict(plan)
-    p.confine(plan["process"], label)
-    _run(plan["process"], stdio, slave, settings, report, inside=not plan["pid_namespace"])
+    slave = _open_terminal(plan, report, console=True)
+    _restrict_paths(plan)
+    pre_exec.apply_apparmor(plan["process"], label_fd)
+    _run(plan["process"], stdio, slave, settings, report, in_pid_namespace=not plan["pid_namespace"])
 
 
-def _settle(plan: ContainerPlan, netns_fd: int, joins: list[tuple[int, int]], settings: Settings) -> int:
-    """The first steps of a container's own process: join namespaces, cgroup and a new session. Returns the result of
-    `open_label`."""
+def _join_namespaces(plan: ContainerPlan, netns_fd: int, joins: list[tuple[int, int]], settings: Settings) -> int:
+    """Join the namespaces, the cgroup and a new session. Return the result of `open_label`."""
     _die_with_supervisor(settings)
-    p.restore_signals(settings.ignored_signals)
+    pre_exec.restore_signals(settings.ignored_signals)
     for fd, flag in joins:
-        k.setns(fd, flag)
+        kernel.setns(fd, flag)
     if netns_fd >= 0:
-        k.setns(netns_fd, k.CLONE_NEWNET)
-    p.set_selinux_label(plan["process"])
-    label = p.open_label(plan["process"])
+        kernel.setns(netns_fd, kernel.CLONE_NEWNET)
+    pre_exec.set_selinux_label(plan["process"])
+    label_fd = pre_exec.open_label(plan["process"])
     _join_cgroup(plan["cgroup"])
     if plan["cgroup_namespace"]:
-        k.unshare(k.CLONE_NEWCGROUP)
+        kernel.unshare(kernel.CLONE_NEWCGROUP)
     os.setsid()
-    k.join_session_keyring(plan["keyring"])
-    return label
+    kernel.join_session_keyring(plan["keyring"])
+    return label_fd
 
 
 def _pass_gate(gate: int, report: Reporter) -> None:
-    """Wait for the engine (../gate.py). Nothing that the process has done so far outlives it."""
+    """Wait for the engine (runtime/gate.py). Nothing that the process has done so far outlives it."""
     if not os.read(gate, 1):
         report.write("withdrawn")
         os._exit(127)
     os.close(gate)
 
 
-def _restrict(plan: ContainerPlan) -> None:
+def _restrict_paths(plan: ContainerPlan) -> None:
     if plan["readonly"]:
-        k.set_mount_attributes(k.AT_FDCWD, b"/", k.MOUNT_ATTR_RDONLY, recursive=False)
+        kernel.set_mount_attributes(kernel.AT_FDCWD, b"/", kernel.MOUNT_ATTR_RDONLY, recursive=False)
     rootfs.make_readonly(plan["readonly_paths"])
     rootfs.mask(plan["masked_paths"])
 
@@ -163,28 +178,31 @@ def remapped(
     report: Reporter,
     builder: socket.socket,
 ) -> None:
-    """The container's own process in its user namespace. Until it becomes the namespace's root, it has the host's root
-    id, with no privileges except access to files of the host's root (the cgroups)."""
-    label = _settle(plan, netns_fd, joins, settings)
+    """Run the steps of a container's first process in a user namespace.
+
+    Until it becomes the namespace's root, it has the host's root id, with no privileges except access to files of the
+    host's root (the cgroups).
+    """
+    label_fd = _join_namespaces(plan, netns_fd, joins, settings)
     wire.send(builder, ("joined",))
     message = wire.receive(builder)
     if message is None:
         os._exit(127)  # the builder has reported the error
     tree = message[1][0]
-    k.mount(None, b"/", None, k.MS_SLAVE | k.MS_REC)
+    kernel.mount(None, b"/", None, kernel.MS_SLAVE | kernel.MS_REC)
     target = os.open(settings.mountpoint, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    k.move_mount(tree, target)
+    kernel.move_mount(tree, target)
     for fd in (tree, target):
         os.close(fd)
     rootfs.enter(settings.mountpoint, shared=False)
     # Mounts of shared volumes must not propagate to the host.
-    k.mount(None, b"/", None, k.MS_SLAVE | k.MS_REC)
+    kernel.mount(None, b"/", None, kernel.MS_SLAVE | kernel.MS_REC)
     _become_root(settings)
-    slave = _terminal(plan, report, console=False)
+    slave = _open_terminal(plan, report, console=False)
     if slave >= 0:
-        p.bind_console(slave)
-    p.confine(plan["process"], label)
-    _run(plan["process"], stdio, slave, settings, report, inside=not plan["pid_namespace"])
+        pre_exec.bind_console(slave)
+    pre_exec.apply_apparmor(plan["process"], label_fd)
+    _run(plan["process"], stdio, slave, settings, report, in_pid_namespace=not plan["pid_namespace"])
 
 
 def _become_root(settings: Settings) -> None:
@@ -192,70 +210,86 @@ def _become_root(settings: Settings) -> None:
     os.setgroups(())
     os.setresgid(0, 0, 0)
     os.setresuid(0, 0, 0)
-    _hide(settings)
+    _renew_guard(settings)
 
 
-def _hide(settings: Settings) -> None:
-    """Both settings are reset by a change of credentials."""
-    k.prctl(k.PR_SET_DUMPABLE, 0)
+def _renew_guard(settings: Settings) -> None:
+    """Make the process undumpable and tie it to the supervisor again. A change of credentials resets both."""
+    kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
     _die_with_supervisor(settings)
 
 
-def build(plan: ContainerPlan, settings: Settings, pid: int, target: int, owner: int, container: socket.socket) -> None:
-    """The builder: creates the container's file tree. `target`, `pid`: the container's process. `owner`: its user
-    namespace. What the builder creates belongs to the container's root."""
+def build_remapped_tree(
+    plan: ContainerPlan, settings: Settings, pid: int, pidfd: int, user_namespace_fd: int, container_sock: socket.socket
+) -> None:
+    """Run the steps of the builder, which creates the file tree of a remapped container.
+
+    What the builder creates belongs to the container's root.
+
+    Args:
+        plan: The container's.
+        settings: Those of all children.
+        pid: The container's first process.
+        pidfd: The same process.
+        user_namespace_fd: Its user namespace.
+        container_sock: The connection on which it waits for the tree.
+    """
     _die_with_supervisor(settings)
-    p.restore_signals(settings.ignored_signals)
-    if wire.receive(container) is None:
+    pre_exec.restore_signals(settings.ignored_signals)
+    if wire.receive(container_sock) is None:
         os._exit(127)  # the container's process has reported the error
     if plan["oom_score_adj"] is not None:
         _write(f"/proc/{pid}/oom_score_adj", str(plan["oom_score_adj"]).encode())
-    k.setns(target, k.CLONE_NEWIPC | k.CLONE_NEWUTS | k.CLONE_NEWNET | k.CLONE_NEWCGROUP)
+    kernel.setns(pidfd, kernel.CLONE_NEWIPC | kernel.CLONE_NEWUTS | kernel.CLONE_NEWNET | kernel.CLONE_NEWCGROUP)
     user = plan["user_namespace"]
     assert user is not None, "only a container with a user namespace has a builder"
-    k.act_as(*user["root"])
-    _hide(settings)
+    kernel.act_as(*user["root"])
+    _renew_guard(settings)
     if plan["loopback"]:
         _raise_loopback()
-    _build_tree(plan, settings.mountpoint, owner)
-    _name(plan)
+    _build_tree(plan, settings.mountpoint, user_namespace_fd)
+    _set_hostname(plan)
     if plan["sysctls"]:
         _write_sysctls_as_root(plan, user, settings)
-    _restrict(plan)
+    _restrict_paths(plan)
     # Mounts that are copied to another user's mount namespace are locked there. Whatever capabilities the container
     # has, it cannot make a read-only bind writable or remove a mask.
-    k.setns(owner, k.CLONE_NEWUSER)
-    k.unshare(k.CLONE_NEWNS)
-    wire.send(container, ("tree",), (k.open_tree(b"/", recursive=True),))
+    kernel.setns(user_namespace_fd, kernel.CLONE_NEWUSER)
+    kernel.unshare(kernel.CLONE_NEWNS)
+    wire.send(container_sock, ("tree",), (kernel.open_tree(b"/", recursive=True),))
     os._exit(0)
 
 
 def _write_sysctls(plan: ContainerPlan) -> None:
     for path, value in plan["sysctls"]:
-        if k.UNPRIVILEGED and path == "/proc/sys/kernel/domainname":  # the file belongs to the host's root
-            k.setdomainname(value.encode())
+        if kernel.UNPRIVILEGED and path == "/proc/sys/kernel/domainname":  # the file belongs to the host's root
+            kernel.setdomainname(value.encode())
         else:
-            _write(path, value.encode(), magic=k.PROC_MAGIC)
+            _write(path, value.encode(), magic=kernel.PROC_MAGIC)
 
 
 def _write_sysctls_as_root(plan: ContainerPlan, user: UserNamespace, settings: Settings) -> None:
-    """Write sysctls as the container's root with capabilities: those of an IPC namespace check the writer's user, those
-    of a network namespace check capabilities."""
+    """Write sysctls as the container's root, with capabilities.
+
+    Those of an IPC namespace check the writer's user, and those of a network namespace check capabilities.
+    """
     uid, gid = user["root"]
     os.setegid(gid)
     os.seteuid(uid)
-    k.raise_capabilities()
+    kernel.raise_capabilities()
     _write_sysctls(plan)
     os.seteuid(0)
     os.setegid(0)
-    k.act_as(uid, gid)
-    _hide(settings)
+    kernel.act_as(uid, gid)
+    _renew_guard(settings)
 
 
 def _die_with_supervisor(settings: Settings) -> None:
-    """Exit if the supervisor dies before the child executes its program. Otherwise the child would finish its setup
-    after a recovery has run, and stay unnoticed."""
-    k.prctl(k.PR_SET_PDEATHSIG, signal.SIGKILL)
+    """Exit if the supervisor dies before the child executes its program.
+
+    Otherwise the child would finish its setup after a recovery has run, and stay unnoticed.
+    """
+    kernel.prctl(kernel.PR_SET_PDEATHSIG, signal.SIGKILL)
     watch = select.poll()
     watch.register(settings.supervisor, select.POLLIN)
     if watch.poll(0):  # it died before it could be the parent that triggers the signal
@@ -263,11 +297,14 @@ def _die_with_supervisor(settings: Settings) -> None:
 
 
 def exec_process(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report: Reporter) -> None:
-    """request: the plan, a pidfd of the container's first process, and whether the child waits (prefork.py)."""
+    """Run the steps of an exec.
+
+    `request` has the plan, a pidfd of the container's first process, and whether the child waits (server/prefork.py).
+    """
     plan, target, waits = request
     _enter(plan, target, settings)
-    slave = _terminal(plan, report, console=False)
-    _run(plan["process"], stdio, slave, settings, report, inside=False, waits=waits)
+    slave = _open_terminal(plan, report, console=False)
+    _run(plan["process"], stdio, slave, settings, report, in_pid_namespace=False, waits=waits)
 
 
 STEPS = {"container": container, "exec": exec_process}
@@ -275,48 +312,53 @@ STEPS = {"container": container, "exec": exec_process}
 
 
 def _enter(plan: ExecPlan, target: int, settings: Settings) -> None:
-    """Enter the container for an additional process. Only its children are created in the pid namespace; they inherit
-    the cgroup, the OOM score, the keyring and the AppArmor profile for the next exec."""
+    """Enter the container for an additional process.
+
+    Only its children are created in the pid namespace. They inherit the cgroup, the OOM score, the keyring and the
+    AppArmor profile for the next exec.
+    """
     _die_with_supervisor(settings)
-    p.restore_signals(settings.ignored_signals)
-    p.set_selinux_label(plan["process"])
-    p.confine(plan["process"], p.open_label(plan["process"]))
+    pre_exec.restore_signals(settings.ignored_signals)
+    pre_exec.set_selinux_label(plan["process"])
+    pre_exec.apply_apparmor(plan["process"], pre_exec.open_label(plan["process"]))
     _join_opened_cgroup(plan["cgroup"]["join"])
     if plan["oom_score_adj"] is not None:
         _write("/proc/self/oom_score_adj", str(plan["oom_score_adj"]).encode())
     remapped = plan["user_namespace"] is not None
-    k.setns(target, plan["namespaces"] | (k.CLONE_NEWUSER if remapped else 0))
+    kernel.setns(target, plan["namespaces"] | (kernel.CLONE_NEWUSER if remapped else 0))
     if remapped:
         _become_root(settings)
-    k.join_session_keyring(plan["keyring"])
+    kernel.join_session_keyring(plan["keyring"])
 
 
 def _fork_inside(report: Reporter) -> None:
     """Continue as a new process inside the pid namespace, as a child of the supervisor. This process exits."""
-    if k.clone_sibling(report.pid_address):
+    if kernel.clone_sibling(report.pid_address):
         report.sock.close()  # the supervisor waits for the hang-up, which comes when the new process execs
         os._exit(0)
-    k.prctl(k.PR_SET_PDEATHSIG, signal.SIGKILL)
+    kernel.prctl(kernel.PR_SET_PDEATHSIG, signal.SIGKILL)
     os.setsid()
 
 
-def _build_tree(plan: ContainerPlan, mountpoint: bytes, owner: int = -1) -> None:
-    """owner: the user namespace whose root owns the files of layers."""
+def _build_tree(plan: ContainerPlan, mountpoint: bytes, user_namespace_fd: int = -1) -> None:
+    """Mount the container's file tree and enter it. The root of `user_namespace_fd`, if any, owns the layers' files."""
     propagation = plan["propagation"]
-    shared = bool(propagation & k.MS_SHARED)
-    k.mount(None, b"/", None, propagation)
+    shared = bool(propagation & kernel.MS_SHARED)
+    kernel.mount(None, b"/", None, propagation)
     if shared:
         rootfs.make_parent_private(mountpoint)
     sources = plan.get("sources", -1)
     if sources >= 0:
         # Only attached mounts can be copied. The overlay hides this one, and it goes with the host's tree.
         rootfs.attach(sources, mountpoint)
-    layers = plan["rootfs"] if owner < 0 else rootfs.shift_layers(plan["rootfs"], mountpoint, owner)
+    layers = (
+        plan["rootfs"] if user_namespace_fd < 0 else rootfs.shift_layers(plan["rootfs"], mountpoint, user_namespace_fd)
+    )
     rootfs.mount_overlay(layers, mountpoint)
     root_fd = os.open(mountpoint, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     for entry in plan["mounts"]:
-        is_borrowed = entry["type"] == "mqueue" and not plan["clone_flags"] & k.CLONE_NEWIPC
-        rootfs.mount_one(root_fd, entry, owner, "" if is_borrowed else layers["label"], sources)
+        is_shared_mqueue = entry["type"] == "mqueue" and not plan["clone_flags"] & kernel.CLONE_NEWIPC
+        rootfs.mount_one(root_fd, entry, user_namespace_fd, "" if is_shared_mqueue else layers["label"], sources)
     if sources >= 0:
         os.close(sources)
     if plan["devices"] is not None:
@@ -326,19 +368,20 @@ def _build_tree(plan: ContainerPlan, mountpoint: bytes, owner: int = -1) -> None
     os.close(root_fd)
     rootfs.enter(mountpoint, shared=shared)
     if plan["root_propagation"]:
-        k.mount(None, b"/", None, plan["root_propagation"])
+        kernel.mount(None, b"/", None, plan["root_propagation"])
 
 
-def _name(plan: ContainerPlan) -> None:
+def _set_hostname(plan: ContainerPlan) -> None:
     if plan["hostname"]:
         socket.sethostname(plan["hostname"])
 
 
-def _terminal(plan: ContainerPlan | ExecPlan, report: Reporter, *, console: bool) -> int:
+def _open_terminal(plan: ContainerPlan | ExecPlan, report: Reporter, *, console: bool) -> int:
+    """Open the terminal and send its master to the supervisor. Return the slave; -1 if the plan has no terminal."""
     stdio = plan["stdio"]
     if not stdio["tty"]:
         return -1
-    master, slave = p.open_terminal(plan["process"], stdio["height"], stdio["width"], console=console)
+    master, slave = pre_exec.open_terminal(plan["process"], stdio["height"], stdio["width"], console=console)
     report.sock.sendmsg([b"t"], wire.ancillary((master,)))
     os.close(master)
     return slave
@@ -351,49 +394,51 @@ def _run(
     settings: Settings,
     report: Reporter,
     *,
-    inside: bool,
+    in_pid_namespace: bool,
     waits: bool = False,
 ) -> None:
-    """Execute the program. waits: for the supervisor's order to run it; until then, nothing touches the
-    container's files. inside: whether this process is in its pid namespace. Otherwise it forks one that is, after
-    everything that needs privileges of the host."""
+    """Drop privileges and execute the program.
+
+    If this process is not `in_pid_namespace`, it forks one that is, after everything that needs privileges of the host.
+    If it `waits`, nothing touches the container's files before the supervisor's order to run.
+    """
     for number, soft, hard in settings.limits:
         resource.setrlimit(number, (soft, hard))
-    p.set_limits(process, forks=not inside)
+    pre_exec.set_limits(process, forks=not in_pid_namespace)
     if slave >= 0:
         stdio = Stdio(slave, slave, slave)
-    environment = p.environment_of(process)
-    place((stdio.stdin, stdio.stdout, stdio.stderr))
-    k.close_all_but({0, 1, 2, report.sock.fileno()})
+    environment = pre_exec.environment_of(process)
+    install_stdio((stdio.stdin, stdio.stdout, stdio.stderr))
+    kernel.close_all_but({0, 1, 2, report.sock.fileno()})
     report.sock.shutdown(socket.SHUT_WR)
-    p.bound(process)
-    if not inside:
-        p.filter_early(process)
+    pre_exec.drop_bounding_set(process)
+    if not in_pid_namespace:
+        pre_exec.apply_seccomp_early(process)
     if waits and not os.read(report.sock.fileno(), 1):
         os._exit(0)
-    entered = p.change_directory(process, as_user=False)
-    p.become(process)
+    entered = pre_exec.change_directory(process, as_user=False)
+    pre_exec.switch_user(process)
     if not entered:
-        p.change_directory(process, as_user=True)
-    if not inside:
-        p.leave_rights(process)
+        pre_exec.change_directory(process, as_user=True)
+    if not in_pid_namespace:
+        pre_exec.drop_capabilities(process)
         _fork_inside(report)
-        p.limit_processes(process)
+        pre_exec.limit_processes(process)
     if slave >= 0:
-        p.take_terminal(0)
-    path = p.find_program(process["args"][0], environment)
-    if not report.is_heard():
+        pre_exec.set_controlling_terminal(0)
+    path = pre_exec.find_program(process["args"][0], environment)
+    if not report.is_supervisor_waiting():
         os._exit(127)
     report.write("ready")
-    k.prctl(k.PR_SET_PDEATHSIG, 0)  # programs outlive the supervisor; a change of user has cleared it already
-    p.seal(process)
-    p.execute(path, process["args"], environment)
+    kernel.prctl(kernel.PR_SET_PDEATHSIG, 0)  # programs outlive the supervisor; a change of user has cleared it already
+    pre_exec.apply_seccomp(process)
+    pre_exec.execute(path, process["args"], environment)
 
 
-def place(sources: tuple[int, int, int]) -> None:
+def install_stdio(sources: tuple[int, int, int]) -> None:
     """Move the three descriptors to 0, 1 and 2, through higher numbers, so that none overwrites another."""
-    high = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 10) for fd in sources]
-    for number, fd in enumerate(high):
+    duplicates = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, 10) for fd in sources]
+    for number, fd in enumerate(duplicates):
         os.dup2(fd, number, inheritable=True)
 
 
@@ -411,10 +456,10 @@ def _join_opened_cgroup(join_files: tuple[int, ...]) -> None:
 
 
 def _write(path: str, data: bytes, *, magic: int = 0) -> None:
-    """magic: of the file system that the path must be on, because the container could have replaced the file."""
+    """Write a file. With `magic`, it must be on that type of file system, because the container could replace it."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
-        if magic and k.filesystem_type(fd) != magic:
+        if magic and kernel.filesystem_type(fd) != magic:
             raise OSError(errno.EPERM, "not the kernel's file")
         os.write(fd, data)
     except OSError as error:
@@ -425,4 +470,4 @@ def _write(path: str, data: bytes, *, magic: int = 0) -> None:
 
 def _raise_loopback() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        fcntl.ioctl(sock, p.SIOCSIFFLAGS, p.LOOPBACK_UP)
+        fcntl.ioctl(sock, pre_exec.SIOCSIFFLAGS, pre_exec.LOOPBACK_UP)

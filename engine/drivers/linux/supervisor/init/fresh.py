@@ -12,10 +12,10 @@ import os
 import socket
 import sys
 
-from .. import kernel as k
+from .. import kernel
 from ..protocol import wire
 from . import child
-from .report import Report, Reporter, StopHandler
+from .report import ChildFds, Report, Reporter
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,36 +24,38 @@ if TYPE_CHECKING:
 OPTION = "--child"
 
 
-def become(ends: StopHandler, kept: set[int]) -> NoReturn:
-    """Called in the child: execute the supervisor's program again, with the descriptors that it needs. Its instructions
-    come over the socket."""
+def reexec(report_fds: ChildFds, keep_fds: set[int]) -> NoReturn:
+    """Called in the child: execute the supervisor's program again, with the descriptors that it needs.
+
+    Its instructions come over the socket.
+    """
     try:
-        kept = {0, 1, 2, *ends} | {fd for fd in kept if fd >= 0}
-        k.close_all_but(kept)
-        for fd in kept:
+        keep_fds = {0, 1, 2, *report_fds} | {fd for fd in keep_fds if fd >= 0}
+        kernel.close_all_but(keep_fds)
+        for fd in keep_fds:
             os.set_inheritable(fd, True)
         script = sys.orig_argv.index(sys.argv[0])
-        os.execve("/proc/self/exe", [*sys.orig_argv[: script + 1], OPTION, str(ends[0])], {})
+        os.execve("/proc/self/exe", [*sys.orig_argv[: script + 1], OPTION, str(report_fds[0])], {})
     except OSError as error:
-        words = f"fork/exec /proc/self/exe: {(error.strerror or '').lower()}"
-        Reporter(ends).fail(words, 0, error.errno or 0)
+        message = f"fork/exec /proc/self/exe: {(error.strerror or '').lower()}"
+        Reporter(report_fds).fail(message, 0, error.errno or 0)
     finally:
         os._exit(127)
 
 
-def prepare(
+def send_instructions(
     report: Report,
     steps: str,
     request: tuple[Any, ...],
     stdio: child.Stdio,
     settings: child.Settings,
-    kept: set[int],
+    keep_fds: set[int],
 ) -> None:
     """Send the new program its instructions. If it has exited already, the end of its socket shows that."""
     streams = stdio.stdin, stdio.stdout, stdio.stderr
-    same = settings.mountpoint, settings.limits, settings.ignored_signals, settings.supervisor
+    settings_fields = settings.mountpoint, settings.limits, settings.ignored_signals, settings.supervisor
     try:  # noqa: SIM105 - saves an import in a process that is forked at every start
-        wire.send(report.sock, (report.ends, steps, request, streams, same, list(kept)))
+        wire.send(report.sock, (report.child_fds, steps, request, streams, settings_fields, list(keep_fds)))
     except BrokenPipeError:
         pass
 
@@ -64,9 +66,12 @@ def main(fd: int) -> NoReturn:
         message = wire.receive(sock)
     if message is None:
         os._exit(127)
-    ends, steps, request, streams, same, kept = message[0]
-    stdio, settings = child.Stdio(*streams), child.Settings(*same)
-    for each in (fd, *streams, *kept, settings.supervisor):
-        if each >= 0:
-            os.set_inheritable(each, False)
-    child.guard(ends, stdio, settings, set(kept), lambda report: child.STEPS[steps](request, stdio, settings, report))
+    report_fds, steps, request, streams, settings_fields, keep_fds = message[0]
+    stdio = child.Stdio(*streams)
+    settings = child.Settings(*settings_fields)
+    for inherited in (fd, *streams, *keep_fds, settings.supervisor):
+        if inherited >= 0:
+            os.set_inheritable(inherited, False)
+    child.guard(
+        report_fds, stdio, settings, set(keep_fds), lambda report: child.STEPS[steps](request, stdio, settings, report)
+    )

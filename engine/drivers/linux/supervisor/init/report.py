@@ -19,37 +19,45 @@ import select
 import socket
 import sys
 
-from .. import kernel as k
+from .. import kernel
 
 NOTE_BYTES, PID_BYTES = 16 << 10, 4
 """runner.c maps the note with the same size."""
 
-StopHandler = tuple[int, int, int]
+ChildFds = tuple[int, int, int]
 """The child's descriptors: socket, note and pid."""
 
 
 class Note:
-    """kind: `ready` (only exec was left), `error` (with words, exit_code, and errno as `number`), `declined` (a step of
-    a list failed; words: the number of its system call), `withdrawn` (its gate will not open), or anything else
-    if the child did not get that far."""
+    """What a child has written to its note.
 
-    __slots__ = ("exit_code", "kind", "number", "words")
+    Attributes:
+        kind: `ready` (only exec was left), `error`, `declined` (a step of the fast path failed), `withdrawn` (its gate
+            will not open), or anything else if the child did not get that far.
+        message: The error's text; for `declined`, the number of the system call.
+        exit_code: 0 to 255.
+        errno: 0 to 255.
+    """
+
+    __slots__ = ("errno", "exit_code", "kind", "message")
 
     def __init__(self, data: bytes) -> None:
         fields = data.partition(b"\0")[0].decode(errors="replace").split(" ", 3)
-        self.kind, exit_code, number, self.words = (*fields, "", "", "")[:4]
-        self.exit_code, self.number = (int(text[:3]) & 0xFF if text.isdecimal() else 0 for text in (exit_code, number))
+        self.kind, exit_code, error_number, self.message = (*fields, "", "", "")[:4]
+        self.exit_code, self.errno = (
+            int(text[:3]) & 0xFF if text.isdecimal() else 0 for text in (exit_code, error_number)
+        )
 
 
-def note(kind: str, words: str = "", exit_code: int = 0, number: int = 0) -> bytes:
-    return f"{kind} {exit_code} {number} {words}".encode(errors="replace")[: NOTE_BYTES - 1] + b"\0"
+def note(kind: str, message: str = "", exit_code: int = 0, error_number: int = 0) -> bytes:
+    return f"{kind} {exit_code} {error_number} {message}".encode(errors="replace")[: NOTE_BYTES - 1] + b"\0"
 
 
 class Report:
     """The supervisor's side. `with Report() as report:` surrounds the fork, and closes everything if that fails."""
 
     def __enter__(self) -> Report:
-        self.sock, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.sock, self._child_sock = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._memory: list[int] = []
         try:
             for size in (NOTE_BYTES, PID_BYTES):
@@ -60,15 +68,15 @@ class Report:
             raise
         return self
 
-    def __exit__(self, kind: object, *_: object) -> None:
-        self._theirs.close()
+    def __exit__(self, exception_type: object, *_: object) -> None:
+        self._child_sock.close()
         self.sock.setblocking(False)
-        if kind is not None:
+        if exception_type is not None:
             self.close()
 
     @property
-    def ends(self) -> StopHandler:
-        return self._theirs.fileno(), self._memory[0], self._memory[1]
+    def child_fds(self) -> ChildFds:
+        return self._child_sock.fileno(), self._memory[0], self._memory[1]
 
     def note(self) -> Note:
         return Note(os.pread(self._memory[0], NOTE_BYTES, 0))
@@ -88,7 +96,7 @@ class Report:
 
     def close(self) -> None:
         self.sock.close()
-        self._theirs.close()
+        self._child_sock.close()
         while self._memory:
             os.close(self._memory.pop())
 
@@ -96,21 +104,21 @@ class Report:
 class Reporter:
     """The side of a child of the interpreter. It needs only the socket's descriptor afterwards."""
 
-    def __init__(self, ends: StopHandler) -> None:
-        self.sock = socket.socket(fileno=ends[0])
-        self._note = k.map_shared(ends[1], NOTE_BYTES)
-        self.pid_address = k.map_shared(ends[2], PID_BYTES, inherited=False)
+    def __init__(self, fds: ChildFds) -> None:
+        self.sock = socket.socket(fileno=fds[0])
+        self._note = kernel.map_shared(fds[1], NOTE_BYTES)
+        self.pid_address = kernel.map_shared(fds[2], PID_BYTES, inherited=False)
 
-    def write(self, kind: str, words: str = "", exit_code: int = 0, number: int = 0) -> None:
-        text = note(kind, words, exit_code, number)
+    def write(self, kind: str, message: str = "", exit_code: int = 0, error_number: int = 0) -> None:
+        text = note(kind, message, exit_code, error_number)
         ctypes.memmove(self._note, text, len(text))
 
-    def fail(self, words: str, exit_code: int, number: int) -> None:
-        """A process and its builder share the note. The first error is the cause of the other."""
+    def fail(self, message: str, exit_code: int, error_number: int) -> None:
+        """Note the first error. A process and its builder share the note, and one's error causes the other's."""
         if not ctypes.string_at(self._note).startswith(b"error"):
-            self.write("error", words, exit_code, number)
+            self.write("error", message, exit_code, error_number)
 
-    def is_heard(self) -> bool:
+    def is_supervisor_waiting(self) -> bool:
         """Whether the supervisor still waits for this child."""
         watch = select.poll()
         watch.register(self.sock, 0)

@@ -15,7 +15,7 @@ import errno
 import os
 import stat
 
-from .. import kernel as k
+from .. import kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -50,25 +50,28 @@ class MountError(OSError):
     """A mount failed. The message is for the user."""
 
 
-def through(fd: int) -> bytes:
+def fd_path(fd: int) -> bytes:
     return b"/proc/self/fd/%d" % fd
 
 
 def mount_overlay(layer: RootfsPlan, target: bytes) -> None:
-    """Mount the overlay on `target`, or a complete tree if there are no lowers. mount(2) accepts only a page of
-    options. More lowers are set one by one with fsconfig (Linux 6.8), or named by descriptors."""
+    """Mount the overlay on `target`, or bind a complete tree if there are no lowers.
+
+    mount(2) accepts only a page of options. More lowers are set one by one with fsconfig (Linux 6.8), or named by
+    descriptors.
+    """
     lowers = [os.fsencode(lower) for lower in layer["lowers"]]
     if not lowers:
-        k.mount(os.fsencode(layer["upper"]), target, None, k.MS_BIND)
+        kernel.mount(os.fsencode(layer["upper"]), target, None, kernel.MS_BIND)
         return
-    joined = overlay_text(lowers, layer)
-    if len(joined) < OPTIONS_MAX:
-        k.mount(b"overlay", target, b"overlay", 0, joined)
+    options = overlay_text(lowers, layer)
+    if len(options) < OPTIONS_MAX:
+        kernel.mount(b"overlay", target, b"overlay", 0, options)
         return
     try:
-        tree = k.make_filesystem(b"overlay", [(b"lowerdir+", lower) for lower in lowers] + _upper_options(layer))
+        tree = kernel.make_filesystem(b"overlay", [(b"lowerdir+", lower) for lower in lowers] + _upper_options(layer))
     except OSError:
-        k.mount_overlay_by_descriptors(lowers, target, _upper_text(layer))
+        kernel.mount_overlay_by_descriptors(lowers, target, _upper_text(layer))
         return
     attach(tree, target)
     os.close(tree)
@@ -77,7 +80,7 @@ def mount_overlay(layer: RootfsPlan, target: bytes) -> None:
 def attach(tree: int, directory: bytes) -> None:
     """Mount a detached tree on a directory."""
     target = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    k.move_mount(tree, target)
+    kernel.move_mount(tree, target)
     os.close(target)
 
 
@@ -100,7 +103,7 @@ def _upper_options(layer: RootfsPlan) -> list[tuple[bytes, bytes]]:
     options = [(b"upperdir", os.fsencode(layer["upper"])), (b"workdir", os.fsencode(layer["work"]))]
     # Set explicitly, whatever the host's defaults are: with either of them on, the upper directory alone does not show
     # what changed. userxattr, which a user namespace needs, implies both.
-    options += [(b"userxattr", b"")] if k.UNPRIVILEGED else [(b"redirect_dir", b"off"), (b"metacopy", b"off")]
+    options += [(b"userxattr", b"")] if kernel.UNPRIVILEGED else [(b"redirect_dir", b"off"), (b"metacopy", b"off")]
     if layer["volatile"]:
         options.append((b"volatile", b""))
     if label := layer["label"]:
@@ -116,18 +119,21 @@ def allow_another_mount(layer: RootfsPlan) -> None:
         os.rmdir(mark)
 
 
-def shift_layers(layer: RootfsPlan, place: bytes, user_namespace: int) -> RootfsPlan:
-    """Return the same layers with the owners to which a user namespace maps them. The folder that contains all layers
-    is mounted again on `place`, where the overlay will hide it. The owners on disk are unchanged."""
+def shift_layers(layer: RootfsPlan, mountpoint: bytes, user_namespace: int) -> RootfsPlan:
+    """Return the same layers with the owners to which a user namespace maps them.
+
+    The folder that contains all layers is mounted again on `mountpoint`, where the overlay will hide it. The owners on
+    disk are unchanged.
+    """
     folders = [folder for folder in (*layer["lowers"], layer["upper"], layer["work"]) if folder]
     common = os.path.commonpath(folders)
-    tree = k.open_tree(os.fsencode(common), recursive=False)
-    k.shift_owners(tree, user_namespace, recursive=False)
-    attach(tree, place)
+    tree = kernel.open_tree(os.fsencode(common), recursive=False)
+    kernel.shift_owners(tree, user_namespace, recursive=False)
+    attach(tree, mountpoint)
     os.close(tree)
 
     def moved(path: str) -> str:
-        return f"{os.fsdecode(place)}/{os.path.relpath(path, common)}"
+        return f"{os.fsdecode(mountpoint)}/{os.path.relpath(path, common)}"
 
     return {
         **layer,
@@ -142,39 +148,41 @@ def _escaped(path: bytes) -> bytes:
 
 
 def open_destination(root_fd: int, path: bytes, *, directory: bool) -> int:
-    """Return an O_PATH descriptor of `path` inside the root; creates it if it is missing (directories and files with
-    mode 0755)."""
+    """Return an O_PATH descriptor of `path` inside the root. What is missing is created with mode 0755."""
     try:
-        return k.open_in_root(root_fd, path, os.O_PATH)
+        return kernel.open_in_root(root_fd, path, os.O_PATH)
     except FileNotFoundError:
         pass
-    todo, done = _parts(path), list[bytes]()
+    remaining = _parts(path)
+    resolved = list[bytes]()
     parent = os.dup(root_fd)
     links = 0
-    while todo:
-        part = todo.pop(0)
+    while remaining:
+        part = remaining.pop(0)
         if part == b"..":
-            done = done[:-1]
-        elif target := _link(parent, part):
+            resolved = resolved[:-1]
+        elif target := _read_link(parent, part):
             links += 1
             if links > LINKS_MAX:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
             # A link whose target does not exist yet: create the target, inside the root.
-            done = [] if target.startswith(b"/") else done
-            todo = _parts(target) + todo
+            resolved = [] if target.startswith(b"/") else resolved
+            remaining = _parts(target) + remaining
         else:
-            _make_missing(parent, part, directory=directory or bool(todo))
-            done = [*done, part]
+            _make_missing(parent, part, directory=directory or bool(remaining))
+            resolved = [*resolved, part]
         os.close(parent)
-        parent = k.open_in_root(root_fd, b"/" + b"/".join(done), os.O_PATH)
+        parent = kernel.open_in_root(root_fd, b"/" + b"/".join(resolved), os.O_PATH)
     return parent
 
 
 def make_working_directory(root_fd: int, path: bytes) -> None:
-    """Create the working directory, because an image's WorkingDir need not exist. Other errors are reported when the
-    process enters it."""
+    """Create the working directory, because an image's WorkingDir need not exist.
+
+    Other errors are reported when the process enters it.
+    """
     try:
-        os.close(k.open_in_root(root_fd, path, os.O_PATH | os.O_DIRECTORY))
+        os.close(kernel.open_in_root(root_fd, path, os.O_PATH | os.O_DIRECTORY))
     except FileNotFoundError:
         os.close(open_destination(root_fd, path, directory=True))
     except OSError:
@@ -185,7 +193,7 @@ def _parts(path: bytes) -> list[bytes]:
     return [part for part in path.split(b"/") if part not in (b"", b".")]
 
 
-def _link(parent: int, name: bytes) -> bytes:
+def _read_link(parent: int, name: bytes) -> bytes:
     try:
         return os.readlink(name, dir_fd=parent)
     except OSError:
@@ -207,8 +215,15 @@ def _make(parent: int, name: bytes, *, directory: bool) -> None:
 
 
 def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: str = "", sources: int = -1) -> None:
-    """user_namespace: maps the owners of an entry that is `shifted`, like those of the root. label: SELinux's for new
-    file systems. sources: the mount in which an entry with `from_sources` has its subpath."""
+    """Make one mount inside the root.
+
+    Args:
+        root_fd: The container's root.
+        entry: The mount.
+        user_namespace: Maps the owners of an entry that is `shifted`, like those of the root.
+        label: The SELinux label of new file systems.
+        sources: The mount in which an entry with `from_sources` has its subpath.
+    """
     destination = os.fsencode(entry["destination"])
     try:
         if entry["type"] == "bind":
@@ -216,44 +231,47 @@ def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: s
             if entry["from_sources"]:
                 tree = _clone_beneath(sources, os.fsencode(entry["subpath"]), recursive=False)
                 if is_shifted:
-                    k.shift_owners(tree, user_namespace, recursive=False)
+                    kernel.shift_owners(tree, user_namespace, recursive=False)
             else:
-                tree = _shifted_tree(root_fd, entry, user_namespace) if is_shifted else _tree(root_fd, entry)
-            _bind(root_fd, entry, destination, tree)
+                tree = (
+                    _shifted_bind_source(root_fd, entry, user_namespace) if is_shifted else _bind_source(root_fd, entry)
+                )
+            _mount_bind(root_fd, entry, destination, tree)
         elif entry["type"] == "cgroup":
-            _cgroup(root_fd, entry, destination)
+            _mount_cgroups(root_fd, entry, destination)
         else:
-            _filesystem(root_fd, entry, destination, label.encode())
+            _mount_filesystem(root_fd, entry, destination, label.encode())
     except OSError as error:
-        words = f'error mounting "{entry["source"]}" to rootfs at "{entry["destination"]}": '
+        message = f'error mounting "{entry["source"]}" to rootfs at "{entry["destination"]}": '
         if not isinstance(error, MountError):
-            words += f"mount {entry['source']}:{entry['destination']}: "
-        raise MountError(error.errno, words + (error.strerror or "").lower()) from error
+            message += f"mount {entry['source']}:{entry['destination']}: "
+        raise MountError(error.errno, message + (error.strerror or "").lower()) from error
 
 
-def _filesystem(root_fd: int, entry: MountPlan, destination: bytes, label: bytes) -> None:
+def _mount_filesystem(root_fd: int, entry: MountPlan, destination: bytes, label: bytes) -> None:
     if entry["type"] in ("proc", "sysfs"):
         _refuse_links(root_fd, destination, entry["type"])
-    flags, data = entry["flags"], os.fsencode(entry["data"])
+    flags = entry["flags"]
+    data = os.fsencode(entry["data"])
     if entry["type"] == "tmpfs":
         data = b",".join(filter(None, (_mode_of(root_fd, destination), data)))
     if label and entry["type"] in ("tmpfs", "devpts"):
         data = b",".join(filter(None, (data, _option(b"context", label))))
     target = open_destination(root_fd, destination, directory=True)
     _refuse_proc(root_fd, target, -1 if entry["type"] == "proc" else None)
-    k.mount(os.fsencode(entry["source"]), through(target), entry["type"].encode(), flags, data)
+    kernel.mount(os.fsencode(entry["source"]), fd_path(target), entry["type"].encode(), flags, data)
     os.close(target)
     if label and entry["type"] == "mqueue":  # it exists with the IPC namespace, so it takes no options
-        top = k.open_in_root(root_fd, destination, os.O_PATH)
-        os.setxattr(through(top), "security.selinux", label)
+        top = kernel.open_in_root(root_fd, destination, os.O_PATH)
+        os.setxattr(fd_path(top), "security.selinux", label)
         os.close(top)
-    _finish(root_fd, entry, destination)
+    _set_attributes(root_fd, entry, destination)
 
 
 def _mode_of(root_fd: int, path: bytes) -> bytes:
     """Return the mode of the directory that a tmpfs covers as an option for it. Later options override it."""
     try:
-        covered = k.open_in_root(root_fd, path, os.O_PATH)
+        covered = kernel.open_in_root(root_fd, path, os.O_PATH)
     except OSError:
         return b""
     try:
@@ -264,7 +282,7 @@ def _mode_of(root_fd: int, path: bytes) -> bytes:
 
 def _refuse_links(root_fd: int, path: bytes, kind: str) -> None:
     try:
-        os.close(k.open_in_root(root_fd, path, os.O_PATH | os.O_DIRECTORY, resolve=k.RESOLVE_NO_SYMLINKS))
+        os.close(kernel.open_in_root(root_fd, path, os.O_PATH | os.O_DIRECTORY, resolve=kernel.RESOLVE_NO_SYMLINKS))
     except FileNotFoundError:
         return
     except OSError as error:
@@ -272,10 +290,12 @@ def _refuse_links(root_fd: int, path: bytes, kind: str) -> None:
 
 
 def _refuse_proc(root_fd: int, target: int, source: int | None) -> None:
-    """Refuse mounts at or below /proc that would replace the kernel's files. source: of a bind; -1 for a new procfs,
-    None for others."""
-    root = os.readlink(through(root_fd))
-    path = os.readlink(through(target)).removeprefix(root.rstrip(b"/")) or b"/"
+    """Refuse mounts at or below /proc that would replace the kernel's files.
+
+    `source` is the tree of a bind mount, -1 for a new procfs, and None for other file systems.
+    """
+    root = os.readlink(fd_path(root_fd))
+    path = os.readlink(fd_path(target)).removeprefix(root.rstrip(b"/")) or b"/"
     if path == b"/":  # It would hide /proc too.
         raise MountError(errno.EINVAL, "mountpoint is on the top of rootfs")
     if path == b"/proc":
@@ -287,62 +307,65 @@ def _refuse_proc(root_fd: int, target: int, source: int | None) -> None:
 
 def _is_procfs(tree: int) -> bool:
     """Whether the mount is the root of a procfs, and not one of its folders."""
-    return k.filesystem_type(tree) == k.PROC_MAGIC and os.fstat(tree).st_ino == PROC_ROOT_INODE
+    return kernel.filesystem_type(tree) == kernel.PROC_MAGIC and os.fstat(tree).st_ino == PROC_ROOT_INODE
 
 
-def _bind(root_fd: int, entry: MountPlan, destination: bytes, tree: int) -> None:
+def _mount_bind(root_fd: int, entry: MountPlan, destination: bytes, tree: int) -> None:
     if entry["attributes"]:
-        k.set_mount_attributes(tree, b"", entry["attributes"], recursive=entry["attributes_recursive"])
+        kernel.set_mount_attributes(tree, b"", entry["attributes"], recursive=entry["attributes_recursive"])
     directory = stat.S_ISDIR(os.fstat(tree).st_mode)
     target = open_destination(root_fd, destination, directory=directory)
     _refuse_proc(root_fd, target, tree)
     if stat.S_ISDIR(os.fstat(target).st_mode) != directory:
         raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))  # the error of mount(2); move_mount(2) returns EINVAL
-    k.move_mount(tree, target)
+    kernel.move_mount(tree, target)
     for flag in entry["propagation"]:
-        k.mount(None, through(tree), None, flag)
+        kernel.mount(None, fd_path(tree), None, flag)
     os.close(target)
     os.close(tree)
 
 
-def _shifted_tree(root_fd: int, entry: MountPlan, user_namespace: int) -> int:
-    """Like `_tree`, with mapped owners. An overlay cannot be mapped itself, so the folder with its layers is."""
+def _shifted_bind_source(root_fd: int, entry: MountPlan, user_namespace: int) -> int:
+    """Like `_bind_source`, with mapped owners. An overlay cannot be mapped itself, so the folder with its layers is."""
     if len(entry["lowers"]) <= 1 and not entry["upper"]:
-        tree = _tree(root_fd, entry)
-        k.shift_owners(tree, user_namespace, recursive=False)
+        tree = _bind_source(root_fd, entry)
+        kernel.shift_owners(tree, user_namespace, recursive=False)
         return tree
     real = {path: os.path.realpath(path) for path in (*entry["lowers"], entry["upper"], entry["work"]) if path}
     common = os.path.commonpath(list(real.values()))
-    base = k.open_tree(os.fsencode(common), recursive=False)
-    k.shift_owners(base, user_namespace, recursive=False)
-    k.move_mount(base, root_fd)  # for a moment: the layers of an overlay must be attached
-    moved = {"": ""} | {path: f"{through(base).decode()}/{os.path.relpath(real[path], common)}" for path in real}
+    base = kernel.open_tree(os.fsencode(common), recursive=False)
+    kernel.shift_owners(base, user_namespace, recursive=False)
+    kernel.move_mount(base, root_fd)  # for a moment: the layers of an overlay must be attached
+    moved = {"": ""} | {path: f"{fd_path(base).decode()}/{os.path.relpath(real[path], common)}" for path in real}
     lowers = [moved[path] for path in entry["lowers"]]
     try:
-        return _tree(base, {**entry, "lowers": lowers, "upper": moved[entry["upper"]], "work": moved[entry["work"]]})
+        return _bind_source(
+            base, {**entry, "lowers": lowers, "upper": moved[entry["upper"]], "work": moved[entry["work"]]}
+        )
     finally:
-        k.umount(through(base))
+        kernel.umount(fd_path(base))
         os.close(base)
 
 
-def _tree(root_fd: int, entry: MountPlan) -> int:
+def _bind_source(root_fd: int, entry: MountPlan) -> int:
     """Return what a bind mounts, detached: a path, a path below another, or an image's layers as one tree."""
-    lowers, beneath = [os.fsencode(lower) for lower in entry["lowers"]], os.fsencode(entry["subpath"])
+    lowers = [os.fsencode(lower) for lower in entry["lowers"]]
+    beneath = os.fsencode(entry["subpath"])
     if len(lowers) > 1 or entry["upper"]:
         layers = [(b"lowerdir+", lower) for lower in lowers]
         if entry["upper"]:
             layers += [(b"upperdir", os.fsencode(entry["upper"])), (b"workdir", os.fsencode(entry["work"]))]
-        if k.UNPRIVILEGED:
+        if kernel.UNPRIVILEGED:
             layers.append((b"userxattr", b""))
-        tree = k.make_filesystem(b"overlay", layers)
+        tree = kernel.make_filesystem(b"overlay", layers)
         if not beneath:
             return tree
         # Only attached mounts can be copied, so attach it to the root for a moment.
-        k.move_mount(tree, root_fd)
+        kernel.move_mount(tree, root_fd)
         try:
             return _clone_beneath(tree, beneath, recursive=False)
         finally:
-            k.umount(through(tree))
+            kernel.umount(fd_path(tree))
             os.close(tree)
     source = lowers[0] if lowers else os.fsencode(entry["source"])
     if not beneath:
@@ -355,24 +378,29 @@ def _tree(root_fd: int, entry: MountPlan) -> int:
 
 
 def _clone_beneath(base: int, path: bytes, *, recursive: bool) -> int:
-    """Copy a path below another. A user of the volume can replace a directory by a link at any time, so the kernel must
-    check that the path stays inside."""
+    """Copy a path below another.
+
+    A user of the volume can replace a directory by a link at any time, so the kernel must check that the path stays
+    inside.
+    """
     try:
-        found = k.open_beneath(base, path)
+        fd = kernel.open_beneath(base, path)
     except OSError as error:
         escaping = "path concatenation escapes the base directory"
-        words = escaping if error.errno == errno.EXDEV else (error.strerror or "").lower()
-        raise MountError(error.errno, f"cannot access path {os.fsdecode(path)}: {words}") from error
+        message = escaping if error.errno == errno.EXDEV else (error.strerror or "").lower()
+        raise MountError(error.errno, f"cannot access path {os.fsdecode(path)}: {message}") from error
     try:
-        return k.open_tree(b"", dir_fd=found, recursive=recursive)
+        return kernel.open_tree(b"", dir_fd=fd, recursive=recursive)
     finally:
-        os.close(found)
+        os.close(fd)
 
 
 def locate(source: bytes) -> tuple[bytes, bytes]:
-    """Return the mount namespace of a bind's source (b"" for the own), and its path there. `/proc/<pid>/root/...` is in
-    another container's mount namespace, whose mounts can only be copied from inside it. `/proc/<pid>/fd/<fd>/root/...`
-    is the same through a descriptor of the container's folder in /proc."""
+    """Return the mount namespace of a bind's source (b"" for this process's), and its path there.
+
+    `/proc/<pid>/root/...` is in another container's mount namespace, whose mounts can only be copied from inside it.
+    `/proc/<pid>/fd/<fd>/root/...` is the same through a descriptor of the container's folder in /proc.
+    """
     process, is_in_root, path = source.partition(b"/root/")
     if is_in_root and process.startswith(b"/proc/") and process[6:].replace(b"/fd/", b"", 1).isdigit():
         return process + b"/ns/mnt", b"/" + path
@@ -383,67 +411,73 @@ def _clone_tree(source: bytes, *, recursive: bool) -> int:
     """Return a detached copy of the mounts at `source`."""
     namespace, path = locate(source)
     if not namespace:
-        return k.open_tree(path, recursive=recursive)
-    own = os.open(b"/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
-    other = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
-    k.setns(other, k.CLONE_NEWNS)
+        return kernel.open_tree(path, recursive=recursive)
+    own_namespace = os.open(b"/proc/self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
+    other_namespace = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
+    kernel.setns(other_namespace, kernel.CLONE_NEWNS)
     try:
-        return k.open_tree(path, recursive=recursive)
+        return kernel.open_tree(path, recursive=recursive)
     finally:
-        k.setns(own, k.CLONE_NEWNS)
-        os.close(own)
-        os.close(other)
+        kernel.setns(own_namespace, kernel.CLONE_NEWNS)
+        os.close(own_namespace)
+        os.close(other_namespace)
 
 
-def _finish(root_fd: int, entry: MountPlan, destination: bytes) -> None:
+def _set_attributes(root_fd: int, entry: MountPlan, destination: bytes) -> None:
     """Set attributes and propagation of the mount that is now at the destination."""
-    attributes, propagation = entry["attributes"], entry["propagation"]
+    attributes = entry["attributes"]
+    propagation = entry["propagation"]
     if not attributes and not propagation:
         return
-    top = k.open_in_root(root_fd, destination, os.O_PATH)
+    top = kernel.open_in_root(root_fd, destination, os.O_PATH)
     if attributes:
-        k.set_mount_attributes(top, b"", attributes, recursive=entry["attributes_recursive"])
+        kernel.set_mount_attributes(top, b"", attributes, recursive=entry["attributes_recursive"])
     for flag in propagation:
-        k.mount(None, through(top), None, flag)
+        kernel.mount(None, fd_path(top), None, flag)
     os.close(top)
 
 
-def _cgroup(root_fd: int, entry: MountPlan, destination: bytes) -> None:
-    """v2: one mount. v1: a tmpfs with one mount for each hierarchy; without a cgroup namespace, the container's own
-    cgroups are bound there instead (as in runc)."""
-    flags = entry["flags"] & ~k.MS_RDONLY
+def _mount_cgroups(root_fd: int, entry: MountPlan, destination: bytes) -> None:
+    """Mount the cgroup file systems.
+
+    v2 is one mount. v1 is a tmpfs with one mount for each hierarchy; without a cgroup namespace, the container's own
+    cgroups are bound there instead, as in runc.
+    """
+    flags = entry["flags"] & ~kernel.MS_RDONLY
     target = open_destination(root_fd, destination, directory=True)
     if entry["unified"]:
-        k.mount(b"cgroup", through(target), b"cgroup2", flags)
+        kernel.mount(b"cgroup", fd_path(target), b"cgroup2", flags)
         os.close(target)
-        _finish(root_fd, entry, destination)
+        _set_attributes(root_fd, entry, destination)
         return
-    k.mount(b"tmpfs", through(target), b"tmpfs", flags, b"mode=755")
+    kernel.mount(b"tmpfs", fd_path(target), b"tmpfs", flags, b"mode=755")
     os.close(target)
-    top = k.open_in_root(root_fd, destination, os.O_PATH)
-    for name, options, own_group in entry["hierarchies"]:
+    top = kernel.open_in_root(root_fd, destination, os.O_PATH)
+    for name, options, own_cgroup in entry["hierarchies"]:
         _make(top, name.encode(), directory=True)
-        place = through(top) + b"/" + name.encode()
+        mountpoint = fd_path(top) + b"/" + name.encode()
         if entry["namespaced"]:
             source = name if options.startswith("none,") else "cgroup"
-            k.mount(source.encode(), place, b"cgroup", entry["flags"], options.encode())
+            kernel.mount(source.encode(), mountpoint, b"cgroup", entry["flags"], options.encode())
         else:
-            k.mount(own_group.encode(), place, None, k.MS_BIND | k.MS_REC)
+            kernel.mount(own_cgroup.encode(), mountpoint, None, kernel.MS_BIND | kernel.MS_REC)
             # A bind has the attributes of its source until they are set.
-            k.set_mount_attributes(k.AT_FDCWD, place, entry["flags"] & ATTRIBUTES, recursive=True)
+            kernel.set_mount_attributes(kernel.AT_FDCWD, mountpoint, entry["flags"] & ATTRIBUTES, recursive=True)
     for name, link in entry["links"]:
-        os.symlink(name, through(top) + b"/" + link.encode())
+        os.symlink(name, fd_path(top) + b"/" + link.encode())
     os.close(top)
-    _finish(root_fd, entry, destination)
+    _set_attributes(root_fd, entry, destination)
 
 
 def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]]) -> None:
-    """Create device nodes (path, mode with type, major, minor, uid, gid; -1 for the container's root) and the usual
-    links in /dev."""
-    previous = os.umask(0)
+    """Create device nodes and the usual links in /dev.
+
+    A device is (path, mode with type, major, minor, uid, gid). The uid -1 stands for the container's root.
+    """
+    previous_umask = os.umask(0)
     for path, mode, major, minor, uid, gid in devices:
-        head, _, name = path.rpartition("/")
-        parent = open_destination(root_fd, os.fsencode(head), directory=True)
+        directory, _, name = path.rpartition("/")
+        parent = open_destination(root_fd, os.fsencode(directory), directory=True)
         try:
             os.mknod(name, mode, os.makedev(major, minor), dir_fd=parent)
         except FileExistsError:
@@ -453,46 +487,47 @@ def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]
             os.chown(name, uid, gid, dir_fd=parent, follow_symlinks=False)
         os.close(parent)
     parent = open_destination(root_fd, b"/dev", directory=True)
-    for text, link in DEVICE_LINKS:
-        if link == b"core" and not os.path.exists(text):
+    for target, link in DEVICE_LINKS:
+        if link == b"core" and not os.path.exists(target):
             continue  # a kernel without CONFIG_PROC_KCORE; source: runc libcontainer/rootfs_linux.go
         try:
-            os.symlink(text, link, dir_fd=parent)
+            os.symlink(target, link, dir_fd=parent)
         except FileExistsError:
             continue
     os.close(parent)
-    os.umask(previous)
+    os.umask(previous_umask)
 
 
 def enter(root: bytes, *, shared: bool) -> None:
     """Make `root` the root directory, and unmount the host's tree."""
     old_root = os.open(b"/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     os.chdir(root)
-    k.pivot_root(b".", b".")
+    kernel.pivot_root(b".", b".")
     os.fchdir(old_root)
     os.close(old_root)
     if shared:
         # Otherwise unmounting the old tree would propagate to the host.
-        k.mount(None, b".", None, k.MS_SLAVE | k.MS_REC)
-    k.umount(b".")
+        kernel.mount(None, b".", None, kernel.MS_SLAVE | kernel.MS_REC)
+    kernel.umount(b".")
     os.chdir(b"/")
 
 
 def mask(paths: list[str]) -> None:
     """Hide each path: an empty read-only tmpfs over a directory, /dev/null over a file. Missing ones are skipped."""
-    root, null = os.open(b"/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC), -1
+    root = os.open(b"/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    null = -1
     for path in paths:
         try:
-            target = k.open_in_root(root, os.fsencode(path), os.O_PATH)
+            target = kernel.open_in_root(root, os.fsencode(path), os.O_PATH)
         except (FileNotFoundError, NotADirectoryError):
             continue
         if stat.S_ISDIR(os.fstat(target).st_mode):
-            tree = k.make_filesystem(b"tmpfs", [(b"source", b"tmpfs"), (b"ro", b"")])
-            k.set_mount_attributes(tree, b"", k.MOUNT_ATTR_RDONLY, recursive=False)
+            tree = kernel.make_filesystem(b"tmpfs", [(b"source", b"tmpfs"), (b"ro", b"")])
+            kernel.set_mount_attributes(tree, b"", kernel.MOUNT_ATTR_RDONLY, recursive=False)
         else:
             null = null if null >= 0 else _open_null()
-            tree = k.open_tree(b"", recursive=False, dir_fd=null)
-        k.move_mount(tree, target)
+            tree = kernel.open_tree(b"", recursive=False, dir_fd=null)
+        kernel.move_mount(tree, target)
         os.close(tree)
         os.close(target)
     for fd in (root, null):
@@ -503,8 +538,8 @@ def mask(paths: list[str]) -> None:
 def _open_null() -> int:
     """Open the container's /dev/null, and check it: a volume on /dev may have another file with this name."""
     null = os.open(b"/dev/null", os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
-    found = os.fstat(null)
-    if not stat.S_ISCHR(found.st_mode) or found.st_rdev != NULL_DEVICE:
+    status = os.fstat(null)
+    if not stat.S_ISCHR(status.st_mode) or status.st_rdev != NULL_DEVICE:
         raise MountError(errno.ENODEV, "/dev/null is not the null device")
     return null
 
@@ -513,12 +548,12 @@ def make_readonly(paths: list[str]) -> None:
     root = os.open(b"/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     for path in paths:
         try:
-            target = k.open_in_root(root, os.fsencode(path), os.O_PATH)
+            target = kernel.open_in_root(root, os.fsencode(path), os.O_PATH)
         except (FileNotFoundError, NotADirectoryError):
             continue
-        tree = k.open_tree(b"", recursive=True, dir_fd=target)
-        k.set_mount_attributes(tree, b"", k.MOUNT_ATTR_RDONLY, recursive=True)
-        k.move_mount(tree, target)
+        tree = kernel.open_tree(b"", recursive=True, dir_fd=target)
+        kernel.set_mount_attributes(tree, b"", kernel.MOUNT_ATTR_RDONLY, recursive=True)
+        kernel.move_mount(tree, target)
         os.close(tree)
         os.close(target)
     os.close(root)
@@ -526,10 +561,10 @@ def make_readonly(paths: list[str]) -> None:
 
 def make_parent_private(path: bytes) -> None:
     """For a root that shares its mounts with the host: prevent the overlay from appearing on the host."""
-    best = b"/"
+    parent_mount = b"/"
     with open("/proc/self/mountinfo", "rb") as table:
         for line in table:
             point = line.split(b" ", 5)[4]
             if path == point or path.startswith(point.rstrip(b"/") + b"/"):
-                best = max(best, point, key=len)
-    k.mount(None, best, None, k.MS_PRIVATE)
+                parent_mount = max(parent_mount, point, key=len)
+    kernel.mount(None, parent_mount, None, kernel.MS_PRIVATE)

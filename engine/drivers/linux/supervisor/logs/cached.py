@@ -1,5 +1,4 @@
-"""Dual logging (LOG-06): output that goes to a server is also stored in the format of `local`, so that it can be read
-back."""
+"""Dual logging: output that goes to a server is also stored in the format of `local`, so that it can be read back."""
 
 from __future__ import annotations
 
@@ -15,11 +14,15 @@ if TYPE_CHECKING:
 
 
 class Cached(ByLine):
-    """The writer. The cache is written first, so that `docker logs` does not depend on the server."""
+    """A writer to a server and a cache.
+
+    The cache is written first, so that `docker logs` does not depend on the server.
+    """
 
     def __init__(self, remote: Remote, cache: Local) -> None:
         super().__init__()
-        self._remote, self._cache = remote, cache
+        self._remote = remote
+        self._cache = cache
 
     @property
     def lost(self) -> int:

@@ -1,7 +1,7 @@
 """Connects to a log server without blocking the loop.
 
 Sockets on this host connect at once. For others, a child process (helper_process.py) resolves the name, connects, and
-returns the socket. server: the plan's dictionary with `network`, and `host` and `port` or `paths`.
+returns the socket. A server is described by a dictionary with `network`, and with `host` and `port` or `paths`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import socket
 
 from ..helper_process import in_helper_process
-from .shipper_link import reach
+from .shipper_link import connect_to_shipper
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from ..protocol.plans import LogPlan
 
 TIMEOUT_S = 10.0
-PART_S = 5.0
-KINDS = {"unix": socket.SOCK_STREAM, "unixgram": socket.SOCK_DGRAM, "udp": socket.SOCK_DGRAM}
+CLOSE_TIMEOUT_S = 5.0
+SOCKET_TYPES = {"unix": socket.SOCK_STREAM, "unixgram": socket.SOCK_DGRAM, "udp": socket.SOCK_DGRAM}
 
 
 class Fifo:
@@ -36,7 +36,7 @@ class Fifo:
 
     @staticmethod
     def open(path: str) -> int:
-        """Raises OSError if the pipe has no reader."""
+        """Open the writing end. Raises OSError if the pipe has no reader."""
         return os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
 
     def fileno(self) -> int:
@@ -54,7 +54,7 @@ class Fifo:
 
 
 def dial(loop: Loop, server: LogPlan, done: Callable[[int, str], None]) -> None:
-    """Calls done(fd, ""), or done(-1, reason), possibly before this function returns."""
+    """Connect to a server. Call `done(fd, "")` or `done(-1, reason)`, possibly before this function returns."""
     if server["network"] == "fifo":
         try:
             fd = Fifo.open(server["paths"][0][1])
@@ -64,55 +64,55 @@ def dial(loop: Loop, server: LogPlan, done: Callable[[int, str], None]) -> None:
             done(fd, "")
         return
     if server["paths"]:
-        done(*_local(server["paths"]))
+        done(*_connect_local(server["paths"]))
         return
 
-    def answered(complaint: Any, fds: list[int]) -> None:
-        done(fds[0] if fds else -1, complaint or "it could not be tried")
+    def on_result(reason: Any, fds: list[int]) -> None:
+        done(fds[0] if fds else -1, reason or "it could not be tried")
 
-    connect = reach if server["network"] == "shipper" else _remote
-    in_helper_process(loop, lambda: connect(server), answered)
+    connect = connect_to_shipper if server["network"] == "shipper" else _connect_remote
+    in_helper_process(loop, lambda: connect(server), on_result)
 
 
-def _local(paths: list[tuple[str, str]]) -> tuple[int, str]:
-    complaint = ""
+def _connect_local(paths: list[tuple[str, str]]) -> tuple[int, str]:
+    reason = ""
     for network, path in paths:
-        sock = socket.socket(socket.AF_UNIX, KINDS[network])
+        sock = socket.socket(socket.AF_UNIX, SOCKET_TYPES[network])
         sock.setblocking(False)
         try:
             sock.connect(path)
         except OSError as error:
-            complaint = f"{path}: {error.strerror}"
+            reason = f"{path}: {error.strerror}"
             sock.close()
             continue
         return sock.detach(), ""
-    return -1, complaint
+    return -1, reason
 
 
-def _remote(server: LogPlan) -> tuple[str, tuple[int, ...]]:
+def _connect_remote(server: LogPlan) -> tuple[str, tuple[int, ...]]:
     """Called in the child. The host is passed as bytes, because encoding it would import a codec first."""
-    complaint = "no address"
-    kind = KINDS.get(server["network"], socket.SOCK_STREAM)
+    reason = "no address"
+    kind = SOCKET_TYPES.get(server["network"], socket.SOCK_STREAM)
     try:
-        found = socket.getaddrinfo(server["host"].encode() or None, server["port"], 0, kind)
+        addresses = socket.getaddrinfo(server["host"].encode() or None, server["port"], 0, kind)
     except OSError as error:
         return f"{server['host']}: {error.strerror}", ()
-    for family, _, _, _, address in found:
+    for family, _, _, _, address in addresses:
         sock = socket.socket(family, kind)
         sock.settimeout(TIMEOUT_S)
         try:
             sock.connect(address)
         except OSError as error:
-            complaint = error.strerror or str(error)
+            reason = error.strerror or str(error)
             sock.close()
             continue
         sock.setblocking(False)
         return "", (sock.detach(),)
-    return complaint, ()
+    return reason, ()
 
 
-def part(loop: Loop, sock: Any) -> None:
-    """Shut the connection down, and close it when the other side has closed it, or after PART_S."""
+def close_gracefully(loop: Loop, sock: Any) -> None:
+    """Shut the connection down, and close it when the other side has closed it, or after CLOSE_TIMEOUT_S."""
     fd = sock.fileno()
     if hasattr(sock, "unwrap"):
         sock = sock.unwrap()
@@ -122,11 +122,11 @@ def part(loop: Loop, sock: Any) -> None:
         pass  # it is broken already, which the next read reports
 
     def close() -> None:
-        loop.forget(sock)
+        loop.cancel(sock)
         loop.unwatch(fd)
         sock.close()
 
-    def heard(events: int) -> None:
+    def on_readable(events: int) -> None:
         try:
             if sock.recv(65536):  # only once: the server may send without end
                 return
@@ -136,5 +136,5 @@ def part(loop: Loop, sock: Any) -> None:
             pass
         close()
 
-    loop.watch(fd, heard)
-    loop.after(PART_S, sock, close)
+    loop.watch(fd, on_readable)
+    loop.call_later(CLOSE_TIMEOUT_S, sock, close)

@@ -31,9 +31,14 @@ def open_log(path: str) -> int:
 
 
 class LogFile:
-    """The current file. It is opened before the start, so that an error fails the start.
+    """The current file of a log. It is opened before the start, so that an error fails the start.
 
-    boundary(entries, at_least): returns the end of the first entry that reaches this position. on_room: see `full`.
+    Args:
+        fd: The open file.
+        spec: Has `path`, `max_size` (bytes, -1 for no limit), `max_files` and `compress`.
+        loop: Waits for compressions.
+        boundary: Takes entries and a position, and returns the end of the first entry that reaches it.
+        on_room: Called when the file is no longer `full`.
     """
 
     def __init__(
@@ -44,24 +49,30 @@ class LogFile:
         boundary: Callable[[bytes, int], int],
         on_room: Callable[[], None],
     ) -> None:
-        self._fd, self._loop, self._boundary, self._on_room = fd, loop, boundary, on_room
+        self._fd = fd
+        self._loop = loop
+        self._boundary = boundary
+        self._on_room = on_room
         self._path = spec["path"]
         self._max_size = spec["max_size"]
         self._max_files = spec["max_files"]
         self._compress = spec["compress"]
         self._size = os.fstat(fd).st_size
-        self._packing = False
+        self._compressing = False
         self.lost = 0
         """Bytes that were dropped because the disk was full. The container keeps running, as with moby."""
 
     @property
     def full(self) -> bool:
-        """Whether a rotation is due while the last rotated file is still being compressed. Reading must pause, because
-        another rotation now would move a new file to the path that the compressor is about to delete."""
-        return self._packing and self._size >= self._max_size
+        """Whether a rotation is due while the last rotated file is still being compressed.
+
+        Reading must pause, because another rotation now would move a new file to the path that the compressor is about
+        to delete.
+        """
+        return self._compressing and self._size >= self._max_size
 
     def write(self, entries: bytes) -> None:
-        while self._max_size > 0 and self._size + len(entries) > self._max_size and not self._packing:
+        while self._max_size > 0 and self._size + len(entries) > self._max_size and not self._compressing:
             if self._size < self._max_size:
                 # moby rotates before the first entry for which the file is full
                 cut = self._boundary(entries, self._max_size - self._size)
@@ -102,15 +113,16 @@ class LogFile:
             self._size = 0  # try again after another file's length, not at every line
             return
         os.close(self._fd)
-        self._fd, self._size = fd, 0
+        self._fd = fd
+        self._size = 0
         if self._compress:
-            self._packing = True
-            in_helper_process(self._loop, lambda: compress(rotated), self._packed)
+            self._compressing = True
+            in_helper_process(self._loop, lambda: compress(rotated), self._on_compressed)
 
-    def _packed(self, answer: object, fds: list[int]) -> None:
-        waited = self.full
-        self._packing = False
-        if waited:
+    def _on_compressed(self, result: object, fds: list[int]) -> None:
+        was_full = self.full
+        self._compressing = False
+        if was_full:
             self._on_room()
 
     def close(self) -> None:
@@ -118,11 +130,11 @@ class LogFile:
 
 
 def compress(path: str) -> tuple[bool, tuple[int, ...]]:
-    packer = zlib.compressobj(wbits=31)
+    compressor = zlib.compressobj(wbits=31)
     with open(path, "rb") as source, open(path + ".gz.new", "wb") as target:
         while chunk := source.read(1 << 18):
-            target.write(packer.compress(chunk))
-        target.write(packer.flush())
+            target.write(compressor.compress(chunk))
+        target.write(compressor.flush())
     os.rename(path + ".gz.new", path + ".gz")
     os.unlink(path)
     return True, ()

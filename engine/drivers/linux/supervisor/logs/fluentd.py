@@ -27,40 +27,42 @@ def open_fluentd(spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None]
 
 
 class Fluentd:
-    """spec: `tag`, `record` (fields of every entry), `precise` (times with nanoseconds), `queue`."""
+    """Converts lines to messages. The plan has `tag`, `record` (fields of every entry) and `precise` (nanoseconds)."""
 
     def __init__(self, spec: LogPlan) -> None:
-        self._tag, self._record = spec["tag"], spec["record"]
-        self._precise, self._acks = spec["precise"], spec["queue"]["acks"]
+        self._tag = spec["tag"]
+        self._record = spec["record"]
+        self._precise = spec["precise"]
+        self._acks = spec["queue"]["acks"]
 
     def __call__(self, stream: str, lines: list[Line], now_ns: int) -> list[bytes]:
         seconds, nanoseconds = divmod(now_ns, 1_000_000_000)
-        when = struct.pack(">BI", 0xCE, seconds)
+        timestamp = struct.pack(">BI", 0xCE, seconds)
         if self._precise:
-            when = struct.pack(">BBII", 0xD7, 0, seconds, nanoseconds)
+            timestamp = struct.pack(">BBII", 0xD7, 0, seconds, nanoseconds)
         fields = {**self._record, "source": stream}
         fields.pop("log", None)
-        inside = b"".join(string(k.encode()) + string(v.encode()) for k, v in fields.items()) + string(b"log")
-        before = b"\x94" + string(self._tag.encode()) + when
-        whole = before + map_of(len(fields) + 1) + inside
+        record = b"".join(string(k.encode()) + string(v.encode()) for k, v in fields.items()) + string(b"log")
+        header = b"\x94" + string(self._tag.encode()) + timestamp
+        line_prefix = header + map_of(len(fields) + 1) + record
         messages = []
         for line, part in lines:
-            begun = whole if part is None else before + map_of(len(fields) + 5) + _partial(part) + inside
-            messages.append(begun + string(line) + self._option(seconds))
+            prefix = line_prefix if part is None else header + map_of(len(fields) + 5) + _partial(part) + record
+            messages.append(prefix + string(line) + self._option(seconds))
         return messages
 
     def _option(self, seconds: int) -> bytes:
         if not self._acks:
             return b"\x80"
-        ident = binascii.b2a_base64(struct.pack("<q", seconds) + os.urandom(8), newline=False)
-        return b"\x81" + string(b"chunk") + string(ident)
+        identifier = binascii.b2a_base64(struct.pack("<q", seconds) + os.urandom(8), newline=False)
+        return b"\x81" + string(b"chunk") + string(identifier)
 
 
 def _partial(part: Part) -> bytes:
-    ident, ordinal, last = part
+    identifier, ordinal, last = part
     fields = (
         ("partial_message", "true"),
-        ("partial_id", ident),
+        ("partial_id", identifier),
         ("partial_ordinal", str(ordinal)),
         ("partial_last", "true" if last else "false"),
     )

@@ -31,18 +31,22 @@ def open_gelf(spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None]) -
 
 
 class Gelf:
-    """spec: `host` (JSON string), `extra` (JSON members, encoded), `compression` (gzip, zlib, none), `level`."""
+    """Converts lines to messages.
+
+    The plan has `host` (a JSON string), `extra` (encoded JSON members), `compression` (gzip, zlib or none) and `level`.
+    """
 
     def __init__(self, spec: LogPlan) -> None:
-        self._before = b'{"version":"1.1","host":' + spec["host"] + b',"short_message":"'
+        self._prefix = b'{"version":"1.1","host":' + spec["host"] + b',"short_message":"'
         self._extra = spec["extra"]
         self._datagrams = spec["server"]["network"] == "udp"
-        self._compression, self._level = spec["compression"], spec["level"]
+        self._compression = spec["compression"]
+        self._level = spec["level"]
 
     def __call__(self, stream: str, lines: list[Line], now_ns: int) -> list[bytes]:
         level = ERROR if stream == "stderr" else INFO
-        after = f'","timestamp":{now_ns // 1_000_000 / 1000:.15g},"level":{level},'.encode() + self._extra + b"}"
-        messages = [self._before + escape(line) + after for line, _ in lines if line]
+        suffix = f'","timestamp":{now_ns // 1_000_000 / 1000:.15g},"level":{level},'.encode() + self._extra + b"}"
+        messages = [self._prefix + escape(line) + suffix for line, _ in lines if line]
         if not self._datagrams:
             return [message + b"\0" for message in messages]
         return [chunk for message in messages for chunk in chunks(self._compressed(message))]
@@ -50,8 +54,8 @@ class Gelf:
     def _compressed(self, message: bytes) -> bytes:
         if self._compression == "none":
             return message
-        packer = zlib.compressobj(self._level, wbits=WINDOWS[self._compression])
-        return packer.compress(message) + packer.flush()
+        compressor = zlib.compressobj(self._level, wbits=WINDOWS[self._compression])
+        return compressor.compress(message) + compressor.flush()
 
 
 def chunks(message: bytes) -> list[bytes]:
@@ -60,8 +64,8 @@ def chunks(message: bytes) -> list[bytes]:
     count = (len(message) + CHUNK_DATA - 1) // CHUNK_DATA
     if count > CHUNKS_MAX:
         return []
-    ident = os.urandom(8)
+    message_id = os.urandom(8)
     return [
-        b"\x1e\x0f" + ident + bytes((number, count)) + message[number * CHUNK_DATA : (number + 1) * CHUNK_DATA]
+        b"\x1e\x0f" + message_id + bytes((number, count)) + message[number * CHUNK_DATA : (number + 1) * CHUNK_DATA]
         for number in range(count)
     ]

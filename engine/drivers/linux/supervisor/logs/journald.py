@@ -35,7 +35,10 @@ def open_journald(spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None
 
 
 class Journald:
-    """spec: `fields` of every entry. Entries are numbered within an epoch, which is one instance of the writer."""
+    """Converts lines to messages with the plan's `fields`.
+
+    Entries are numbered within an epoch, which is one instance.
+    """
 
     def __init__(self, spec: LogPlan) -> None:
         epoch = {"CONTAINER_LOG_EPOCH": os.urandom(32).hex()}
@@ -43,15 +46,15 @@ class Journald:
         self._ordinal = 0
 
     def __call__(self, stream: str, lines: list[Line], now_ns: int) -> list[bytes]:
-        before = field(b"PRIORITY", ERROR if stream == "stderr" else INFO)
-        after = self._fields + field(b"SYSLOG_TIMESTAMP", timestamp(now_ns))
+        prefix = field(b"PRIORITY", ERROR if stream == "stderr" else INFO)
+        suffix = self._fields + field(b"SYSLOG_TIMESTAMP", timestamp(now_ns))
         messages = []
         for line, part in lines:
             self._ordinal += 1
-            message = before + field(b"MESSAGE", line) + after + b"CONTAINER_LOG_ORDINAL=%d\n" % self._ordinal
+            message = prefix + field(b"MESSAGE", line) + suffix + b"CONTAINER_LOG_ORDINAL=%d\n" % self._ordinal
             if part is not None:
-                ident, ordinal, last = part
-                message += b"CONTAINER_PARTIAL_ID=%s\nCONTAINER_PARTIAL_ORDINAL=%d\n" % (ident.encode(), ordinal)
+                partial_id, ordinal, last = part
+                message += b"CONTAINER_PARTIAL_ID=%s\nCONTAINER_PARTIAL_ORDINAL=%d\n" % (partial_id.encode(), ordinal)
                 message += b"CONTAINER_PARTIAL_LAST=true\n" if last else NOT_LAST
             messages.append(message)
         return messages

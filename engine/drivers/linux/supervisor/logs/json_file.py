@@ -42,8 +42,10 @@ codecs.register_error("docker.json", _lone_byte)
 
 
 def escape(data: bytes) -> bytes:
-    """Escape the content of a JSON string, except newlines. As in moby, HTML characters are escaped and each invalid
-    byte becomes U+FFFD."""
+    """Escape the content of a JSON string, except newlines.
+
+    As in moby, HTML characters are escaped and each invalid byte becomes U+FFFD.
+    """
     # Searching for a byte that does not occur takes a microsecond, less than any pass over all bytes in Python.
     for raw, escaped in _ESCAPES:
         if raw in data:
@@ -67,22 +69,23 @@ class Encoder:
     """Converts the output of one stream to log entries, and keeps an incomplete line until the next chunk."""
 
     def __init__(self, stream: bytes, attrs: bytes) -> None:
-        self._after = b'","stream":"' + stream + b'",' + (b'"attrs":' + attrs + b"," if attrs else b"") + b'"time":"'
+        self._suffix = b'","stream":"' + stream + b'",' + (b'"attrs":' + attrs + b"," if attrs else b"") + b'"time":"'
         self._rest: list[bytes] = []
         self._rest_size = 0
 
     def feed(self, data: bytes, now_ns: int) -> bytes:
         """Return the entries for complete lines in `data`. The rest waits, at most 16 KiB."""
         cut = data.rfind(b"\n") + 1
-        ending = self._after + timestamp(now_ns) + b'"}\n'
+        ending = self._suffix + timestamp(now_ns) + b'"}\n'
         encoded = b""
         if cut:
-            whole = data[:cut]
+            complete_lines = data[:cut]
             if self._rest:
-                self._rest.append(whole)
-                whole = b"".join(self._rest)
-                self._rest, self._rest_size = [], 0
-            encoded = self._lines(whole, ending)
+                self._rest.append(complete_lines)
+                complete_lines = b"".join(self._rest)
+                self._rest = []
+                self._rest_size = 0
+            encoded = self._lines(complete_lines, ending)
         if cut < len(data):
             tail = data[cut:] if cut else data
             self._rest.append(tail)
@@ -96,19 +99,19 @@ class Encoder:
         rest, self._rest, self._rest_size = b"".join(self._rest), [], 0
         if not rest:
             return b""
-        return b'{"log":"' + escape(rest) + self._after + timestamp(now_ns) + b'"}\n'
+        return b'{"log":"' + escape(rest) + self._suffix + timestamp(now_ns) + b'"}\n'
 
-    def _lines(self, whole: bytes, ending: bytes) -> bytes:
-        if len(whole) > PARTIAL_SIZE and _has_long_line(whole):
+    def _lines(self, complete_lines: bytes, ending: bytes) -> bytes:
+        if len(complete_lines) > PARTIAL_SIZE and _has_long_line(complete_lines):
             pieces = []
-            for line in whole.split(b"\n")[:-1]:
+            for line in complete_lines.split(b"\n")[:-1]:
                 while len(line) > PARTIAL_SIZE:
                     size = character_boundary(line, PARTIAL_SIZE)
                     pieces.append(b'{"log":"' + escape(line[:size]) + ending)
                     line = line[size:]
                 pieces.append(b'{"log":"' + escape(line) + b"\\n" + ending)
             return b"".join(pieces)
-        body = escape(whole).replace(b"\n", b"\\n" + ending + b'{"log":"')
+        body = escape(complete_lines).replace(b"\n", b"\\n" + ending + b'{"log":"')
         # the last newline started another entry
         return b'{"log":"' + body[: -len(b'{"log":"')]
 
@@ -125,7 +128,8 @@ class Encoder:
 
 def _has_long_line(data: bytes) -> bool:
     """Whether a line is longer than 16 KiB. Searches once per 16 KiB instead of once per line."""
-    position, end = 0, len(data)
+    position = 0
+    end = len(data)
     while end - position > PARTIAL_SIZE:
         newline = data.rfind(b"\n", position, position + PARTIAL_SIZE + 1)
         if newline < 0:
@@ -140,7 +144,7 @@ def entry_end(entries: bytes, at_least: int) -> int:
 
 
 class JsonFile:
-    """The writer."""
+    """The writer of the driver json-file."""
 
     def __init__(self, spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None]) -> None:
         self._attrs = spec["attrs"]

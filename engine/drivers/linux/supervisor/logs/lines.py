@@ -19,58 +19,59 @@ if TYPE_CHECKING:
 class Lines:
     """The lines of one stream."""
 
-    __slots__ = ("_ident", "_ordinal", "_rest")
+    __slots__ = ("_ordinal", "_partial_id", "_rest")
 
     def __init__(self) -> None:
         self._rest: list[bytes] = []
-        self._ident = ""
+        self._partial_id = ""
         self._ordinal = 0
 
     def feed(self, data: bytes) -> list[Line]:
         """Return complete lines. The rest waits, at most 16 KiB."""
-        whole = data.split(b"\n")
-        rest = whole.pop()
-        found: list[Line] = []
-        if whole:
+        complete = data.split(b"\n")
+        rest = complete.pop()
+        lines: list[Line] = []
+        if complete:
             if self._rest:
-                whole[0] = b"".join([*self._rest, whole[0]])
+                complete[0] = b"".join([*self._rest, complete[0]])
                 self._rest = []
-            if self._ident or max(map(len, whole)) > PARTIAL_SIZE:
-                for line in whole:
-                    self._long(line, found)
+            if self._partial_id or max(map(len, complete)) > PARTIAL_SIZE:
+                for line in complete:
+                    self._split_long_line(line, lines)
             else:
-                found = [(line, None) for line in whole]
+                lines = [(line, None) for line in complete]
         if rest:
             self._rest.append(rest)
             if sum(map(len, self._rest)) >= PARTIAL_SIZE:
-                self._begin(found)
-        return found
+                self._emit_parts(lines)
+        return lines
 
     def finish(self) -> list[Line]:
         rest, self._rest = b"".join(self._rest), []
         return [(rest, self._part(last=False))] if rest else []
 
-    def _long(self, line: bytes, found: list[Line]) -> None:
+    def _split_long_line(self, line: bytes, lines: list[Line]) -> None:
         while len(line) > PARTIAL_SIZE:
             size = character_boundary(line, PARTIAL_SIZE)
-            found.append((line[:size], self._part(last=False)))
+            lines.append((line[:size], self._part(last=False)))
             line = line[size:]
-        found.append((line, self._part(last=True) if self._ident else None))
+        lines.append((line, self._part(last=True) if self._partial_id else None))
 
-    def _begin(self, found: list[Line]) -> None:
+    def _emit_parts(self, lines: list[Line]) -> None:
         rest = b"".join(self._rest)
         while len(rest) >= PARTIAL_SIZE:
             size = character_boundary(rest, PARTIAL_SIZE)
-            found.append((rest[:size], self._part(last=False)))
+            lines.append((rest[:size], self._part(last=False)))
             rest = rest[size:]
         self._rest = [rest] if rest else []
 
     def _part(self, *, last: bool) -> Part:
-        self._ident = self._ident or os.urandom(32).hex()
+        self._partial_id = self._partial_id or os.urandom(32).hex()
         self._ordinal += 1
-        part = self._ident, self._ordinal, last
+        part = self._partial_id, self._ordinal, last
         if last:
-            self._ident, self._ordinal = "", 0
+            self._partial_id = ""
+            self._ordinal = 0
         return part
 
 
@@ -81,26 +82,28 @@ class ByLine:
         self._lines: dict[str, Lines] = {}
 
     def feed(self, stream: str, data: bytes, now_ns: int) -> None:
-        lines = self._lines.get(stream)
-        if lines is None:
-            lines = self._lines[stream] = Lines()
-        found = lines.feed(data)
-        if found:
-            self.take(stream, found, now_ns)
+        splitter = self._lines.get(stream)
+        if splitter is None:
+            splitter = self._lines[stream] = Lines()
+        lines = splitter.feed(data)
+        if lines:
+            self.take(stream, lines, now_ns)
 
     def finish(self, stream: str, now_ns: int) -> None:
-        lines = self._lines.pop(stream, None)
-        found = lines.finish() if lines is not None else []
-        if found:
-            self.take(stream, found, now_ns)
+        splitter = self._lines.pop(stream, None)
+        lines = splitter.finish() if splitter is not None else []
+        if lines:
+            self.take(stream, lines, now_ns)
 
     def take(self, stream: str, lines: list[Line], now_ns: int) -> None:
         raise NotImplementedError
 
 
 def character_boundary(data: bytes, size: int) -> int:
-    """Return the largest cut <= size that does not split a UTF-8 character. (moby does not check this, and loses the
-    character.)"""
+    """Return the largest cut <= size that does not split a UTF-8 character.
+
+    moby does not check this, and loses the character.
+    """
     if size >= len(data):
         return len(data)
     for cut in range(size, size - 4, -1):

@@ -40,28 +40,28 @@ def text(tag: bytes, value: bytes) -> bytes:
 
 
 def encode(lines: list[Line], stream: bytes, now_ns: int, attrs: bytes) -> bytes:
-    """attrs: encoded fields that are appended to each entry."""
-    before = text(b"\x0a", stream) + (b"\x10" + varint(now_ns) if now_ns else b"")
-    known: dict[int, tuple[bytes, bytes]] = {}
+    """Encode lines as entries. `attrs` are encoded fields that are appended to each."""
+    prefix = text(b"\x0a", stream) + (b"\x10" + varint(now_ns) if now_ns else b"")
+    framing_by_size: dict[int, tuple[bytes, bytes]] = {}
     pieces: list[bytes] = []
     for line, part in lines:
         size = len(line)
-        around = known.get(size) if part is None else None
-        if around is None:
-            head = before + (b"\x1a" + varint(size) if size else b"")
+        framing = framing_by_size.get(size) if part is None else None
+        if framing is None:
+            head = prefix + (b"\x1a" + varint(size) if size else b"")
             tail = _partial(part) + attrs if part is not None else attrs
             length = _LENGTH.pack(len(head) + size + len(tail))
-            around = length + head, tail + length
+            framing = length + head, tail + length
             if part is None:
-                known[size] = around
-        pieces += around[0], line, around[1]
+                framing_by_size[size] = framing
+        pieces += framing[0], line, framing[1]
     return b"".join(pieces)
 
 
 def _partial(part: tuple[str, int, bool]) -> bytes:
-    ident, ordinal, last = part
-    inside = (b"\x08\x01" if last else b"") + text(b"\x12", ident.encode()) + b"\x18" + varint(ordinal)
-    return b"\x20\x01\x2a" + varint(len(inside)) + inside
+    partial_id, ordinal, last = part
+    metadata = (b"\x08\x01" if last else b"") + text(b"\x12", partial_id.encode()) + b"\x18" + varint(ordinal)
+    return b"\x20\x01\x2a" + varint(len(metadata)) + metadata
 
 
 def entry_end(entries: bytes, at_least: int) -> int:
@@ -73,7 +73,7 @@ def entry_end(entries: bytes, at_least: int) -> int:
 
 
 class Local(ByLine):
-    """The writer."""
+    """The writer of the driver local."""
 
     def __init__(self, spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None]) -> None:
         super().__init__()

@@ -19,7 +19,7 @@ import sys
 import time
 
 from ..loop import HANGUP, READ, WRITE
-from .dial import Fifo, dial, part
+from .dial import Fifo, close_gracefully, dial
 from .secure import secure
 from .spool import Spool
 
@@ -40,13 +40,15 @@ DROPPED = b"\0dropped\0"
 
 
 class Outlet:
-    """spec["server"]: see dial.py; `tls` as in secure.py, or None. spec["queue"]: limit (bytes), lossy (drop when
-    full), patience (attempts, 0 for no limit), wait_s, wait_factor, wait_max_s, write_s and ack_s (time without
-    progress, 0 for no limit), renew_s (maximum age of a connection, 0 for no limit), acks (each entry ends with an id
-    that the server returns). spec["spool_fd"]: see spool.py, or -1.
+    """Sends entries to a log server, through a queue.
 
-    on_room: called when output may be read again. oversize(socket, entry): sends an entry that is too large for a
-    datagram.
+    Args:
+        spec: Has `server` (see dial.py and secure.py), `queue` (see logging/servers.py) and `spool_fd` (see spool.py;
+            -1 for none).
+        fd: A connection to the server, or -1.
+        loop: Watches the connection.
+        on_room: Called when output may be read again.
+        oversize: Sends an entry that is too large for a datagram.
     """
 
     def __init__(
@@ -57,16 +59,19 @@ class Outlet:
         on_room: Callable[[], None],
         oversize: Callable[[socket.socket, bytes], None] | None = None,
     ) -> None:
-        self._server, self._rules = spec["server"], spec["queue"]
-        self._loop, self._on_room, self._oversize = loop, on_room, oversize
+        self._server = spec["server"]
+        self._policy = spec["queue"]
+        self._loop = loop
+        self._on_room = on_room
+        self._oversize = oversize
         self._datagrams = False
         self._sock: socket.socket | None = None
-        self._connecting = self._told = False
+        self._connecting = self._failure_logged = False
         self._queue: collections.deque[bytes] = collections.deque()
-        self._going: list[bytes] = []
-        self._rest = memoryview(b"")
+        self._in_flight: list[bytes] = []
+        self._unsent = memoryview(b"")
         self._unacked: collections.deque[bytes] = collections.deque()
-        self._heard = self._marker = b""
+        self._ack_buffer = self._marker = b""
         self._size = self._failures = 0
         self._dialled_at = float("-inf")
         self._done: Callable[[], None] | None = None
@@ -75,9 +80,9 @@ class Outlet:
         """The number of dropped entries."""
         self._spool = Spool(spec["spool_fd"]) if spec.get("spool_fd", -1) >= 0 else None
         if self._spool is not None:
-            left = self._spool.load()
-            self._queue.extend(left)
-            self._size = sum(map(len, left))
+            spooled = self._spool.load()
+            self._queue.extend(spooled)
+            self._size = sum(map(len, spooled))
         if fd >= 0:
             self._adopt(fd)
         elif self._queue:
@@ -87,13 +92,13 @@ class Outlet:
 
     @property
     def full(self) -> bool:
-        return self._size > self._rules["limit"] and not self._drops()
+        return self._size > self._policy["limit"] and not self._may_drop()
 
-    def _drops(self) -> bool:
-        patience = self._rules["patience"]
-        return bool(self._rules["lossy"] or (self._sock is None and patience and self._failures >= patience))
+    def _may_drop(self) -> bool:
+        patience = self._policy["patience"]
+        return bool(self._policy["lossy"] or (self._sock is None and patience and self._failures >= patience))
 
-    def give(self, entries: list[bytes]) -> None:
+    def enqueue(self, entries: list[bytes]) -> None:
         self._queue.extend(entries)
         self._size += sum(map(len, entries))
         self._flush()
@@ -103,12 +108,12 @@ class Outlet:
         """Store waiting entries where they survive a crash of this process."""
         if self._spool is None:
             return
-        waiting = len(self._unacked) + len(self._going) + len(self._queue)
+        waiting = len(self._unacked) + len(self._in_flight) + len(self._queue)
         unsaved = waiting - len(self._spool)
         if unsaved > 0:
-            self._spool.keep([*self._unacked, *self._going, *self._queue][-unsaved:])
+            self._spool.append([*self._unacked, *self._in_flight, *self._queue][-unsaved:])
 
-    def _finished(self, entries: list[bytes]) -> None:
+    def _remove_entries(self, entries: list[bytes]) -> None:
         """Remove the oldest entries, which were sent or dropped."""
         self._size -= sum(map(len, entries))
         if self._spool is not None and self._spool:
@@ -116,25 +121,28 @@ class Outlet:
 
     def _trim(self) -> None:
         dropped = 0
-        while self._size > self._rules["limit"] and len(self._queue) > 1:
+        while self._size > self._policy["limit"] and len(self._queue) > 1:
             self._size -= len(self._queue.popleft())
             dropped += 1
         self.lost += dropped
         if dropped and self._spool is not None and self._spool:
-            self._spool.replace([*self._unacked, *self._going, *self._queue])
+            self._spool.replace([*self._unacked, *self._in_flight, *self._queue])
 
     def hurry(self) -> None:
         """From now on, drop entries instead of being full."""
-        self._rules = {**self._rules, "lossy": True}
-        self._settle()
+        self._policy = {**self._policy, "lossy": True}
+        self._after_change()
 
     def leave(self, done: Callable[[], None], marker: bytes = b"") -> None:
-        """No more entries come: call `done` when everything is sent, or after LEAVE_S. marker: tells the server so."""
+        """Call `done` when everything is sent, or after LEAVE_S.
+
+        A `marker` tells the server that no more entries come.
+        """
         if marker:
             self._marker = marker
-            self.give([marker])
+            self.enqueue([marker])
         self._done = done
-        self._loop.after(LEAVE_S, (self, "leave"), self._end)
+        self._loop.call_later(LEAVE_S, (self, "leave"), self._end)
         self._flush()
 
     def _end(self) -> None:
@@ -142,55 +150,55 @@ class Outlet:
         if done is None:
             return
         self._ended = True
-        self.lost += sum(each is not self._marker for each in (*self._queue, *self._going, *self._unacked))
+        self.lost += sum(entry is not self._marker for entry in (*self._queue, *self._in_flight, *self._unacked))
         if self.lost:
-            self._tell(f"{self.lost} entries were lost")
-        for what in ("leave", "dial", "stall"):
-            self._loop.forget((self, what))
-        self._part()
+            self._log(f"{self.lost} entries were lost")
+        for timer in ("leave", "dial", "stall"):
+            self._loop.cancel((self, timer))
+        self._close_gracefully()
         if self._spool is not None:
             self._spool.close()
             self._spool = None
         done()
 
-    def _settle(self) -> None:
+    def _after_change(self) -> None:
         """Update the state after a change that may have made space or removed the last entry."""
-        if self._size > self._rules["limit"] and self._drops():
+        if self._size > self._policy["limit"] and self._may_drop():
             self._trim()
-        if self._size <= self._rules["limit"] // 2 or self._drops():
+        if self._size <= self._policy["limit"] // 2 or self._may_drop():
             self._on_room()
-        if self._done is not None and not (self._queue or self._going or self._unacked):
+        if self._done is not None and not (self._queue or self._in_flight or self._unacked):
             self._end()
 
     # ---- sending
 
     def _flush(self) -> None:
-        renew_s = self._rules["renew_s"]
-        idle = self._sock is not None and not self._going and not self._unacked
+        renew_s = self._policy["renew_s"]
+        idle = self._sock is not None and not self._in_flight and not self._unacked
         if renew_s and idle and time.monotonic() - self._dialled_at > renew_s:
-            self._part()
+            self._close_gracefully()
         if self._sock is None:
             if self._queue:
                 self._redial()
         else:
             self._send(self._sock)
-        self._settle()
+        self._after_change()
 
     def _send(self, sock: socket.socket) -> None:
         while True:
             try:
-                while self._rest or self._load():
-                    self._rest = self._rest[sock.send(self._rest) :]
-                    if not self._rest:
+                while self._unsent or self._load():
+                    self._unsent = self._unsent[sock.send(self._unsent) :]
+                    if not self._unsent:
                         self._sent()
                 break
             except OSError as error:
                 if isinstance(error, BlockingIOError):
                     break
-                if not self._datagrams or not self._skipped(sock, error):
-                    self._broken(error)
+                if not self._datagrams or not self._handle_refused_datagram(sock, error):
+                    self._on_broken(error)
                     return
-        self._loop.want(sock.fileno(), READ | WRITE if self._rest else READ)
+        self._loop.set_events(sock.fileno(), READ | WRITE if self._unsent else READ)
         self._await_progress()
 
     def _load(self) -> bool:
@@ -198,48 +206,52 @@ class Outlet:
         if not self._queue:
             return False
         if self._datagrams:
-            self._going = [self._queue.popleft()]
+            self._in_flight = [self._queue.popleft()]
         else:
             size = 0
             while self._queue and size < PIECE_SIZE:
-                self._going.append(self._queue.popleft())
-                size += len(self._going[-1])
-        self._rest = memoryview(b"".join(self._going))
+                self._in_flight.append(self._queue.popleft())
+                size += len(self._in_flight[-1])
+        self._unsent = memoryview(b"".join(self._in_flight))
         return True
 
     def _sent(self) -> None:
-        if self._rules["acks"]:
-            self._unacked.extend(self._going)
+        if self._policy["acks"]:
+            self._unacked.extend(self._in_flight)
         else:
-            self._finished(self._going)
-        self._going = []
+            self._remove_entries(self._in_flight)
+        self._in_flight = []
 
-    def _skipped(self, sock: socket.socket, error: OSError) -> bool:
-        """Handle a refused datagram and return whether that was possible. With udp, the error belongs to an earlier
-        datagram, so this one is sent again. A datagram that is too large is sent with `oversize` if the driver has
-        that, else dropped."""
+    def _handle_refused_datagram(self, sock: socket.socket, error: OSError) -> bool:
+        """Handle a refused datagram, and return whether that was possible.
+
+        With udp, the error belongs to an earlier datagram, so this one is sent again. A datagram that is too large is
+        sent with `oversize` if the driver has that, else dropped.
+        """
         refused = error.errno == errno.ECONNREFUSED and sock.family != socket.AF_UNIX
         if not refused and error.errno not in (errno.EMSGSIZE, errno.ENOBUFS):
             return False
         try:
             if refused:
-                sock.send(self._rest)
+                sock.send(self._unsent)
             elif self._oversize is not None:
-                self._oversize(sock, self._going[0])
+                self._oversize(sock, self._in_flight[0])
             else:
                 self.lost += 1
         except OSError:
             self.lost += 1
-        self._rest = memoryview(b"")
+        self._unsent = memoryview(b"")
         self._sent()
         return True
 
     def _await_progress(self) -> None:
-        seconds = self._rules["write_s"] if self._rest else self._rules["ack_s"] if self._unacked else 0
+        seconds = self._policy["write_s"] if self._unsent else self._policy["ack_s"] if self._unacked else 0
         if seconds:
-            self._loop.after(seconds, (self, "stall"), lambda: self._broken(TimeoutError(errno.ETIMEDOUT, "timed out")))
+            self._loop.call_later(
+                seconds, (self, "stall"), lambda: self._on_broken(TimeoutError(errno.ETIMEDOUT, "timed out"))
+            )
         else:
-            self._loop.forget((self, "stall"))
+            self._loop.cancel((self, "stall"))
 
     # ---- the connection
 
@@ -251,18 +263,18 @@ class Outlet:
         self._dialled_at = time.monotonic()
         if self._server["tls"]:
             self._connecting = True
-            secure(self._loop, sock, self._server["tls"], self._connected)
+            secure(self._loop, sock, self._server["tls"], self._on_connected)
         else:
-            self._connected(sock, "")
+            self._on_connected(sock, "")
 
-    def _connected(self, sock: Any, complaint: str) -> None:
+    def _on_connected(self, sock: Any, reason: str) -> None:
         self._connecting = False
         if self._ended:
             if sock is not None:
                 sock.close()
         elif sock is None:
             self._dialled_at = time.monotonic()  # or a slow handshake would be followed by the next at once
-            self._failed(complaint)
+            self._on_connect_failed(reason)
         else:
             self._sock = sock
             self._loop.watch(sock.fileno(), self._on_event, READ)
@@ -273,21 +285,23 @@ class Outlet:
         assert sock is not None
         try:
             if events & ~WRITE:
-                self._hear(sock)
+                self._receive(sock)
                 if events & HANGUP:
                     raise ConnectionResetError(errno.ECONNRESET, "gone")
         except OSError as error:
             if not isinstance(error, BlockingIOError):
-                self._broken(error)
+                self._on_broken(error)
                 return
         self._failures = 0
-        self._told = False
+        self._failure_logged = False
         self._send(sock)
-        self._settle()
+        self._after_change()
 
-    def _hear(self, sock: socket.socket) -> None:
-        """Read acknowledgements, or the end of the connection. Errors of datagrams were already returned by the calls
-        that sent them."""
+    def _receive(self, sock: socket.socket) -> None:
+        """Read acknowledgements, or the end of the connection.
+
+        Errors of datagrams were already returned by the calls that sent them.
+        """
         try:
             data = sock.recv(PIECE_SIZE)
         except ConnectionRefusedError:
@@ -296,49 +310,52 @@ class Outlet:
             return
         if not data and not self._datagrams:
             raise ConnectionResetError(errno.ECONNRESET, "closed by the server")
-        if self._rules["acks"]:
-            self._acknowledge(self._heard + data)
+        if self._policy["acks"]:
+            self._acknowledge(self._ack_buffer + data)
 
     def _acknowledge(self, data: bytes) -> None:
         """Find the acknowledged ids. They come in the order of sending, with other bytes in between."""
         position = 0
         while self._unacked:
-            ident = self._unacked[0][-ACK_SIZE:]
-            found = data.find(ident, position)
-            if found < 0:
+            entry_id = self._unacked[0][-ACK_SIZE:]
+            index = data.find(entry_id, position)
+            if index < 0:
                 break
-            position = found + len(ident)
-            self._finished([self._unacked.popleft()])
+            position = index + len(entry_id)
+            self._remove_entries([self._unacked.popleft()])
         self.lost += data.count(DROPPED, 0, position)
-        self._heard = data[position:][-PIECE_SIZE:]
+        self._ack_buffer = data[position:][-PIECE_SIZE:]
 
-    def _broken(self, error: OSError) -> None:
+    def _on_broken(self, error: OSError) -> None:
         self._close()
-        self._failed_once(error.strerror or str(error))
+        self._log_first_failure(error.strerror or str(error))
         self._flush()
 
     def _close(self) -> None:
         """Close the connection, and put incompletely sent entries back at the start of the queue."""
         sock, self._sock = self._sock, None
-        self._loop.forget((self, "stall"))
+        self._loop.cancel((self, "stall"))
         if sock is not None:
             self._loop.unwatch(sock.fileno())
             sock.close()
-        sent = 0 if self._rules["acks"] else sum(map(len, self._going)) - len(self._rest)
-        while self._going and sent >= len(self._going[0]):
-            sent -= len(self._going[0])
-            self._finished([self._going.pop(0)])
-        self._queue.extendleft(reversed([*self._unacked, *self._going]))
+        sent = 0 if self._policy["acks"] else sum(map(len, self._in_flight)) - len(self._unsent)
+        while self._in_flight and sent >= len(self._in_flight[0]):
+            sent -= len(self._in_flight[0])
+            self._remove_entries([self._in_flight.pop(0)])
+        self._queue.extendleft(reversed([*self._unacked, *self._in_flight]))
         self._unacked.clear()
-        self._going, self._rest, self._heard = [], memoryview(b""), b""
+        self._in_flight, self._unsent, self._ack_buffer = [], memoryview(b""), b""
 
-    def _part(self) -> None:
-        """Close a working connection. Closing it with unread bytes of the server (such as a TLS session ticket) would
-        reset it, and data on its way would be lost. So the server closes first, or a time limit passes."""
+    def _close_gracefully(self) -> None:
+        """Close a working connection.
+
+        Closing it with unread bytes of the server (such as a TLS session ticket) would reset it, and data on its way
+        would be lost. So the server closes first, or a time limit passes.
+        """
         sock, self._sock = self._sock, None
         if sock is not None and not self._datagrams and self._server["network"] != "fifo":
             self._loop.unwatch(sock.fileno())
-            part(self._loop, sock)
+            close_gracefully(self._loop, sock)
         elif sock is not None:
             self._loop.unwatch(sock.fileno())
             sock.close()
@@ -348,43 +365,43 @@ class Outlet:
         if self._connecting:
             return
         self._connecting = True
-        rules = self._rules
-        wait_s = min(rules["wait_s"] * rules["wait_factor"] ** min(self._failures, 64), rules["wait_max_s"])
-        left_s = self._dialled_at + wait_s - time.monotonic()
-        if left_s > 0:
-            self._loop.after(left_s, (self, "dial"), self._dial)
+        policy = self._policy
+        wait_s = min(policy["wait_s"] * policy["wait_factor"] ** min(self._failures, 64), policy["wait_max_s"])
+        remaining_s = self._dialled_at + wait_s - time.monotonic()
+        if remaining_s > 0:
+            self._loop.call_later(remaining_s, (self, "dial"), self._dial)
         else:
             self._dial()
 
     def _dial(self) -> None:
         self._dialled_at = time.monotonic()
-        dial(self._loop, self._server, self._dialled)
+        dial(self._loop, self._server, self._on_dialled)
 
-    def _dialled(self, fd: int, complaint: str) -> None:
+    def _on_dialled(self, fd: int, reason: str) -> None:
         self._connecting = False
         if self._ended:
             if fd >= 0:
                 os.close(fd)
         elif fd < 0:
-            self._failed(complaint)
+            self._on_connect_failed(reason)
         else:
             self._adopt(fd)
 
-    def _failed(self, why: str) -> None:
+    def _on_connect_failed(self, reason: str) -> None:
         self._close()
         self._failures += 1
-        self._failed_once(why)
+        self._log_first_failure(reason)
         self._flush()
 
-    def _failed_once(self, why: str) -> None:
-        if not self._told:
-            self._told = True
-            self._tell(why)
+    def _log_first_failure(self, reason: str) -> None:
+        if not self._failure_logged:
+            self._failure_logged = True
+            self._log(reason)
 
-    def _tell(self, what: str) -> None:
+    def _log(self, message: str) -> None:
         """Write to the supervisor's own log."""
         server = self._server
-        place = server["paths"][0][1] if server["paths"] else f"{server['host']}:{server['port']}"
-        name = server.get("name") or f"{server['network']}://{place}"
-        sys.stderr.write(f"log server {name}: {what}\n")
+        address = server["paths"][0][1] if server["paths"] else f"{server['host']}:{server['port']}"
+        name = server.get("name") or f"{server['network']}://{address}"
+        sys.stderr.write(f"log server {name}: {message}\n")
         sys.stderr.flush()

@@ -1,5 +1,4 @@
-"""A writer that sends to a server: splits chunks into lines, converts lines to messages, and sends them through an
-outlet."""
+"""A writer that splits chunks into lines, converts them to messages, and sends those to a server."""
 
 from __future__ import annotations
 
@@ -16,11 +15,12 @@ if TYPE_CHECKING:
 
 
 class Remote(ByLine):
-    """messages(stream, lines, now_ns): converts lines to messages for this server."""
+    """The writer of a driver with a server. `messages(stream, lines, now_ns)` converts lines to its format."""
 
     def __init__(self, messages: Messages, outlet: Outlet) -> None:
         super().__init__()
-        self._messages, self._outlet = messages, outlet
+        self._messages = messages
+        self._outlet = outlet
 
     @property
     def lost(self) -> int:
@@ -33,7 +33,7 @@ class Remote(ByLine):
     def take(self, stream: str, lines: list[Line], now_ns: int) -> None:
         messages = self._messages(stream, lines, now_ns)
         if messages:
-            self._outlet.give(messages)
+            self._outlet.enqueue(messages)
 
     def hurry(self) -> None:
         self._outlet.hurry()

@@ -1,6 +1,6 @@
 """TLS for connections to log servers. `ssl` is imported only when it is needed, because it takes 3 MB.
 
-tls: `name` (of the server), `verify`, `ca`, `cert`, `key` (paths, "" for none).
+The settings (`tls`) are the server's `name`, `verify`, and the paths `ca`, `cert` and `key`, each "" for none.
 """
 
 from __future__ import annotations
@@ -23,28 +23,33 @@ if TYPE_CHECKING:
     """Called in the loop with the connection and "", or with None and the reason."""
 
 HANDSHAKE_S = 10.0
-_turns: dict[str, _thread.LockType] = {}
-"""By a server's name. Its handshakes take turns, so that it can keep only one processor busy."""
+_server_locks: dict[str, _thread.LockType] = {}
+"""By a server's name. Its handshakes run one at a time, so that it can keep only one processor busy."""
 
 
 def context(tls: LogPlan) -> ssl.SSLContext:
-    """Return a context like go-connections' client configuration: TLS 1.2 at least, and the given authority in addition
-    to the system's. Raises OSError (ssl.SSLError is one)."""
+    """Return a context like go-connections' client configuration.
+
+    It requires TLS 1.2, and trusts the given authority in addition to the system's.
+
+    Raises:
+        OSError: A file cannot be loaded. ssl.SSLError is one.
+    """
     import ssl
 
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    made.minimum_version = ssl.TLSVersion.TLSv1_2
-    made.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would run inside a read
+    tls_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls_context.minimum_version = ssl.TLSVersion.TLSv1_2
+    tls_context.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would run inside a read
     if not tls["verify"]:
-        made.check_hostname = False
-        made.verify_mode = ssl.CERT_NONE
+        tls_context.check_hostname = False
+        tls_context.verify_mode = ssl.CERT_NONE
     else:
-        made.load_default_certs()
+        tls_context.load_default_certs()
         if tls["ca"]:
-            made.load_verify_locations(tls["ca"])
+            tls_context.load_verify_locations(tls["ca"])
     if tls["cert"]:
-        made.load_cert_chain(tls["cert"], tls["key"] or None)
-    return made
+        tls_context.load_cert_chain(tls["cert"], tls["key"] or None)
+    return tls_context
 
 
 def secure(loop: Loop, sock: socket.socket, tls: LogPlan, done: Done) -> None:
@@ -60,31 +65,34 @@ class _Handshake:
     """Runs in a thread, because crafted certificates take OpenSSL up to a minute before it checks any trust."""
 
     def __init__(self, loop: Loop, sock: socket.socket, tls: LogPlan, done: Done) -> None:
-        self._loop, self._sock, self._tls, self._done = loop, sock, tls, done
-        self._turn = _turns.setdefault(tls["name"], _thread.allocate_lock())
+        self._loop = loop
+        self._sock = sock
+        self._tls = tls
+        self._done = done
+        self._server_lock = _server_locks.setdefault(tls["name"], _thread.allocate_lock())
         self._deadline = time.monotonic() + HANDSHAKE_S
         self._outcome: tuple[TlsConnection | None, str] = None, "the handshake has failed"
 
     def begin(self) -> None:
-        """Raises OSError, RuntimeError. The sockets are then closed with this object."""
-        self._twin = self._sock.dup()  # the thread may close the original at any time
-        self._ours, self._theirs = socket.socketpair()  # the thread closes its end when it has finished
+        """Start the thread. After an OSError or a RuntimeError, the sockets are closed with this object."""
+        self._duplicate = self._sock.dup()  # the thread may close the original at any time
+        self._loop_sock, self._thread_sock = socket.socketpair()  # the thread closes its end when it has finished
         _thread.start_new_thread(self._work, ())
-        self._loop.watch(self._ours.fileno(), self._end)
-        self._loop.after(HANDSHAKE_S, self, self._cut)
+        self._loop.watch(self._loop_sock.fileno(), self._end)
+        self._loop.call_later(HANDSHAKE_S, self, self._on_timeout)
 
-    def _cut(self) -> None:
+    def _on_timeout(self) -> None:
         """Wake the thread, whose time is over."""
         try:
-            self._twin.shutdown(socket.SHUT_RDWR)
+            self._duplicate.shutdown(socket.SHUT_RDWR)
         except OSError:
             return
 
     def _end(self, events: int) -> None:
-        self._loop.forget(self)
-        self._loop.unwatch(self._ours.fileno())
-        self._ours.close()
-        self._twin.close()
+        self._loop.cancel(self)
+        self._loop.unwatch(self._loop_sock.fileno())
+        self._loop_sock.close()
+        self._duplicate.close()
         self._done(*self._outcome)
 
     # ---- in the thread
@@ -104,17 +112,17 @@ class _Handshake:
         finally:
             if self._outcome[0] is None:
                 self._sock.close()
-            self._theirs.close()
+            self._thread_sock.close()
 
     def _step(self, connection: TlsConnection) -> int:
         """Return the events to wait for; 0 if the handshake is complete. Raises OSError."""
-        left_s = self._deadline - time.monotonic()
-        if left_s <= 0 or not self._turn.acquire(timeout=left_s):
+        remaining_s = self._deadline - time.monotonic()
+        if remaining_s <= 0 or not self._server_lock.acquire(timeout=remaining_s):
             raise TimeoutError
         try:
             connection.do_handshake()
         except BlockingIOError:
             return select.POLLOUT if connection.wants_write else select.POLLIN
         finally:
-            self._turn.release()
+            self._server_lock.release()
         return 0

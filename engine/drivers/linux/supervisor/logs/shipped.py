@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 
 class Shipped(Remote):
+    """The writer of the drivers awslogs, gcplogs and splunk."""
+
     def __init__(self, spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None]) -> None:
         super().__init__(entries, Outlet(spec, fd, loop, on_room))
 
@@ -26,8 +28,12 @@ class Shipped(Remote):
 
 
 def entries(stream: str, lines: list[Line], now_ns: int) -> list[bytes]:
-    flags, batch = STDERR if stream == "stderr" else 0, os.urandom(ACK_SIZE - 4)
+    flags = STDERR if stream == "stderr" else 0
+    batch = os.urandom(ACK_SIZE - 4)
     return [
-        HEAD.pack(len(line), now_ns, flags | PARTIAL if part and not part[2] else flags) + line + batch + at.to_bytes(4)
-        for at, (line, part) in enumerate(lines)
+        HEAD.pack(len(line), now_ns, flags | PARTIAL if part and not part[2] else flags)
+        + line
+        + batch
+        + index.to_bytes(4)
+        for index, (line, part) in enumerate(lines)
     ]

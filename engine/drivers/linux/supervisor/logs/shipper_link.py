@@ -19,25 +19,28 @@ HEAD = struct.Struct(">IQB")
 """The length of the text, UTC ns, flags."""
 STDERR, PARTIAL, LAST = 1, 2, 4
 """PARTIAL: the line continues in the next entry of its stream. LAST: an entry without a line, after all output."""
-ANSWER_S = 60.0
+REPLY_TIMEOUT_S = 60.0
 
 
-def reach(server: LogPlan) -> tuple[str, tuple[int, ...]]:
-    """Return ("", (fd,)), or (reason, ()). server: `folder` and `host` (where the socket is, and its name), `hello`,
-    and the shipper's `command` and `env`."""
+def connect_to_shipper(server: LogPlan) -> tuple[str, tuple[int, ...]]:
+    """Connect to the shipper, and return ("", (fd,)) or (reason, ()).
+
+    `server` has the socket's `folder` and name (`host`), the first line (`hello`), and the shipper's `command` and
+    `env`.
+    """
     for _ in range(2):  # An idle shipper may end at this very moment.
         with socket.socket(socket.AF_UNIX) as sock:
-            sock.settimeout(ANSWER_S)
+            sock.settimeout(REPLY_TIMEOUT_S)
             try:
                 _connect(sock, server)
                 sock.sendall(server["hello"] + b"\n")
-                answer = sock.recv(4096)
+                reply = sock.recv(4096)
             except OSError as error:
-                answer = b"" if isinstance(error, ConnectionError) else f"the shipper: {error}".encode()
-            if answer == b"\n":
+                reply = b"" if isinstance(error, ConnectionError) else f"the shipper: {error}".encode()
+            if reply == b"\n":
                 return "", (sock.detach(),)
-            if answer:
-                return answer.decode(errors="replace").strip(), ()
+            if reply:
+                return reply.decode(errors="replace").strip(), ()
     return f"the shipper has ended: see {server['folder']}/shipper.log", ()
 
 

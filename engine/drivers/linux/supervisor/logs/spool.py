@@ -1,5 +1,6 @@
-"""Entries that a log server has not taken yet, in a memory file that the supervisor holds, so that the next copier
-finds them after a crash.
+"""Entries that a log server has not taken yet, in a memory file.
+
+The supervisor holds the file, so that the next copier finds the entries after a crash.
 
 The first eight bytes are the position of the first entry that is not sent. Before each entry, four bytes have its
 length. Nothing is written here while the server keeps up. Entries are removed in their order.
@@ -19,6 +20,8 @@ DEAD_SIZE_MAX = 1 << 20
 
 
 class Spool:
+    """A queue of entries in the file `fd`."""
+
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._sizes: collections.deque[int] = collections.deque()
@@ -45,12 +48,12 @@ class Spool:
         self._end = position
         return entries
 
-    def keep(self, entries: list[bytes]) -> None:
+    def append(self, entries: list[bytes]) -> None:
         data = b"".join(_LENGTH.pack(len(entry)) + entry for entry in entries)
         os.pwrite(self._fd, data, self._end)
         self._sizes.extend(_LENGTH.size + len(entry) for entry in entries)
         self._end += len(data)
-        self._say_start()
+        self._write_start()
 
     def drop(self, count: int) -> None:
         """Remove the oldest `count` entries, as far as they are here."""
@@ -66,14 +69,14 @@ class Spool:
             self._start, self._end = HEAD, HEAD + len(rest)
             os.ftruncate(self._fd, self._end)
             return
-        self._say_start()
+        self._write_start()
 
     def replace(self, entries: list[bytes]) -> None:
         self.drop(len(self._sizes))
         if entries:
-            self.keep(entries)
+            self.append(entries)
 
-    def _say_start(self) -> None:
+    def _write_start(self) -> None:
         os.pwrite(self._fd, _START.pack(self._start), 0)
 
     def close(self) -> None:

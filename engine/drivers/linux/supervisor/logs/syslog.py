@@ -29,28 +29,33 @@ def open_syslog(spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None])
 
 
 class Syslog:
-    """spec: `format`, `facility` (number), `tag`, `hostname`."""
+    """Converts lines to messages. The plan has `format`, `facility` (a number), `tag` and `hostname`."""
 
     def __init__(self, spec: LogPlan) -> None:
-        self._format, self._facility = spec["format"], spec["facility"]
-        self._tag, self._hostname = spec["tag"], spec["hostname"]
+        self._format = spec["format"]
+        self._facility = spec["facility"]
+        self._tag = spec["tag"]
+        self._hostname = spec["hostname"]
         self._framed = self._format.startswith("rfc5424") and spec["server"]["network"] == "tls"
 
     def __call__(self, stream: str, lines: list[Line], now_ns: int) -> list[bytes]:
-        before = self._before(ERROR if stream == "stderr" else INFO, now_ns).encode()
-        messages = [before + line + b"\n" for line, _ in lines if line]
+        header = self._header(ERROR if stream == "stderr" else INFO, now_ns).encode()
+        messages = [header + line + b"\n" for line, _ in lines if line]
         return [b"%d %s" % (len(message), message) for message in messages] if self._framed else messages
 
-    def _before(self, severity: int, now_ns: int) -> str:
-        priority, pid, tag, host = self._facility << 3 | severity, os.getpid(), self._tag, self._hostname
+    def _header(self, severity: int, now_ns: int) -> str:
+        priority = self._facility << 3 | severity
+        pid = os.getpid()
+        tag = self._tag
+        host = self._hostname
         if self._format.startswith("rfc5424"):
-            when = rfc3339(now_ns, micro=self._format.endswith("micro"))
-            return f"<{priority}>1 {when} {host} {tag} {pid} {tag} - "
+            timestamp = rfc3339(now_ns, micro=self._format.endswith("micro"))
+            return f"<{priority}>1 {timestamp} {host} {tag} {pid} {tag} - "
         now = time.localtime(now_ns // 1_000_000_000)
-        when = f"{MONTHS[now.tm_mon - 1]} {now.tm_mday:2d} {now.tm_hour:02d}:{now.tm_min:02d}:{now.tm_sec:02d}"
+        timestamp = f"{MONTHS[now.tm_mon - 1]} {now.tm_mday:2d} {now.tm_hour:02d}:{now.tm_min:02d}:{now.tm_sec:02d}"
         if self._format == "rfc3164":
-            return f"<{priority}>{when} {host} {tag}[{pid}]: "
-        return f"<{priority}>{when} {tag}[{pid}]: "
+            return f"<{priority}>{timestamp} {host} {tag}[{pid}]: "
+        return f"<{priority}>{timestamp} {tag}[{pid}]: "
 
 
 def rfc3339(now_ns: int, *, micro: bool) -> str:

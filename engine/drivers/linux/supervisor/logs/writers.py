@@ -62,8 +62,10 @@ SERVERS: dict[str, OpenRemote] = {
 
 
 def open_writer(spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None]) -> Writer | None:
-    """Create a writer. fd: the file, a connected socket, or -1 if the writer must connect. Returns None for the driver
-    `none`."""
+    """Create a writer; None for the driver `none`.
+
+    `fd` is the file, a connected socket, or -1 if the writer must connect.
+    """
     driver = spec["driver"]
     if driver in FILES:
         return FILES[driver](spec, fd, loop, on_room)
@@ -74,7 +76,7 @@ def open_writer(spec: LogPlan, fd: int, loop: Loop, on_room: Callable[[], None])
     if cache is None:
         return remote
     try:
-        kept = open_log(cache["path"])
+        cache_fd = open_log(cache["path"])
     except OSError:
         return remote  # without a cache, because a full disk must not keep the output from the server
-    return Cached(remote, Local(cache, kept, loop, on_room))
+    return Cached(remote, Local(cache, cache_fd, loop, on_room))

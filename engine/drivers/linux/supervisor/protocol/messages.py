@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Generic, Literal, TypedDict, TypeVar
 
-from .plans import CheckpointPlan, ContainerPlan, ExecPlan, ExitRecord, ForeignPlan, GroupPlan, StreamPlan
+from .plans import CheckpointPlan, ContainerPlan, ExecPlan, ExitRecord, ExternalRuntimePlan, GroupPlan, StreamPlan
 
 Arguments = TypeVar("Arguments")
 Reply = TypeVar("Reply")
@@ -148,7 +148,7 @@ LEAVE = Verb[NoArguments, None]("leave")
 SHUTDOWN = Verb[NoArguments, None]("shutdown")
 LIST = Verb[NoArguments, ListReply]("list")
 START = Verb[StartRequest, int]("start")
-START_EXTERNAL = Verb[ForeignPlan, int]("start_external")
+START_EXTERNAL = Verb[ExternalRuntimePlan, int]("start_external")
 EXECUTE = Verb[ExecPlan, int]("execute")
 PREPARE_EXEC = Verb[ExecPlan, None]("prepare_exec")
 CHECKPOINT = Verb[CheckpointPlan, str | None]("checkpoint")

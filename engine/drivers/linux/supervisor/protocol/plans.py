@@ -1,7 +1,7 @@
-"""The types of the plans that engine and supervisor exchange. Imported only under TYPE_CHECKING: at run time, plans are
-plain dictionaries, and the supervisor does not load `typing`.
+"""The types of the plans that engine and supervisor exchange.
 
-engine/drivers/linux/runtime/plan.py makes plans; the modules of this package execute them.
+runtime/plan.py makes plans, and the supervisor executes them. At run time they are plain dictionaries. The supervisor
+imports this module only under TYPE_CHECKING, because it does not load `typing`.
 """
 
 from __future__ import annotations
@@ -21,10 +21,18 @@ class Tree(TypedDict):
 
 
 class GroupPlan(TypedDict):
-    """A container's cgroup. join: files to which a process writes itself. writes: limits, as files and their contents.
-    into: the directory in the unified hierarchy, or "". oom: the file that counts OOM kills."""
+    """A container's cgroup.
 
-    made: bool
+    Attributes:
+        exists: It need not be created, because it is a scope of systemd.
+        join: The files to which a process writes itself.
+        writes: The limits, as files and their contents.
+        into: The directory in the unified hierarchy, or "".
+        oom: The file that counts OOM kills.
+        device_program: eBPF code, or b"".
+    """
+
+    exists: bool
     trees: list[Tree]
     join: list[str]
     writes: list[tuple[str, bytes]]
@@ -34,14 +42,14 @@ class GroupPlan(TypedDict):
 
 
 class OpenGroup(TypedDict):
-    """A cgroup that exists. join: open files."""
+    """An existing cgroup, whose `join` files are open."""
 
     into: str
     join: tuple[int, ...]
 
 
 class RootfsPlan(TypedDict):
-    """label: SELinux's for all file systems of the container, or ""."""
+    """A container's root. `label` is the SELinux label of all its file systems, or ""."""
 
     lowers: list[str]
     upper: str
@@ -75,8 +83,14 @@ class MountPlan(TypedDict):
 
 
 class UserNamespace(TypedDict):
-    """path: of another container's, or "". uids, gids: (inside, outside, count). root: uid and gid of the namespace's
-    root on the host."""
+    """A container's user namespace.
+
+    Attributes:
+        path: That of another container's namespace, or "".
+        uids: Ranges as (inside, outside, count).
+        gids: The same for groups.
+        root: The uid and gid of the namespace's root on the host.
+    """
 
     path: str
     uids: list[tuple[int, int, int]]
@@ -85,13 +99,14 @@ class UserNamespace(TypedDict):
 
 
 class Confinement(TypedDict):
+    """The AppArmor profile and the SELinux label of a process, each "" for none."""
+
     apparmor: str
     selinux: str
 
 
 class FilterPlan(TypedDict):
-    """A seccomp filter. early: whether it can be loaded before the process has
-    forked and given up its rights."""
+    """A seccomp filter. With `seccomp_early`, it can be loaded before the process forks and drops its privileges."""
 
     seccomp: bytes
     seccomp_flags: int
@@ -99,7 +114,7 @@ class FilterPlan(TypedDict):
 
 
 class ProcessPlan(Confinement, FilterPlan):
-    """Capabilities are bits."""
+    """A program and its user. Capabilities are bit masks, and `umask` is -1 if it stays unchanged."""
 
     args: list[str]
     env: list[str]
@@ -118,6 +133,8 @@ class ProcessPlan(Confinement, FilterPlan):
 
 
 class StdioPlan(TypedDict):
+    """The streams of a process, and its log."""
+
     tty: bool
     open_stdin: bool
     stdin_once: bool
@@ -140,8 +157,10 @@ class StreamPlan(TypedDict):
 
 
 class ContainerPlan(TypedDict):
-    """The start of a container's first process. The supervisor sets `traced` and the descriptors `gate` and
-    `sources`."""
+    """The start of a container's first process.
+
+    The supervisor sets `traced` and the descriptors `gate` and `sources`.
+    """
 
     container_id: str
     exec_id: str
@@ -176,8 +195,8 @@ class ContainerPlan(TypedDict):
     sources: NotRequired[int]
 
 
-class ForeignPlan(TypedDict):
-    """The start of a container by another OCI runtime. config: its config.json."""
+class ExternalRuntimePlan(TypedDict):
+    """The start of a container by an external OCI runtime. `config` is its config.json."""
 
     container_id: str
     run: int

@@ -55,7 +55,7 @@ def ancillary(fds: tuple[int, ...]) -> list[tuple[int, int, array.array[int]]]:
 
 
 def send(sock: socket.socket, value: object, fds: tuple[int, ...] = ()) -> None:
-    """Raises BlockingIOError if a non-blocking socket is full; nothing was sent then."""
+    """Send a value. After BlockingIOError (a non-blocking socket is full), nothing was sent."""
     data, fds, memory = pack(value, fds)
     try:
         sock.sendmsg([data], ancillary(fds))
@@ -64,9 +64,9 @@ def send(sock: socket.socket, value: object, fds: tuple[int, ...] = ()) -> None:
             os.close(memory)
 
 
-def unpack(data: bytes, messages: list[tuple[int, int, bytes]]) -> tuple[Any, list[int]]:
+def unpack(data: bytes, ancillary_data: list[tuple[int, int, bytes]]) -> tuple[Any, list[int]]:
     fds = array.array("i")
-    for level, kind, payload in messages:
+    for level, kind, payload in ancillary_data:
         if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
             fds.frombytes(payload[: len(payload) - len(payload) % 4])
     received = list(fds)
@@ -80,7 +80,10 @@ def unpack(data: bytes, messages: list[tuple[int, int, bytes]]) -> tuple[Any, li
 
 
 def receive(sock: socket.socket) -> tuple[Any, list[int]] | None:
-    """Return the next value and its descriptors (close-on-exec); None at the end. Raises BlockingIOError if there is
-    none now."""
-    data, messages, _, _ = sock.recvmsg(INLINE_MAX + 4096, _ANCILLARY, socket.MSG_CMSG_CLOEXEC)
-    return unpack(data, messages) if data else None
+    """Return the next value and its descriptors (close-on-exec); None at the end.
+
+    Raises:
+        BlockingIOError: There is none now.
+    """
+    data, ancillary_data, _, _ = sock.recvmsg(INLINE_MAX + 4096, _ANCILLARY, socket.MSG_CMSG_CLOEXEC)
+    return unpack(data, ancillary_data) if data else None

@@ -1,7 +1,8 @@
-"""A container's file tree as a list of steps (step_list.py). Pure. rootfs.py makes the same tree, and has the reasons.
+"""A container's file tree as steps of the fast path (step_list.py). Pure.
 
-A list covers the plain case. It follows no symbolic link to a mount point, so the path in the plan is the real one, and
-what may be mounted in /proc can be decided here. For everything else a step fails, or UnsupportedError is raised.
+init/rootfs.py makes the same tree, and has the reasons. The fast path covers the common case. It follows no symbolic
+link to a mount point, so the path in the plan is the real one, and what may be mounted in /proc can be decided here.
+For everything else a step fails, or UnsupportedError is raised.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import os
 import stat
 from functools import lru_cache
 
-from .. import kernel as k
+from .. import kernel
 from ..init import rootfs
 from ..protocol import wire
 from . import step_list as s
@@ -27,14 +28,14 @@ COVERED_MODES = (0o1777, 0o755, 0o700)
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY
 _CLOSE_TARGET, _IS_DIRECTORY = s.close(TARGET), s.has_type(stat.S_IFDIR)
 _ENTER_TARGET = call("fchdir", TARGET) + _CLOSE_TARGET
-_MOVE = call("move_mount", TREE, "", TARGET, "", k.MOVE_MOUNT_F_EMPTY_PATH | k.MOVE_MOUNT_T_EMPTY_PATH)
+_MOVE = call("move_mount", TREE, "", TARGET, "", kernel.MOVE_MOUNT_F_EMPTY_PATH | kernel.MOVE_MOUNT_T_EMPTY_PATH)
 ATTACH = _MOVE + s.close(TREE, TARGET)
 """Mounts TREE on TARGET."""
 
 
 def tree(plan: ContainerPlan, mountpoint: str) -> bytes:
-    """Return the steps from the host's root to the container's. mountpoint: an empty directory."""
-    if plan["propagation"] & k.MS_SHARED:
+    """Return the steps from the host's root to the container's. `mountpoint` is an empty directory."""
+    if plan["propagation"] & kernel.MS_SHARED:
         raise UnsupportedError("mounts that reach the host would stay there if a later step failed")
     steps = [call("mount", 0, "/", 0, plan["propagation"]), _overlay(plan["rootfs"], mountpoint)]
     steps.append(s.open_file(mountpoint, _DIRECTORY, ROOT))
@@ -50,13 +51,13 @@ def tree(plan: ContainerPlan, mountpoint: str) -> bytes:
 @lru_cache(maxsize=8)
 def restrictions(readonly: bool, readonly_paths: tuple[str, ...], masked_paths: tuple[str, ...]) -> bytes:
     """Return the steps that make the root and these paths read-only, and hide those. Missing paths are skipped."""
-    steps = [_attributes(ROOT, k.MOUNT_ATTR_RDONLY)] if readonly else []
-    protect = copy_mount(TARGET, recursive=True) + _attributes(TREE, k.MOUNT_ATTR_RDONLY, recursive=True) + ATTACH
+    steps = [_attributes(ROOT, kernel.MOUNT_ATTR_RDONLY)] if readonly else []
+    protect = copy_mount(TARGET, recursive=True) + _attributes(TREE, kernel.MOUNT_ATTR_RDONLY, recursive=True) + ATTACH
     steps += (branch(_open(path, links=True), errno.ENOENT, then=protect) for path in readonly_paths)
     if masked_paths:
         steps += s.open_file("/dev/null", os.O_PATH | os.O_NOFOLLOW, NULL), s.examine(NULL)
         steps += s.has_type(stat.S_IFCHR), s.is_device(rootfs.NULL_DEVICE)
-    empty = _ENTER_TARGET + call("mount", "tmpfs", ".", "tmpfs", k.MS_RDONLY)
+    empty = _ENTER_TARGET + call("mount", "tmpfs", ".", "tmpfs", kernel.MS_RDONLY)
     hide = s.examine(TARGET) + branch(_IS_DIRECTORY, then=empty, otherwise=copy_mount(NULL) + ATTACH)
     steps += (branch(_open(path, links=True), errno.ENOENT, then=hide) for path in masked_paths)
     return b"".join(steps) + call("chdir", "/")
@@ -64,11 +65,13 @@ def restrictions(readonly: bool, readonly_paths: tuple[str, ...], masked_paths: 
 
 def copy_mount(directory: int, path: str = "", *, recursive: bool = False) -> bytes:
     """Return the step that makes TREE a detached copy of a mount."""
-    return call("open_tree", directory, path, k.OPEN_TREE_CLONE | k.OPEN_TREE_CLOEXEC | _at(path, recursive), to=TREE)
+    return call(
+        "open_tree", directory, path, kernel.OPEN_TREE_CLONE | kernel.OPEN_TREE_CLOEXEC | _at(path, recursive), to=TREE
+    )
 
 
 def _at(path: str, recursive: bool) -> int:
-    return (k.AT_RECURSIVE if recursive else 0) | (0 if path else k.AT_EMPTY_PATH)
+    return (kernel.AT_RECURSIVE if recursive else 0) | (0 if path else kernel.AT_EMPTY_PATH)
 
 
 def _attributes(directory: int, bits: int, path: str = "", *, recursive: bool = False, propagation: int = 0) -> bytes:
@@ -78,12 +81,14 @@ def _attributes(directory: int, bits: int, path: str = "", *, recursive: bool = 
 
 
 def _propagation(mount: Register, flags: tuple[int, ...]) -> bytes:
-    return b"".join(_attributes(mount, 0, recursive=bool(f & k.MS_REC), propagation=f & ~k.MS_REC) for f in flags)
+    return b"".join(
+        _attributes(mount, 0, recursive=bool(flag & kernel.MS_REC), propagation=flag & ~kernel.MS_REC) for flag in flags
+    )
 
 
 def _overlay(layer: RootfsPlan, mountpoint: str) -> bytes:
     if not layer["lowers"]:
-        return call("mount", layer["upper"], mountpoint, 0, k.MS_BIND)
+        return call("mount", layer["upper"], mountpoint, 0, kernel.MS_BIND)
     options = rootfs.overlay_text([os.fsencode(lower) for lower in layer["lowers"]], layer)
     if len(options) >= rootfs.OPTIONS_MAX:
         raise UnsupportedError("more layers than mount(2) takes")
@@ -92,11 +97,11 @@ def _overlay(layer: RootfsPlan, mountpoint: str) -> bytes:
 
 def _open(path: str, *, links: bool = False) -> bytes:
     """Return the step that opens a path inside ROOT as TARGET."""
-    resolve = k.RESOLVE_IN_ROOT | k.RESOLVE_NO_MAGICLINKS | (0 if links else k.RESOLVE_NO_SYMLINKS)
+    resolve = kernel.RESOLVE_IN_ROOT | kernel.RESOLVE_NO_MAGICLINKS | (0 if links else kernel.RESOLVE_NO_SYMLINKS)
     return call("openat2", ROOT, path, (os.O_PATH | os.O_CLOEXEC, 0, resolve), 24, to=TARGET)
 
 
-def _plain(path: str) -> str:
+def _normalized(path: str) -> str:
     parts = [part for part in path.split("/") if part not in ("", ".")]
     if ".." in parts or len(parts) > DEPTH_MAX:
         raise UnsupportedError(f"the path {path}")
@@ -115,7 +120,9 @@ def _destination(path: str, *, directory: bool = True) -> bytes:
 @lru_cache(maxsize=32)
 def _mount(encoded: bytes) -> bytes:
     entry: MountPlan = wire.decode(encoded)
-    path, kind, propagation = _plain(entry["destination"]), entry["type"], tuple(entry["propagation"])
+    path = _normalized(entry["destination"])
+    kind = entry["type"]
+    propagation = tuple(entry["propagation"])
     if path == "/" or path.startswith("/proc/") or (path == "/proc" and kind not in ("proc", "bind")):
         raise UnsupportedError(f"a mount at {path}")
     if entry["lowers"] or entry["upper"] or entry["subpath"]:
@@ -131,19 +138,19 @@ def _mount(encoded: bytes) -> bytes:
 
 def _source(source: str, recursive: bool) -> bytes:
     namespace, path = map(os.fsdecode, rootfs.locate(os.fsencode(source)))
-    copy = copy_mount(k.AT_FDCWD, os.path.join("/", path), recursive=recursive)
+    copy = copy_mount(kernel.AT_FDCWD, os.path.join("/", path), recursive=recursive)
     if not namespace:
         return copy
     opened = s.open_file("/proc/self/ns/mnt", os.O_RDONLY, SAVED) + s.open_file(namespace, os.O_RDONLY)
-    there, back = (call("setns", each, k.CLONE_NEWNS) + s.close(each) for each in (FILE, SAVED))
-    return opened + there + copy + back
+    enter, leave = (call("setns", register, kernel.CLONE_NEWNS) + s.close(register) for register in (FILE, SAVED))
+    return opened + enter + copy + leave
 
 
 @lru_cache(maxsize=32)
 def _bind(path: str, propagation: tuple[int, ...]) -> bytes:
     steps = s.examine(TREE)
     if path == "/proc":
-        steps = s.require_filesystem(TREE, k.PROC_MAGIC) + steps + s.has_inode(rootfs.PROC_ROOT_INODE)
+        steps = s.require_filesystem(TREE, kernel.PROC_MAGIC) + steps + s.has_inode(rootfs.PROC_ROOT_INODE)
     steps += branch(_IS_DIRECTORY, then=_destination(path), otherwise=_destination(path, directory=False))
     return steps + _MOVE + _propagation(TREE, propagation) + s.close(TREE, TARGET)
 
@@ -153,28 +160,28 @@ def _filesystem(entry: MountPlan, path: str) -> bytes:
         data = ",".join(filter(None, (*options, entry["data"])))
         return _ENTER_TARGET + call("mount", entry["source"], ".", entry["type"], entry["flags"], data)
 
-    plain = _destination(path) + mount()
+    default_mode = _destination(path) + mount()
     if entry["type"] != "tmpfs" or ",mode=" in "," + entry["data"]:
-        return plain
+        return default_mode
     covering = s.FAIL
     for mode in COVERED_MODES:
         covering = branch(s.has_permissions(mode), then=mount(f"mode={mode:o}"), otherwise=covering)
-    return branch(_open(path), errno.ENOENT, then=s.examine(TARGET) + covering, otherwise=plain)
+    return branch(_open(path), errno.ENOENT, then=s.examine(TARGET) + covering, otherwise=default_mode)
 
 
 def _cgroup(entry: MountPlan, path: str) -> bytes:
-    steps = [_cgroup_top(path, entry["flags"] & ~k.MS_RDONLY, entry["unified"])]
+    steps = [_cgroup_top(path, entry["flags"] & ~kernel.MS_RDONLY, entry["unified"])]
     if entry["unified"]:
         return steps[0]
     for name, options, own_group in entry["hierarchies"]:
-        steps.append(call("mkdirat", k.AT_FDCWD, name, 0o755))
+        steps.append(call("mkdirat", kernel.AT_FDCWD, name, 0o755))
         if entry["namespaced"]:
             source = name if options.startswith("none,") else "cgroup"
             steps.append(call("mount", source, name, "cgroup", entry["flags"], options))
         else:
-            steps.append(call("mount", own_group, name, 0, k.MS_BIND | k.MS_REC))
-    steps += (call("symlinkat", name, k.AT_FDCWD, link) for name, link in entry["links"])
-    return b"".join(steps) + _attributes(k.AT_FDCWD, entry["flags"] & rootfs.ATTRIBUTES, ".", recursive=True)
+            steps.append(call("mount", own_group, name, 0, kernel.MS_BIND | kernel.MS_REC))
+    steps += (call("symlinkat", name, kernel.AT_FDCWD, link) for name, link in entry["links"])
+    return b"".join(steps) + _attributes(kernel.AT_FDCWD, entry["flags"] & rootfs.ATTRIBUTES, ".", recursive=True)
 
 
 @lru_cache(maxsize=4)
@@ -187,25 +194,28 @@ def _cgroup_top(path: str, flags: int, unified: bool) -> bytes:
 
 @lru_cache(maxsize=4)
 def _devices(devices: tuple[tuple[str, int, int, int, int, int], ...]) -> bytes:
-    steps, here = [call("umask", 0, to=SAVED), _destination("/dev")], "/dev"
+    steps = [call("umask", 0, to=SAVED), _destination("/dev")]
+    directory = "/dev"
     for path, mode, major, minor, uid, gid in devices:
-        parent, name = os.path.split(_plain(path))
-        if parent != here:
-            steps += _CLOSE_TARGET, _destination(here := parent)
+        parent, name = os.path.split(_normalized(path))
+        if parent != directory:
+            steps += _CLOSE_TARGET, _destination(directory := parent)
         make = call("mknodat", TARGET, name, mode, s.unsigned(os.makedev(major, minor)))
         steps.append(branch(make, errno.EEXIST, otherwise=call("unlinkat", TARGET, name) + make))
         if uid >= 0:
-            steps.append(call("fchownat", TARGET, name, s.unsigned(uid), s.unsigned(gid), k.AT_SYMLINK_NOFOLLOW))
+            steps.append(call("fchownat", TARGET, name, s.unsigned(uid), s.unsigned(gid), kernel.AT_SYMLINK_NOFOLLOW))
     steps += _CLOSE_TARGET, _open("/dev")
-    for text, link in rootfs.DEVICE_LINKS:
-        make = branch(call("symlinkat", text, TARGET, link), errno.EEXIST)
-        steps.append(branch(call("faccessat", k.AT_FDCWD, text, os.F_OK), then=make) if link == b"core" else make)
+    for target, link in rootfs.DEVICE_LINKS:
+        make = branch(call("symlinkat", target, TARGET, link), errno.EEXIST)
+        steps.append(
+            branch(call("faccessat", kernel.AT_FDCWD, target, os.F_OK), then=make) if link == b"core" else make
+        )
     return b"".join(steps) + _CLOSE_TARGET + call("umask", SAVED)
 
 
 @lru_cache(maxsize=8)
 def _enter(cwd: str) -> bytes:
     """Return the steps that create the working directory, make ROOT the root, and unmount the host's tree."""
-    steps = branch(_open(cwd, links=True), errno.ENOENT, otherwise=_destination(_plain(cwd))) + _CLOSE_TARGET
+    steps = branch(_open(cwd, links=True), errno.ENOENT, otherwise=_destination(_normalized(cwd))) + _CLOSE_TARGET
     steps += s.open_file("/", _DIRECTORY, TARGET) + call("fchdir", ROOT) + call("pivot_root", ".", ".")
-    return steps + _ENTER_TARGET + call("umount2", ".", k.MNT_DETACH) + call("chdir", "/")
+    return steps + _ENTER_TARGET + call("umount2", ".", kernel.MNT_DETACH) + call("chdir", "/")

@@ -11,7 +11,7 @@ import errno
 import os
 import struct
 
-from .. import kernel as k
+from .. import kernel
 from ..protocol import wire
 
 FORMAT = 2
@@ -55,9 +55,14 @@ _STATX_BASIC_STATS, _TYPE_BITS = 0x7FF, 0o170000
 
 
 def call(name: str, *arguments: Argument, to: Register = RESULT) -> bytes:
-    """Return the step for a system call. Text and bytes are passed as pointers; a tuple as a pointer to its elements,
-    64 bits each. to: receives the result. Raises UnsupportedError for a zero in a text, or a number beyond 64 bits."""
-    return _step(k.NUMBERS[name], arguments, to)
+    """Return the step for a system call, whose result goes to the register `to`.
+
+    Text and bytes are passed as pointers, and a tuple as a pointer to its elements, 64 bits each.
+
+    Raises:
+        UnsupportedError: A text has a zero, or a number more than 64 bits.
+    """
+    return _step(kernel.NUMBERS[name], arguments, to)
 
 
 def require(register: Register, value: int, mask: int = -1) -> bytes:
@@ -93,28 +98,30 @@ def _skipping(step: bytes, expected: int, skip: int) -> bytes:
 
 
 def _step(number: int, arguments: tuple[Argument, ...], to: Register) -> bytes:
-    words: list[Argument] = [*arguments, *(0,) * (ARGUMENTS - len(arguments))]
-    kinds, strings = bytearray(), []
-    for index, word in enumerate(words):  # the list grows by the elements of tuples
-        if isinstance(word, int):
-            kinds.append(REGISTER if type(word) is Register else ADDRESS if type(word) is Address else VALUE)
+    slots: list[Argument] = [*arguments, *(0,) * (ARGUMENTS - len(arguments))]
+    kinds = bytearray()
+    strings = []
+    for index, slot in enumerate(slots):  # the list grows by the elements of tuples
+        if isinstance(slot, int):
+            kinds.append(REGISTER if type(slot) is Register else ADDRESS if type(slot) is Address else VALUE)
             continue
         kinds.append(OFFSET)
-        if isinstance(word, tuple):
-            words[index] = HEADER.size + 8 * len(words)
-            words += word
-        elif isinstance(word, str) and "\0" in word:
+        if isinstance(slot, tuple):
+            slots[index] = HEADER.size + 8 * len(slots)
+            slots += slot
+        elif isinstance(slot, str) and "\0" in slot:
             raise UnsupportedError("a zero in a text")
         else:
-            strings.append((index, os.fsencode(word)))
-    tail, tail_at = kinds, HEADER.size + 8 * len(words)
+            strings.append((index, os.fsencode(slot)))
+    tail = kinds
+    tail_at = HEADER.size + 8 * len(slots)
     for index, string in strings:
-        words[index] = tail_at + len(tail)
+        slots[index] = tail_at + len(tail)
         tail += string + b"\0"
     tail += bytes(-len(tail) % 8)
     try:
-        header = HEADER.pack(tail_at + len(tail), 0, number, len(words), to, 0)
-        return header + struct.pack(f"{len(words)}q", *words) + tail
+        header = HEADER.pack(tail_at + len(tail), 0, number, len(slots), to, 0)
+        return header + struct.pack(f"{len(slots)}q", *slots) + tail
     except struct.error as error:
         raise UnsupportedError(str(error)) from error
 
@@ -123,24 +130,30 @@ FAIL = _step(COMPARE, (0, 0, 1), RESULT)
 
 
 def shared(cached: Callable[[bytes], bytes], part: object, container_id: str) -> bytes:
-    """Return the steps that `cached` writes for the encoded part of a plan. Parts that differ only by the container's
-    id (its cgroups, its files in /etc) are written once."""
-    encoded, own = wire.encode(part), container_id.encode()
-    if len(own) != len(ANY_ID) or own not in encoded or ANY_ID in encoded:
+    """Return the steps that `cached` writes for the encoded part of a plan.
+
+    Parts that differ only by the container's id (its cgroups, its files in /etc) are written once.
+    """
+    encoded = wire.encode(part)
+    encoded_id = container_id.encode()
+    if len(encoded_id) != len(ANY_ID) or encoded_id not in encoded or ANY_ID in encoded:
         return cached(encoded)
-    return cached(encoded.replace(own, ANY_ID)).replace(ANY_ID, own)
+    return cached(encoded.replace(encoded_id, ANY_ID)).replace(ANY_ID, encoded_id)
 
 
 def unsigned(number: int) -> int:
-    """Return an argument of which the kernel reads 32 bits. Raises UnsupportedError for others: the user 2**32 would be
-    root."""
+    """Check an argument of which the kernel reads 32 bits.
+
+    Raises:
+        UnsupportedError: It does not fit. The user 2**32 would be root.
+    """
     if not 0 <= number < 0xFFFFFFFF:
         raise UnsupportedError(f"{number} is out of range")
     return number
 
 
 def open_file(path: str, flags: int, to: Register = FILE) -> bytes:
-    return call("openat", k.AT_FDCWD, path, flags | os.O_CLOEXEC, to=to)
+    return call("openat", kernel.AT_FDCWD, path, flags | os.O_CLOEXEC, to=to)
 
 
 def close(*registers: Register) -> bytes:
@@ -153,7 +166,7 @@ def write(register: Register, data: bytes) -> bytes:
 
 def examine(directory: int, path: str = "") -> bytes:
     """Return the step that reads a file's status, which the next four functions test. Source: statx(2)."""
-    return call("statx", directory, path, 0 if path else k.AT_EMPTY_PATH, _STATX_BASIC_STATS, BUFFER)
+    return call("statx", directory, path, 0 if path else kernel.AT_EMPTY_PATH, _STATX_BASIC_STATS, BUFFER)
 
 
 def has_type(kind: int) -> bytes:

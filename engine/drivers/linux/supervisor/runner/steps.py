@@ -1,11 +1,11 @@
-"""The steps of a start or an exec as a list of system calls (step_list.py). Pure.
+"""The fast path: the steps of a start or an exec as a list of system calls (step_list.py). Pure.
 
-A list has the steps of child.py and process.py in their order, and those modules give the reasons. A list has no error
-messages and no rare cases. If it cannot be written or one of its steps fails, a child of the interpreter starts again
-from the beginning (native_runs.py).
+The steps are those of init/child.py and init/pre_exec.py in their order, and those modules give the reasons. The fast
+path has no error messages and no rare cases. If its steps cannot be written or one of them fails, the fallback starts
+again from the beginning (server/native_runs.py).
 
-The process gets these descriptors: the three of its report, its three streams, the namespaces to join, and then
-its gate, or for an exec the files through which it joins cgroups.
+The process gets these descriptors: the three of its report, its three streams, the namespaces to join, and then its
+gate, or for an exec the files through which it joins cgroups.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ import struct
 import termios
 from functools import lru_cache
 
-from .. import kernel as k
-from ..init import process as p
+from .. import kernel
+from ..init import pre_exec
 from ..init import report as reports
 from ..protocol import wire
 from . import rootfs_steps
@@ -38,38 +38,43 @@ REPORT_FD = 3
 """The runner has only 0, 1 and 2 open when it receives the descriptors."""
 PATH_ENTRIES_MAX = 64
 
-_DIE_WITH_SUPERVISOR = call("prctl", k.PR_SET_PDEATHSIG, signal.SIGKILL)
+_DIE_WITH_SUPERVISOR = call("prctl", kernel.PR_SET_PDEATHSIG, signal.SIGKILL)
 # The socket has hung up if the supervisor died before it could trigger the signal.
-_IS_HEARD = call("ppoll", (REPORT,), 1, (0, 0)) + s.require(RESULT, 0)
-_BEGIN = s.require(REPORT, REPORT_FD) + _DIE_WITH_SUPERVISOR + _IS_HEARD
-_SETSID, _NO_NEW_PRIVILEGES = call("setsid"), call("prctl", k.PR_SET_NO_NEW_PRIVS, 1)
+_IS_SUPERVISOR_WAITING = call("ppoll", (REPORT,), 1, (0, 0)) + s.require(RESULT, 0)
+_BEGIN = s.require(REPORT, REPORT_FD) + _DIE_WITH_SUPERVISOR + _IS_SUPERVISOR_WAITING
+_SETSID, _NO_NEW_PRIVILEGES = call("setsid"), call("prctl", kernel.PR_SET_NO_NEW_PRIVS, 1)
 _AWAIT_ORDER = call("read", REPORT, s.BUFFER, 1) + s.require(RESULT, 1)
 _WITHDRAW = s.note(reports.note("withdrawn")) + call("exit_group", 127)
-_MAP_PID = call("mmap", 0, reports.PID_BYTES, k.PROT_READ_WRITE, k.MAP_SHARED, PID, to=PID)
-_MAP_PID += call("madvise", PID, reports.PID_BYTES, k.MADV_DONTFORK)
-_FORK_INSIDE = call("clone", k.SIBLING_FLAGS, 0, PID)
+_MAP_PID = call("mmap", 0, reports.PID_BYTES, kernel.PROT_READ_WRITE, kernel.MAP_SHARED, PID, to=PID)
+_MAP_PID += call("madvise", PID, reports.PID_BYTES, kernel.MADV_DONTFORK)
+_FORK_INSIDE = call("clone", kernel.SIBLING_FLAGS, 0, PID)
 _FORK_INSIDE += branch(s.require(RESULT, 0), otherwise=s.close(REPORT) + call("exit_group", 0))
 _FORK_INSIDE += _DIE_WITH_SUPERVISOR + _SETSID
-_READY = _IS_HEARD + s.note(reports.note("ready")) + call("prctl", k.PR_SET_PDEATHSIG, 0)
+_READY = _IS_SUPERVISOR_WAITING + s.note(reports.note("ready")) + call("prctl", kernel.PR_SET_PDEATHSIG, 0)
 _JOIN_FILE = s.write(FILE, b"0") + s.close(FILE)
 
 
 def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) -> bytes:
-    """Return the list of a container's first process. namespaces: the flags of those that it joins, in the order of
-    their descriptors. Raises UnsupportedError."""
+    """Return the step list of a container's first process.
+
+    `namespaces` has the flags of those that it joins, in the order of their descriptors.
+
+    Raises:
+        UnsupportedError: The plan needs the fallback.
+    """
     if plan["user_namespace"] is not None:
         raise UnsupportedError("a user namespace")
     if plan["rootfs"]["label"]:
         raise UnsupportedError("SELinux labels")
-    steps = [_BEGIN, *(call("setns", Register(at), flag) for at, flag in enumerate(namespaces, FIRST_NAMESPACE))]
+    steps = [_BEGIN, *(call("setns", Register(index), flag) for index, flag in enumerate(namespaces, FIRST_NAMESPACE))]
     steps.append(_open_label(plan["process"]))
     steps.append(s.shared(_join_groups, plan["cgroup"]["join"], plan["container_id"]))
     if plan["cgroup_namespace"]:
-        steps.append(call("unshare", k.CLONE_NEWCGROUP))
+        steps.append(call("unshare", kernel.CLONE_NEWCGROUP))
     steps += _SETSID, _keyring(plan["keyring"]), _oom_score(plan["oom_score_adj"])
     if plan["loopback"]:
         steps.append(call("socket", socket.AF_INET, socket.SOCK_DGRAM, to=FILE))
-        steps += call("ioctl", FILE, p.SIOCSIFFLAGS, p.LOOPBACK_UP), s.close(FILE)
+        steps += call("ioctl", FILE, pre_exec.SIOCSIFFLAGS, pre_exec.LOOPBACK_UP), s.close(FILE)
     if "gate" in plan:
         steps.append(_pass_gate(Register(FIRST_NAMESPACE + len(namespaces))))
     steps.append(rootfs_steps.tree(plan, os.fsdecode(settings.mountpoint)))
@@ -81,12 +86,17 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
     paths = tuple(plan["readonly_paths"]), tuple(plan["masked_paths"])
     steps += rootfs_steps.restrictions(plan["readonly"], *paths), _apparmor_profile(plan["process"])
     joins_pid_namespace = bool(plan["pid_namespace"])
-    return _whole(*steps, _run(plan, settings, inside=not joins_pid_namespace, waits=False))
+    return _join_steps(*steps, _run(plan, settings, in_pid_namespace=not joins_pid_namespace, waits=False))
 
 
 def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
-    """Return the list of an exec, whose one namespace descriptor is a pidfd of the container. waits: for an order on
-    its socket before it touches the container's files. Raises UnsupportedError."""
+    """Return the step list of an exec, whose one namespace descriptor is a pidfd of the container.
+
+    If it `waits`, it does not touch the container's files before an order on its socket.
+
+    Raises:
+        UnsupportedError: The plan needs the fallback.
+    """
     if plan["user_namespace"] is not None:
         raise UnsupportedError("a user namespace")
     if plan["process"]["selinux"]:
@@ -95,14 +105,14 @@ def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
     steps.append(_enter(len(plan["cgroup"]["join"]), plan["oom_score_adj"], plan["namespaces"], plan["keyring"]))
     if plan["stdio"]["tty"]:
         steps.append(_terminal(plan))
-    return _whole(*steps, _run(plan, settings, inside=False, waits=waits))
+    return _join_steps(*steps, _run(plan, settings, in_pid_namespace=False, waits=waits))
 
 
-def _whole(*steps: bytes) -> bytes:
-    whole = b"".join(steps)
-    if len(whole) > s.BYTES_MAX:
+def _join_steps(*steps: bytes) -> bytes:
+    step_list = b"".join(steps)
+    if len(step_list) > s.BYTES_MAX:
         raise UnsupportedError("the list is too long")
-    return whole
+    return step_list
 
 
 @lru_cache(maxsize=16)
@@ -114,7 +124,7 @@ def _enter(groups: int, oom_score: int | None, namespaces: int, keyring: bytes) 
 @lru_cache(maxsize=16)
 def _write_proc(path: str, value: str) -> bytes:
     """Return the steps that write to a file of /proc."""
-    checked = s.open_file(path, os.O_WRONLY) + s.require_filesystem(FILE, k.PROC_MAGIC)
+    checked = s.open_file(path, os.O_WRONLY) + s.require_filesystem(FILE, kernel.PROC_MAGIC)
     return checked + s.write(FILE, value.encode()) + s.close(FILE)
 
 
@@ -133,8 +143,8 @@ def _oom_score(score: int | None) -> bytes:
 
 
 def _keyring(name: bytes) -> bytes:
-    permit = call("keyctl", k.KEYCTL_SETPERM, RESULT, k.KEYRING_PERMISSIONS)
-    return branch(call("keyctl", k.KEYCTL_JOIN_SESSION_KEYRING, name), errno.ENOSYS, then=permit)
+    permit = call("keyctl", kernel.KEYCTL_SETPERM, RESULT, kernel.KEYRING_PERMISSIONS)
+    return branch(call("keyctl", kernel.KEYCTL_JOIN_SESSION_KEYRING, name), errno.ENOSYS, then=permit)
 
 
 def _open_label(process: ProcessPlan) -> bytes:
@@ -147,12 +157,14 @@ def _apparmor_profile(process: ProcessPlan) -> bytes:
 
 def _terminal(plan: ContainerPlan | ExecPlan) -> bytes:
     """Return the steps that open a terminal, make it the three streams, and send its master to the supervisor."""
-    flags, uid, stdio = os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC, plan["process"]["uid"], plan["stdio"]
-    steps = [s.open_file("/dev/pts/ptmx", flags, MASTER), s.examine(MASTER), s.is_device(p.PTMX)]
-    steps += s.require_filesystem(MASTER, k.DEVPTS_MAGIC), call("ioctl", MASTER, p.TIOCSPTLCK, (0,))
-    steps.append(call("ioctl", MASTER, p.TIOCGPTPEER, flags, to=SLAVE))
+    flags = os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC
+    uid = plan["process"]["uid"]
+    stdio = plan["stdio"]
+    steps = [s.open_file("/dev/pts/ptmx", flags, MASTER), s.examine(MASTER), s.is_device(pre_exec.PTMX)]
+    steps += s.require_filesystem(MASTER, kernel.DEVPTS_MAGIC), call("ioctl", MASTER, pre_exec.TIOCSPTLCK, (0,))
+    steps.append(call("ioctl", MASTER, pre_exec.TIOCGPTPEER, flags, to=SLAVE))
     if uid:
-        steps.append(call("fchownat", SLAVE, "", s.unsigned(uid), -1, k.AT_EMPTY_PATH))
+        steps.append(call("fchownat", SLAVE, "", s.unsigned(uid), -1, kernel.AT_EMPTY_PATH))
     steps.append(call("ioctl", MASTER, termios.TIOCSWINSZ, struct.pack("4H", stdio["height"], stdio["width"], 0, 0)))
     rights = (socket.CMSG_LEN(4), socket.SOL_SOCKET | socket.SCM_RIGHTS << 32, MASTER)  # a struct cmsghdr
     steps.append(call("sendmsg", REPORT, (0, 0, ("t", 1), 1, rights, socket.CMSG_SPACE(4), 0)))
@@ -161,36 +173,37 @@ def _terminal(plan: ContainerPlan | ExecPlan) -> bytes:
 
 
 def _console() -> bytes:
-    """The file must be a new one, so that it is no link."""
+    """Return the steps that bind the terminal to /dev/console. The file must be a new one, so that it is no link."""
     flags = os.O_CREAT | os.O_EXCL | os.O_RDONLY | os.O_CLOEXEC
-    made = call("openat", k.AT_FDCWD, "/dev/console", flags, 0o666, to=TARGET)
-    return made + rootfs_steps.copy_mount(SLAVE) + rootfs_steps.ATTACH
+    create = call("openat", kernel.AT_FDCWD, "/dev/console", flags, 0o666, to=TARGET)
+    return create + rootfs_steps.copy_mount(SLAVE) + rootfs_steps.ATTACH
 
 
-def _run(plan: ContainerPlan | ExecPlan, settings: Settings, *, inside: bool, waits: bool) -> bytes:
-    """inside: whether the process is in its pid namespace. Otherwise it forks one that is."""
+def _run(plan: ContainerPlan | ExecPlan, settings: Settings, *, in_pid_namespace: bool, waits: bool) -> bytes:
+    """Return the last steps. A process that is not `in_pid_namespace` forks one that is."""
     process = plan["process"]
     limits = (*settings.limits, *process["rlimits"])
-    if not inside and any(number == resource.RLIMIT_NPROC for number, _, _ in limits):
+    if not in_pid_namespace and any(number == resource.RLIMIT_NPROC for number, _, _ in limits):
         raise UnsupportedError("a limit of processes, which could forbid the fork")
-    environment = p.environment_of(process)
+    environment = pre_exec.environment_of(process)
     if "" in environment or not process["args"][0]:
         raise UnsupportedError("a variable or a program without a name")
-    early = not inside and process["seccomp_early"]
+    early = not in_pid_namespace and process["seccomp_early"]
     late = bool(process["seccomp"]) and not early
-    load, rights = _filter(process["seccomp"], process["seccomp_flags"]), _rights(process)
-    steps = [b"" if inside else _MAP_PID, _shed(limits, process["bounding"])]
+    load = _filter(process["seccomp"], process["seccomp_flags"])
+    rights = _set_capabilities(process)
+    steps = [b"" if in_pid_namespace else _MAP_PID, _restrict_process(limits, process["bounding"])]
     steps += load if early else b"", _AWAIT_ORDER if waits else b""
     groups = tuple(process["groups"])
     steps.append(_cwd_and_user(process["cwd"], process["uid"], process["gid"], groups, process["umask"]))
     if late and not process["no_new_privileges"]:
-        kept = p.TO_FILTER | process["permitted"]
-        steps.append(call("capset", k.CAPABILITY_HEADER, k.capability_sets(kept, kept, 0)))
+        retained = pre_exec.SECCOMP_CAPABILITIES | process["permitted"]
+        steps.append(call("capset", kernel.CAPABILITY_HEADER, kernel.capability_sets(retained, retained, 0)))
         last = load + rights
     else:
         steps.append(rights)
         last = load if late else b""
-    if not inside:
+    if not in_pid_namespace:
         steps.append(_FORK_INSIDE)
     if plan["stdio"]["tty"]:
         steps.append(call("ioctl", 0, termios.TIOCSCTTY, 0))
@@ -200,12 +213,15 @@ def _run(plan: ContainerPlan | ExecPlan, settings: Settings, *, inside: bool, wa
 
 
 @lru_cache(maxsize=8)
-def _shed(limits: tuple[tuple[int, int, int], ...], bounding: int) -> bytes:
+def _restrict_process(limits: tuple[tuple[int, int, int], ...], bounding: int) -> bytes:
     """Return the steps that leave the process its streams and its socket, its limits and its bounding set."""
     steps = [call("dup3", stream, number) for number, stream in enumerate((STDIN, STDOUT, STDERR))]
     steps += call("close_range", REPORT_FD + 1, 0xFFFFFFFF), call("shutdown", REPORT, socket.SHUT_WR)
     steps += (call("prlimit64", 0, number, (soft, hard)) for number, soft, hard in limits)
-    steps += (branch(call("prctl", k.PR_CAPBSET_DROP, each), errno.EINVAL) for each in p.capabilities_in(~bounding))
+    steps += (
+        branch(call("prctl", kernel.PR_CAPBSET_DROP, capability), errno.EINVAL)
+        for capability in pre_exec.capabilities_in(~bounding)
+    )
     return b"".join(steps)
 
 
@@ -215,34 +231,39 @@ def _cwd_and_user(cwd: str, uid: int, gid: int, groups: tuple[int, ...], umask: 
     steps.append(call("setgroups", len(groups), struct.pack(f"{len(groups)}I", *map(s.unsigned, groups))))
     steps.append(call("setresgid", s.unsigned(gid), gid, gid))
     if uid:
-        steps += call("prctl", k.PR_SET_KEEPCAPS, 1), call("setresuid", s.unsigned(uid), uid, uid)
+        steps += call("prctl", kernel.PR_SET_KEEPCAPS, 1), call("setresuid", s.unsigned(uid), uid, uid)
     if umask >= 0:
         steps.append(call("umask", umask))
-    return b"".join(steps) + call("prctl", k.PR_SET_DUMPABLE, 0)
+    return b"".join(steps) + call("prctl", kernel.PR_SET_DUMPABLE, 0)
 
 
 @lru_cache(maxsize=4)
 def _filter(program: bytes, flags: int) -> bytes:
-    return call("seccomp", k.SECCOMP_SET_MODE_FILTER, flags, (len(program) // 8, program)) if program else b""
+    return call("seccomp", kernel.SECCOMP_SET_MODE_FILTER, flags, (len(program) // 8, program)) if program else b""
 
 
-def _rights(process: ProcessPlan) -> bytes:
+def _set_capabilities(process: ProcessPlan) -> bytes:
     """Return the steps that leave the process the capabilities of its program."""
-    sets = k.capability_sets(process["effective"], process["permitted"], process["inheritable"])
-    steps = [_NO_NEW_PRIVILEGES if process["no_new_privileges"] else b"", call("capset", k.CAPABILITY_HEADER, sets)]
-    ambient = p.capabilities_in(process["ambient"])
-    steps += (call("prctl", k.PR_CAP_AMBIENT, k.PR_CAP_AMBIENT_RAISE, each) for each in ambient)
+    sets = kernel.capability_sets(process["effective"], process["permitted"], process["inheritable"])
+    steps = [
+        _NO_NEW_PRIVILEGES if process["no_new_privileges"] else b"",
+        call("capset", kernel.CAPABILITY_HEADER, sets),
+    ]
+    ambient = pre_exec.capabilities_in(process["ambient"])
+    steps += (call("prctl", kernel.PR_CAP_AMBIENT, kernel.PR_CAP_AMBIENT_RAISE, capability) for capability in ambient)
     return b"".join(steps)
 
 
 @lru_cache(maxsize=16)
-def _find_program(name: str, search: str) -> bytes:
+def _find_program(name: str, search_path: str) -> bytes:
     """Return the steps that make SAVED the path of the first executable file."""
-    paths = p.candidates(name, search)
-    if len(paths) > PATH_ENTRIES_MAX or len(name) + len(search) > s.BUFFER_BYTES:
+    paths = pre_exec.candidates(name, search_path)
+    if len(paths) > PATH_ENTRIES_MAX or len(name) + len(search_path) > s.BUFFER_BYTES:
         raise UnsupportedError("a long PATH")
     steps = s.FAIL
     for path in reversed(paths):
-        found = branch(call("faccessat", k.AT_FDCWD, path, os.X_OK), then=s.assign(SAVED, path) + s.jump(len(steps)))
-        steps = branch(s.examine(k.AT_FDCWD, path), then=branch(s.has_type(stat.S_IFREG), then=found)) + steps
+        accept = branch(
+            call("faccessat", kernel.AT_FDCWD, path, os.X_OK), then=s.assign(SAVED, path) + s.jump(len(steps))
+        )
+        steps = branch(s.examine(kernel.AT_FDCWD, path), then=branch(s.has_type(stat.S_IFREG), then=accept)) + steps
     return steps

@@ -27,23 +27,32 @@ if TYPE_CHECKING:
     from .tracked_process import Process
 
 
-AGAIN_S = 0.5
-PARTING_S = 5.0
+RETRY_S = 0.5
+EXIT_LOG_TIMEOUT_S = 5.0
 """After the end of its stream, a client that outlived its engine waits at most this long until the log has the exit."""
 
 
 class CopierLink:
-    """is_live: whether a process runs. is_kept: whether an exit, by container, exec and run, is not in an engine's log
-    yet."""
+    """Sends the streams of processes and attached clients to the copier.
+
+    Args:
+        loop: The supervisor's.
+        engines: They get the ends of attachments.
+        is_live: Whether a process runs.
+        is_exit_pending: Whether an exit, by container, exec and run, is not in an engine's log yet.
+    """
 
     def __init__(
         self,
         loop: Loop,
         engines: EngineConnections,
         is_live: Callable[[Process], bool],
-        is_kept: Callable[[tuple[str, str, int]], bool],
+        is_exit_pending: Callable[[tuple[str, str, int]], bool],
     ) -> None:
-        self._loop, self._engines, self._is_live, self._is_kept = loop, engines, is_live, is_kept
+        self._loop = loop
+        self._engines = engines
+        self._is_live = is_live
+        self._is_exit_pending = is_exit_pending
         self.pid = 0
         """0 while there is no copier."""
         self._next_start = 0.0
@@ -54,12 +63,12 @@ class CopierLink:
         self._outbox: list[tuple[ToCopier, tuple[int, ...]]] = []
         self._attachments: dict[int, tuple[Connection, str, str]] = {}
         """The engine that requested the attachment, the container and the exec."""
-        self._parting: dict[tuple[str, str, int], list[int]] = {}
+        self._awaiting_log: dict[tuple[str, str, int], list[int]] = {}
         self._undrained: dict[tuple[str, str, int], Process] = {}
         self._unopened: set[tuple[str, str, int]] = set()
         """Those of them whose streams wait for descriptors."""
         self._drain_waits: list[tuple[tuple[str, str, int], Call]] = []
-        self._next_ident = 1
+        self._next_attachment_id = 1
         self._handlers: dict[str, Callable[..., None]] = {
             "drained": self._on_drained,
             "end": self._on_end,
@@ -70,39 +79,43 @@ class CopierLink:
         """By the verbs of `FromCopier`."""
 
     def _start(self) -> socket.socket:
-        """Raises OSError if processes or descriptors are short, or if it is too early."""
+        """Fork a copier. Raises OSError if processes or descriptors are short, or if it is too early."""
         if time.monotonic() < self._next_start:
             raise BlockingIOError
-        self._next_start = time.monotonic() + AGAIN_S
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+        self._next_start = time.monotonic() + RETRY_S
+        parent_sock, child_sock = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_sock:
             try:
                 self.pid = os.fork()
             except OSError:
-                ours.close()
+                parent_sock.close()
                 raise
             if self.pid == 0:
-                _become_copier(theirs)
-        ours.setblocking(False)
-        self._loop.watch(ours.fileno(), self._on_ready)
-        return ours
+                _become_copier(child_sock)
+        parent_sock.setblocking(False)
+        self._loop.watch(parent_sock.fileno(), self._on_ready)
+        return parent_sock
 
     def _disconnect(self) -> None:
         assert self._sock is not None
         self._loop.unwatch(self._sock.fileno())
         self._sock.close()
-        self._sock, self.pid, self._sent = None, 0, 0
+        self._sock = None
+        self.pid = 0
+        self._sent = 0
 
     def replace(self) -> None:
-        """The copier died (possibly by the OOM killer): start another one with the kept descriptors. Data that the old
-        one had read and not written is lost, and its clients are disconnected."""
+        """Start another copier with the same descriptors, after this one has died (possibly by the OOM killer).
+
+        Data that the old one had read and not written is lost, and its clients are disconnected.
+        """
         self._disconnect()
         for _, fds in self._outbox:
             for fd in fds:
                 os.close(fd)
         self._outbox.clear()
-        for ident in list(self._attachments):
-            self._on_end(ident, "gone", 0)
+        for attachment_id in list(self._attachments):
+            self._on_end(attachment_id, "gone", 0)
         for process in list(self._undrained.values()):
             self._open_again(process)
 
@@ -122,14 +135,14 @@ class CopierLink:
         """Pass the streams of a process to the copier. If descriptors are short now, this is repeated."""
         self._undrained[process.run_key] = process
         try:
-            what, fds = process.stream()
+            stream_plan, fds = process.copier_handover()
         except OSError:
             self._unopened.add(process.run_key)
-            self._loop.after(AGAIN_S, process.run_key, lambda: self._open_again(process))
+            self._loop.call_later(RETRY_S, process.run_key, lambda: self._open_again(process))
             return
         self._unopened.discard(process.run_key)
-        self._loop.forget(process.run_key)
-        self._say(("open", process.id, process.exec_id, process.run, what), fds)
+        self._loop.cancel(process.run_key)
+        self._send(("open", process.id, process.exec_id, process.run, stream_plan), fds)
 
     def _open_again(self, process: Process) -> None:
         if process.run_key in self._undrained:
@@ -139,31 +152,31 @@ class CopierLink:
 
     def exited(self, process: Process) -> None:
         if process.run_key not in self._unopened:  # the copier would answer that there is no output
-            self._say(("exited", process.id, process.exec_id, process.run))
+            self._send(("exited", process.id, process.exec_id, process.run))
 
     def close_pipes(self, fds: tuple[int, ...]) -> None:
         """Let the copier make the last close of pipes that a container has seen, because that can block (pipes.py)."""
         if fds:
-            self._say(("hold",), fds)
-            self._say(("release",))
+            self._send(("hold",), fds)
+            self._send(("release",))
 
-    def abort(self, container: str, exec_id: str, run: int) -> None:
+    def abort(self, container_id: str, exec_id: str, run: int) -> None:
         """There will be no output: disconnect the clients that attached before the start."""
         if self._attachments:
-            self._say(("abort", container, exec_id))
-        if (container, exec_id, run) not in self._undrained:
-            self._on_drained(container, exec_id, run)
+            self._send(("abort", container_id, exec_id))
+        if (container_id, exec_id, run) not in self._undrained:
+            self._on_drained(container_id, exec_id, run)
 
     def attach(self, connection: Connection, client_fd: int, request: AttachRequest) -> int:
         """Return the attachment's number. Its end is pushed as `stream_end` to the engine that requested it."""
-        ident, self._next_ident = self._next_ident, self._next_ident + 1
-        self._attachments[ident] = connection, request["container_id"], request["exec_id"]
-        self._say(("attach", ident, request), (os.dup(client_fd),))
-        return ident
+        attachment_id, self._next_attachment_id = self._next_attachment_id, self._next_attachment_id + 1
+        self._attachments[attachment_id] = connection, request["container_id"], request["exec_id"]
+        self._send(("attach", attachment_id, request), (os.dup(client_fd),))
+        return attachment_id
 
-    def cancel(self, ident: int) -> None:
-        if ident in self._attachments:
-            self._say(("cancel", ident))
+    def cancel(self, attachment_id: int) -> None:
+        if attachment_id in self._attachments:
+            self._send(("cancel", attachment_id))
 
     def when_drained(self, key: tuple[str, str, int], call: Call) -> None:
         self._drain_waits.append((key, call))
@@ -171,9 +184,11 @@ class CopierLink:
     def is_undrained(self, key: tuple[str, str, int]) -> bool:
         return key in self._undrained
 
-    def _say(self, message: ToCopier, fds: tuple[int, ...] = ()) -> None:
-        """Send a message. Descriptors are closed after sending. Never blocks, because the copier may be waiting for
-        this loop."""
+    def _send(self, message: ToCopier, fds: tuple[int, ...] = ()) -> None:
+        """Send a message, and close its descriptors afterwards.
+
+        Never blocks, because the copier may wait for this loop.
+        """
         self._outbox.append((message, fds))
         if len(self._outbox) == 1:
             self._flush()
@@ -182,14 +197,14 @@ class CopierLink:
         try:
             self._sock = self._sock or self._start()
         except OSError:
-            self._loop.after(AGAIN_S, self, self._flush)
+            self._loop.call_later(RETRY_S, self, self._flush)
             return
         while self._outbox:
             message, fds = self._outbox[0]
             try:
                 wire.send(self._sock, message, fds)
             except BlockingIOError:
-                self._loop.want_write(self._sock.fileno(), True)
+                self._loop.watch_writable(self._sock.fileno(), True)
                 return
             except OSError:
                 return  # the copier died; SIGCHLD starts its replacement, which gets the state again
@@ -197,7 +212,7 @@ class CopierLink:
                 os.close(fd)
             del self._outbox[0]
             self._sent += 1
-        self._loop.want_write(self._sock.fileno(), False)
+        self._loop.watch_writable(self._sock.fileno(), False)
 
     # ---- messages from the copier
 
@@ -224,36 +239,36 @@ class CopierLink:
             gc.collect()
             kernel.return_memory()
 
-    def _on_end(self, ident: int, reason: str, run: int) -> None:
-        connection, container, exec_id = self._attachments.pop(ident, (None, "", ""))
-        key = (container, exec_id, run)
+    def _on_end(self, attachment_id: int, reason: str, run: int) -> None:
+        connection, container_id, exec_id = self._attachments.pop(attachment_id, (None, "", ""))
+        key = (container_id, exec_id, run)
         if connection is not None:
-            self._engines.notify(connection, ("stream_end", ident, reason, run))
+            self._engines.notify(connection, ("stream_end", attachment_id, reason, run))
         if reason != "eof":
             return
-        if connection is None or not connection.closed or not self._engines or not self._is_kept(key):
-            self._say(("disconnect", ident))
+        if connection is None or not connection.closed or not self._engines or not self._is_exit_pending(key):
+            self._send(("disconnect", attachment_id))
             return
         # The engine that also held this client's connection has stopped. The next engine writes the exit to the log,
         # and the client must not see the end of its stream before that.
-        self._parting.setdefault(key, []).append(ident)
-        self._loop.after(PARTING_S, ("part", key), lambda: self.known(key))
+        self._awaiting_log.setdefault(key, []).append(attachment_id)
+        self._loop.call_later(EXIT_LOG_TIMEOUT_S, ("part", key), lambda: self.on_exit_logged(key))
 
-    def known(self, key: tuple[str, str, int]) -> None:
-        """The exit is in the log."""
-        for ident in self._parting.pop(key, ()):
-            self._say(("disconnect", ident))
+    def on_exit_logged(self, key: tuple[str, str, int]) -> None:
+        """Disconnect the clients that waited until this exit was in the log."""
+        for attachment_id in self._awaiting_log.pop(key, ()):
+            self._send(("disconnect", attachment_id))
 
-    def _on_output_dropped(self, container: str) -> None:
-        self._engines.broadcast(("output_dropped", container))
+    def _on_output_dropped(self, container_id: str) -> None:
+        self._engines.broadcast(("output_dropped", container_id))
 
-    def _on_stdin_closed(self, container: str, exec_id: str, run: int) -> None:
-        process = self._undrained.get((container, exec_id, run))
+    def _on_stdin_closed(self, container_id: str, exec_id: str, run: int) -> None:
+        process = self._undrained.get((container_id, exec_id, run))
         if process is not None:
             self.close_pipes(process.take_stdin())
 
-    def _on_drained(self, container: str, exec_id: str, run: int) -> None:
-        key = (container, exec_id, run)
+    def _on_drained(self, container_id: str, exec_id: str, run: int) -> None:
+        key = (container_id, exec_id, run)
         process = self._undrained.pop(key, None)
         for entry in [entry for entry in self._drain_waits if entry[0] == key]:
             self._drain_waits.remove(entry)

@@ -24,8 +24,11 @@ LATER = object()
 
 
 class Connection:
-    """A connected engine. Replies are queued while its socket is full. An engine that never reads is disconnected; its
-    exits stay in the journal."""
+    """A connected engine.
+
+    Replies are queued while its socket is full. An engine that never reads is disconnected; its exits stay in the
+    journal.
+    """
 
     __slots__ = ("closed", "outbox", "sock")
 
@@ -125,13 +128,13 @@ class EngineConnections:
             try:
                 wire.send(connection.sock, connection.outbox[0])
             except BlockingIOError:
-                self._loop.want_write(connection.sock.fileno(), True)
+                self._loop.watch_writable(connection.sock.fileno(), True)
                 return
             except OSError:
                 self.drop(connection)
                 return
             del connection.outbox[0]
-        self._loop.want_write(connection.sock.fileno(), False)
+        self._loop.watch_writable(connection.sock.fileno(), False)
 
     def drop(self, connection: Connection) -> None:
         if not connection.closed:

@@ -1,10 +1,11 @@
-"""Starts processes through another OCI runtime, waits for it, takes the processes over, and cleans up.
+"""Starts processes through an external OCI runtime, waits for it, takes the processes over, and cleans up.
 
 external_runtime.py has the runtime's command line, and process_table.py tracks the processes afterwards.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 
@@ -17,49 +18,56 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from ..init.child import Settings
-    from ..protocol.plans import CheckpointPlan, ExecPlan, ForeignPlan
-    from .container_cgroups import Groups
+    from ..protocol.plans import CheckpointPlan, ExecPlan, ExternalRuntimePlan
+    from .container_cgroups import ContainerCgroups
     from .engine_connections import Call
     from .process_table import ProcessTable
 
 
-class ForeignRuns:
-    """null: an open /dev/null."""
+class ExternalRuns:
+    """Starts and checkpoints processes with external runtimes. `null` is an open /dev/null."""
 
-    def __init__(self, exec_root: str, settings: Settings, null: int, groups: Groups, table: ProcessTable) -> None:
-        self._exec_root, self._settings, self._null = exec_root, settings, null
-        self._groups, self._table = groups, table
+    def __init__(
+        self, exec_root: str, settings: Settings, null: int, groups: ContainerCgroups, table: ProcessTable
+    ) -> None:
+        self._exec_root = exec_root
+        self._settings = settings
+        self._null = null
+        self._groups = groups
+        self._table = table
         self._cleaning: dict[str, Callable[[], None] | None] = {}
         """Containers whose last run the runtime is deleting, each with the start that waits for that."""
         self._saving: dict[str, list[Callable[[str | None], None]]] = {}
         """Containers whose checkpoint is in progress, each with the functions that wait for its end."""
 
-    def start(self, caller: Call, plan: ForeignPlan) -> None:
+    def start(self, caller: Call, plan: ExternalRuntimePlan) -> None:
         """Start a container's first process. `caller` gets the reply."""
-        container = plan["container_id"]
-        process = Process(container, "", plan["run"], plan["stdio"])
-        process.group, process.kills_group = plan["cgroup"], not plan["own_pid_namespace"]
+        container_id = plan["container_id"]
+        process = Process(container_id, "", plan["run"], plan["stdio"])
+        process.group = plan["cgroup"]
+        process.kills_group = not plan["own_pid_namespace"]
         bundle = process.bundle = external_runtime.Bundle(
-            self._exec_root, container, plan["runtime"], plan["runtime_flags"]
+            self._exec_root, container_id, plan["runtime"], plan["runtime_flags"]
         )
         process.callers.append(caller)
         netns = process.take_descriptors(caller.fds)
 
-        verb, options = "run", ["--bundle", bundle.path]
+        verb = "run"
+        options = ["--bundle", bundle.path]
         if folder := plan["checkpoint"]:
             verb, options = "restore", options + bundle.criu_options(folder)
 
         def begin() -> None:
             try:
                 bundle.write(plan["config"])
-                self._groups.claim(container, plan["cgroup"])
+                self._groups.claim(container_id, plan["cgroup"])
                 self._run(process, bundle, verb, "init", options, plan, netns)
             except OSError as error:
                 self._table.fail(process, error.strerror or str(error), 0, error.errno or 0, reaped=True)
 
-        if container in self._cleaning:  # `delete --force` would kill the new run
+        if container_id in self._cleaning:  # `delete --force` would kill the new run
             self._table.enter(process)
-            self._cleaning[container] = begin
+            self._cleaning[container_id] = begin
         else:
             begin()
 
@@ -67,7 +75,8 @@ class ForeignRuns:
         """Start an additional process."""
         assert target.bundle is not None
         process = Process(target.id, plan["exec_id"], target.run, plan["stdio"])
-        process.bundle, process.callers = target.bundle, [caller]
+        process.bundle = target.bundle
+        process.callers = [caller]
         document = f"{target.bundle.path}/{process.exec_id}.json"
         with open(document, "wb") as file:
             file.write(plan["document"])
@@ -75,26 +84,27 @@ class ForeignRuns:
 
     def checkpoint(self, plan: CheckpointPlan, done: Callable[[str | None], None]) -> None:
         """Save a container's processes. `done` gets None, or the log of a failure. Idempotent. Raises OSError."""
-        container = plan["container_id"]
-        if container not in self._saving:
+        container_id = plan["container_id"]
+        if container_id not in self._saving:
             if os.path.isdir(plan["path"]):
                 done(None)
                 return
             self._save(plan)
-        self._saving.setdefault(container, []).append(done)
+        self._saving.setdefault(container_id, []).append(done)
 
     def _save(self, plan: CheckpointPlan) -> None:
         process = self._table.find(plan["container_id"])
         if process is None or process.run != plan["run"] or (bundle := process.bundle) is None:
-            raise ProcessLookupError(3, "the container does not run with an OCI runtime")
+            raise ProcessLookupError(errno.ESRCH, "the container does not run with an OCI runtime")
 
         def ended(status: int) -> None:
-            log = bundle.complaint("dump") + bundle.criu_errors("dump")
+            log = bundle.read_log("dump") + bundle.criu_errors("dump")
             for waiting in self._saving.pop(process.id):
                 waiting(log if status else None)
 
-        bundle.forget("dump")
-        command, stdio = bundle.checkpoint_command(plan), Stdio(self._null, self._null, self._null)
+        bundle.remove_files("dump")
+        command = bundle.checkpoint_command(plan)
+        stdio = Stdio(self._null, self._null, self._null)
         with open(f"/proc/{process.pid}/ns/net", "rb") as netns:
             pid = external_runtime.fork_runtime(command, stdio, self._settings, bundle, None, netns.fileno())
         self._table.helpers[pid] = ended
@@ -119,16 +129,16 @@ class ForeignRuns:
         verb: str,
         tag: str,
         options: list[str],
-        plan: ForeignPlan | None,
+        plan: ExternalRuntimePlan | None,
         netns_fd: int,
     ) -> None:
         """Fork the runtime. Its exit is evaluated when it is reaped."""
-        tty = process.shape["tty"]
+        tty = process.stdio["tty"]
         command = bundle.command(verb, tag, *options, terminal=tty)
-        theirs: list[int] = []
+        child_fds: list[int] = []
         try:
             console = bundle.console(tag) if tty else None
-            stdio = process.open_stdio(self._null, theirs)
+            stdio = process.open_stdio(self._null, child_fds)
             pid = external_runtime.fork_runtime(command, stdio, self._settings, bundle, plan, netns_fd)
         except BaseException:
             process.close()
@@ -136,7 +146,7 @@ class ForeignRuns:
                 self._groups.discard(process.id)
             raise
         finally:
-            for fd in theirs:
+            for fd in child_fds:
                 os.close(fd)
         self._table.enter(process)
         self._table.helpers[pid] = lambda status: self._on_end(process, bundle, tag, console, status)
@@ -151,7 +161,7 @@ class ForeignRuns:
         if process.pid:
             self._table.adopt(process)
         else:
-            log = bundle.complaint(tag) + bundle.criu_errors("restore")
+            log = bundle.read_log(tag) + bundle.criu_errors("restore")
             self._table.fail(process, "runtime log: " + log, 0, 0, reaped=True)
         if process.exec_id:
-            bundle.forget(tag)
+            bundle.remove_files(tag)

@@ -1,4 +1,4 @@
-"""Containers that another OCI runtime (runc, crun) runs: its command line, its bundle, its leftovers.
+"""Containers that an external OCI runtime (runc, crun) runs: its command line, its bundle, its leftovers.
 
 Owns: the bundle in `<exec-root>/bundles/<id>`, and the helper process that executes the runtime in its own mount
 namespace. There it mounts the overlay and binds the network namespace, so that neither is visible on the host. After
@@ -12,16 +12,15 @@ import os
 import resource
 import socket
 
-from .. import kernel as k
-from ..init import process as p
-from ..init import rootfs
-from ..init.child import Settings, Stdio, place
+from .. import kernel
+from ..init import pre_exec, rootfs
+from ..init.child import Settings, Stdio, install_stdio
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import NoReturn
 
-    from ..protocol.plans import CheckpointPlan, ForeignPlan
+    from ..protocol.plans import CheckpointPlan, ExternalRuntimePlan
 
 _SAVE = 'to=$1; shift; umask 077; mkdir -p "${0%/*}" && mkdir "$0" && "$@" &&'
 _SAVE += ' sync -f "$0" && mv -T "$0" "$to" && sync -f "$to"'
@@ -29,7 +28,7 @@ _SAVE += ' sync -f "$0" && mv -T "$0" "$to" && sync -f "$to"'
 
 
 class Bundle:
-    """Paths of one container under a foreign runtime."""
+    """The paths and command lines of one container under an external runtime."""
 
     def __init__(self, exec_root: str, container_id: str, runtime: str, flags: list[str]) -> None:
         self.runtime = runtime
@@ -48,16 +47,16 @@ class Bundle:
                 file.write(data)
 
     def remove(self) -> None:
-        for here, folders, files in os.walk(self.path, topdown=False):
+        for directory, folders, files in os.walk(self.path, topdown=False):
             for name in files:
-                os.unlink(f"{here}/{name}")
+                os.unlink(f"{directory}/{name}")
             for name in folders:
-                os.rmdir(f"{here}/{name}")
+                os.rmdir(f"{directory}/{name}")
         if os.path.isdir(self.path):
             os.rmdir(self.path)
 
     def command(self, verb: str, tag: str, *options: str, terminal: bool = False) -> list[str]:
-        """tag: distinguishes the files of execs from those of the first process."""
+        """Return a command line. `tag` distinguishes the files of execs from those of the first process."""
         files = ["--pid-file", f"{self.path}/{tag}.pid"]
         if terminal:
             files += ["--console-socket", f"{tag}.sock"]  # relative to the bundle, because socket paths must be short
@@ -97,13 +96,13 @@ class Bundle:
         except (OSError, ValueError):
             return 0
 
-    def forget(self, tag: str) -> None:
+    def remove_files(self, tag: str) -> None:
         """Delete the files of an exec that has started. One has its environment."""
         for path in (f"{self.path}/{tag}.{ending}" for ending in ("json", "pid", "log", "sock")):
             if os.path.exists(path):
                 os.unlink(path)
 
-    def complaint(self, tag: str) -> str:
+    def read_log(self, tag: str) -> str:
         """Return the runtime's log (JSON lines), which the engine parses."""
         try:
             with open(f"{self.path}/{tag}.log") as file:
@@ -112,8 +111,10 @@ class Bundle:
             return ""
 
     def console(self, tag: str) -> socket.socket:
-        """Return a socket to which the runtime sends the master of the terminal. It is bound through the directory's
-        descriptor, because AF_UNIX paths must be short."""
+        """Return a socket to which the runtime sends the master of the terminal.
+
+        It is bound through the directory's descriptor, because AF_UNIX paths must be short.
+        """
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         directory = os.open(self.path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         listener.bind(f"/proc/self/fd/{directory}/{tag}.sock")
@@ -130,49 +131,59 @@ def received_master(listener: socket.socket) -> int:
     except BlockingIOError:
         return -1
     with connection:
-        _, messages, _, _ = connection.recvmsg(4096, socket.CMSG_SPACE(4), socket.MSG_CMSG_CLOEXEC)
+        _, ancillary_data, _, _ = connection.recvmsg(4096, socket.CMSG_SPACE(4), socket.MSG_CMSG_CLOEXEC)
     fds = array.array("i")
-    for _, _, payload in messages:
+    for _, _, payload in ancillary_data:
         fds.frombytes(payload[:4])
     return fds[0] if fds else -1
 
 
 def fork_runtime(
-    command: list[str], stdio: Stdio, settings: Settings, bundle: Bundle, plan: ForeignPlan | None, netns_fd: int
+    command: list[str],
+    stdio: Stdio,
+    settings: Settings,
+    bundle: Bundle,
+    plan: ExternalRuntimePlan | None,
+    netns_fd: int,
 ) -> int:
-    """Fork and execute the runtime, and return its pid. plan: of a start, whose overlay is mounted; else None."""
-    pid = k.clone3(k.CLONE_NEWNS)
+    """Fork and execute the runtime, and return its pid. Only a start has a `plan`, whose overlay is mounted."""
+    pid = kernel.clone3(kernel.CLONE_NEWNS)
     if pid == 0:
         _child(command, stdio, settings, bundle, plan, netns_fd)
     return pid
 
 
 def _child(
-    command: list[str], stdio: Stdio, settings: Settings, bundle: Bundle, plan: ForeignPlan | None, netns_fd: int
+    command: list[str],
+    stdio: Stdio,
+    settings: Settings,
+    bundle: Bundle,
+    plan: ExternalRuntimePlan | None,
+    netns_fd: int,
 ) -> NoReturn:
     try:
-        p.restore_signals(settings.ignored_signals)
-        k.mount(None, b"/", None, k.MS_SLAVE | k.MS_REC)
+        pre_exec.restore_signals(settings.ignored_signals)
+        kernel.mount(None, b"/", None, kernel.MS_SLAVE | kernel.MS_REC)
         if netns_fd >= 0:
-            k.mount(rootfs.through(netns_fd), os.fsencode(bundle.path + "/netns"), None, k.MS_BIND)
+            kernel.mount(rootfs.fd_path(netns_fd), os.fsencode(bundle.path + "/netns"), None, kernel.MS_BIND)
         if plan is not None:
             rootfs.mount_overlay(plan["rootfs"], os.fsencode(bundle.path + "/rootfs"))
             if plan["hidden_cgroup"]:
                 # crun does not support a v1 host that also has a v2 mount
-                k.umount(os.fsencode(plan["hidden_cgroup"]))
+                kernel.umount(os.fsencode(plan["hidden_cgroup"]))
         for number, soft, hard in settings.limits:
             resource.setrlimit(number, (soft, hard))
-        place((stdio.stdin, stdio.stdout, stdio.stderr))
-        k.close_all_but({0, 1, 2})
+        install_stdio((stdio.stdin, stdio.stdout, stdio.stderr))
+        kernel.close_all_but({0, 1, 2})
         os.chdir(bundle.path)
         search = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
         environment = {"PATH": search, "CRIU_CONFIG_FILE": bundle.path + "/criu.conf"}
-        if k.UNPRIVILEGED:  # it finds the user's systemd there
+        if kernel.UNPRIVILEGED:  # it finds the user's systemd there
             environment["XDG_RUNTIME_DIR"] = os.environ.get("XDG_RUNTIME_DIR", "")
         os.execve(command[0], command, environment)
     except OSError as error:
-        words = (error.strerror or str(error)).lower().replace('"', "'")
+        message = (error.strerror or str(error)).lower().replace('"', "'")
         with open(command[command.index("--log") + 1], "a") as log:
-            log.write('{"level":"error","msg":"' + f"{command[0]}: {words}" + '"}\n')
+            log.write('{"level":"error","msg":"' + f"{command[0]}: {message}" + '"}\n')
     finally:
         os._exit(127)

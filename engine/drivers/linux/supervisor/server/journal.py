@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 
 class Journal:
+    """The exits in a directory."""
+
     def __init__(self, directory: str) -> None:
         self.directory = directory
         self._waiting: dict[str, tuple[bytes, bool]] = {}
@@ -29,8 +31,10 @@ class Journal:
         self.write()
 
     def write(self) -> bool:
-        """Write waiting exits. Returns True when none is left. Never raises errors of the disk, because this process is
-        the parent of all containers."""
+        """Write waiting exits, and return True when none is left.
+
+        Never raises errors of the disk, because this process is the parent of all containers.
+        """
         for path, (text, durable) in list(self._waiting.items()):
             try:
                 self._write(path, text, durable=durable)
@@ -65,10 +69,12 @@ class Journal:
                 continue
 
     def read(self) -> list[ExitRecord]:
-        """Return all exits, oldest first. A damaged file (after a power failure without fsync) is deleted; its
-        container is reported as lost."""
+        """Return all exits, oldest first.
+
+        A damaged file (after a power failure without fsync) is deleted; its container is reported as lost.
+        """
         os.makedirs(self.directory, 0o700, exist_ok=True)
-        found: list[ExitRecord] = []
+        records: list[ExitRecord] = []
         for name in os.listdir(self.directory):
             parts = name.removesuffix(".new").split(".")
             try:
@@ -79,7 +85,7 @@ class Journal:
                     raise ValueError(name)
                 if name.endswith(".new"):  # complete, but the supervisor died before it could rename the file
                     os.rename(os.path.join(self.directory, name), os.path.join(self.directory, name[: -len(".new")]))
-                found.append(
+                records.append(
                     {
                         "container_id": parts[0],
                         "run": int(parts[1]),
@@ -91,7 +97,7 @@ class Journal:
                 )
             except (ValueError, IndexError):
                 os.unlink(os.path.join(self.directory, name))
-        return sorted(found, key=lambda exit_: int(exit_["finished_at_ns"]))
+        return sorted(records, key=lambda exit_: int(exit_["finished_at_ns"]))
 
     def _path(self, container_id: str, run: int, exec_id: str) -> str:
         return f"{self.directory}/{container_id}.{run}" + (f".{exec_id}" if exec_id else "")

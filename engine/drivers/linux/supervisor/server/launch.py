@@ -8,10 +8,10 @@ import resource
 import signal
 import socket
 
-from .. import kernel as k
+from .. import kernel
 from ..init import child, fresh
 from ..init.child import Settings, Stdio
-from ..init.report import Report, StopHandler
+from ..init.report import ChildFds, Report
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -26,20 +26,25 @@ PLACEHOLDER_S = 60
 def fork_container(
     plan: ContainerPlan, stdio: Stdio, netns_fd: int, joins: list[tuple[int, int]], settings: Settings
 ) -> Forked:
-    """Fork a container's first process. joins: namespaces with their flags. Raises OSError if its user namespace no
-    longer exists, or if the clone is refused."""
+    """Fork a container's first process, which enters the namespaces `joins`, given as (descriptor, flag).
+
+    Raises:
+        OSError: Its user namespace no longer exists, or the clone is refused.
+    """
     with Report() as report:
         if plan["user_namespace"] is None:
-            kept = {netns_fd, plan.get("gate", -1), plan.get("sources", -1), *(fd for fd, _ in joins)}
+            keep_fds = {netns_fd, plan.get("gate", -1), plan.get("sources", -1), *(fd for fd, _ in joins)}
             pids = [_clone(plan["clone_flags"], plan["cgroup"]["into"])]
-            _go_on(pids[0], "container", (plan, netns_fd, joins), stdio, settings, kept, report, anew=plan["traced"])
+            _after_clone(
+                pids[0], "container", (plan, netns_fd, joins), stdio, settings, keep_fds, report, reexec=plan["traced"]
+            )
         else:
             path = plan["user_namespace"]["path"]
-            owner = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if path else k.owner_of(netns_fd)
+            user_namespace_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if path else kernel.owner_of(netns_fd)
             try:
-                pids = _fork_remapped(plan, stdio, netns_fd, joins, settings, report.ends, owner)
+                pids = _fork_remapped(plan, stdio, netns_fd, joins, settings, report.child_fds, user_namespace_fd)
             finally:
-                os.close(owner)
+                os.close(user_namespace_fd)
     return (0, report, tuple(pids)) if plan["pid_namespace"] else (pids[0], report, tuple(pids[1:]))
 
 
@@ -61,105 +66,128 @@ def _fork_remapped(
     netns_fd: int,
     joins: list[tuple[int, int]],
     settings: Settings,
-    ends: StopHandler,
-    owner: int,
+    report_fds: ChildFds,
+    user_namespace_fd: int,
 ) -> list[int]:
-    """Start a container with a user namespace (`owner`) in two processes. The container's own process may not mount its
-    file tree. So a builder, which has the host's user namespace and the container's other namespaces, creates the tree
-    and passes it as one detached mount. Returns both pids."""
-    near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    """Start a container with a user namespace in two processes, and return both pids.
+
+    The container's own process may not mount its file tree. So a builder, which has the host's user namespace and the
+    container's other namespaces, creates the tree and passes it as one detached mount.
+    """
+    container_sock, builder_sock = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
-        pid = _clone(plan["clone_flags"], plan["cgroup"]["into"], user_namespace=owner)
+        pid = _clone(plan["clone_flags"], plan["cgroup"]["into"], user_namespace=user_namespace_fd)
         if pid == 0:
-            kept = {netns_fd, near.fileno(), *(fd for fd, _ in joins)}
-            far.close()
+            keep_fds = {netns_fd, container_sock.fileno(), *(fd for fd, _ in joins)}
+            builder_sock.close()
             child.guard(
-                ends,
+                report_fds,
                 stdio,
                 settings,
-                kept,
-                lambda report: child.remapped(plan, stdio, netns_fd, joins, settings, report, near),
+                keep_fds,
+                lambda report: child.remapped(plan, stdio, netns_fd, joins, settings, report, container_sock),
             )
-        target = k.pidfd_open(pid)
+        pidfd = kernel.pidfd_open(pid)
         # The host's pid namespace if the container joins another's
-        inside = os.open(f"/proc/{pid}/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
+        pid_namespace = os.open(f"/proc/{pid}/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         try:
-            builder = _clone(k.CLONE_NEWNS, "", inside)
+            builder = _clone(kernel.CLONE_NEWNS, "", pid_namespace)
             if builder == 0:
-                near.close()
-                none = Stdio(-1, -1, -1)
-                kept = {target, owner, far.fileno(), plan.get("sources", -1)}
-                child.guard(ends, none, settings, kept, lambda _: child.build(plan, settings, pid, target, owner, far))
+                container_sock.close()
+                no_stdio = Stdio(-1, -1, -1)
+                keep_fds = {pidfd, user_namespace_fd, builder_sock.fileno(), plan.get("sources", -1)}
+                child.guard(
+                    report_fds,
+                    no_stdio,
+                    settings,
+                    keep_fds,
+                    lambda _: child.build_remapped_tree(plan, settings, pid, pidfd, user_namespace_fd, builder_sock),
+                )
         finally:
-            os.close(target)
-            os.close(inside)
+            os.close(pidfd)
+            os.close(pid_namespace)
     finally:
-        near.close()
-        far.close()
+        container_sock.close()
+        builder_sock.close()
     return [pid, builder]
 
 
 def fork_exec(plan: ExecPlan, stdio: Stdio, target: int, settings: Settings, *, waits: bool) -> Forked:
-    """Fork the helper of an additional process, in a container's cgroup and outside its pid namespace. target: a pidfd
-    of the container's first process. waits: see prefork.py."""
+    """Fork the helper of an additional process, in a container's cgroup and outside its pid namespace.
+
+    `target` is a pidfd of the container's first process. For `waits`, see prefork.py.
+    """
     with Report() as report:
-        kept = {target, *plan["cgroup"]["join"]}
+        keep_fds = {target, *plan["cgroup"]["join"]}
         pid = _clone(0, plan["cgroup"]["into"])
-        _go_on(pid, "exec", (plan, target, waits), stdio, settings, kept, report, anew=plan["traced"])
+        _after_clone(pid, "exec", (plan, target, waits), stdio, settings, keep_fds, report, reexec=plan["traced"])
     return 0, report, (pid,)
 
 
-def _go_on(
+def _after_clone(
     pid: int,
     steps: str,
     request: tuple[Any, ...],
     stdio: Stdio,
     settings: Settings,
-    kept: set[int],
+    keep_fds: set[int],
     report: Report,
     *,
-    anew: bool,
+    reexec: bool,
 ) -> None:
-    """After the clone: the child (pid 0) executes its steps and never returns. anew: give it its own memory
-    (fresh.py)."""
-    if pid and anew:
-        fresh.prepare(report, steps, request, stdio, settings, kept)
-    elif not pid and anew:
-        fresh.become(report.ends, kept | {stdio.stdin, stdio.stdout, stdio.stderr, settings.supervisor})
+    """Continue after the clone. The child (pid 0) executes its steps and never returns.
+
+    With `reexec`, it gets its own memory first (init/fresh.py).
+    """
+    if pid and reexec:
+        fresh.send_instructions(report, steps, request, stdio, settings, keep_fds)
+    elif not pid and reexec:
+        fresh.reexec(report.child_fds, keep_fds | {stdio.stdin, stdio.stdout, stdio.stderr, settings.supervisor})
     elif not pid:
-        child.guard(report.ends, stdio, settings, kept, lambda own: child.STEPS[steps](request, stdio, settings, own))
+        child.guard(
+            report.child_fds,
+            stdio,
+            settings,
+            keep_fds,
+            lambda reporter: child.STEPS[steps](request, stdio, settings, reporter),
+        )
 
 
 def _clone(flags: int, cgroup: str, pid_namespace: int = -1, *, user_namespace: int = -1) -> int:
-    """Clone a child in a cgroup and namespaces. Only children can join a pid namespace, so the supervisor sets it for
-    its children during one clone."""
+    """Clone a child in a cgroup and namespaces.
+
+    Only children can join a pid namespace, so the supervisor sets it for its children during one clone.
+    """
     cgroup_fd = os.open(cgroup, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC) if cgroup else -1
     try:
         if user_namespace >= 0:
             return _clone_in_user_namespace(flags, cgroup_fd, user_namespace)
         if pid_namespace >= 0:
-            k.setns(pid_namespace, k.CLONE_NEWPID)
+            kernel.setns(pid_namespace, kernel.CLONE_NEWPID)
         try:
-            return k.clone3(flags, cgroup_fd)
+            return kernel.clone3(flags, cgroup_fd)
         finally:
             if pid_namespace >= 0:
-                own = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
-                k.setns(own, k.CLONE_NEWPID)
-                os.close(own)
+                own_namespace = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
+                kernel.setns(own_namespace, kernel.CLONE_NEWPID)
+                os.close(own_namespace)
     finally:
         if cgroup_fd >= 0:
             os.close(cgroup_fd)
 
 
 def _clone_in_user_namespace(flags: int, cgroup_fd: int, user_namespace: int) -> int:
-    """Clone a child whose new namespaces belong to a user namespace. A process cannot leave a user namespace again, so
-    a first child enters it and creates the second one, which is also a child of the supervisor."""
+    """Clone a child whose new namespaces belong to a user namespace.
+
+    A process cannot leave a user namespace again, so a first child enters it and creates the second one, which is also
+    a child of the supervisor.
+    """
     readable, writable = os.pipe2(os.O_CLOEXEC)
-    helper = k.clone3(0)
+    helper = kernel.clone3(0)
     if helper == 0:
         try:
-            k.setns(user_namespace, k.CLONE_NEWUSER)
-            pid = k.clone3(flags | k.CLONE_PARENT, cgroup_fd)
+            kernel.setns(user_namespace, kernel.CLONE_NEWUSER)
+            pid = kernel.clone3(flags | kernel.CLONE_PARENT, cgroup_fd)
         except BaseException as error:
             os.write(writable, b"-%d" % (getattr(error, "errno", 0) or errno.EINVAL))
             os._exit(1)
@@ -168,9 +196,9 @@ def _clone_in_user_namespace(flags: int, cgroup_fd: int, user_namespace: int) ->
         os.write(writable, b"%d" % pid)
         os._exit(0)
     os.close(writable)
-    answer = int(os.read(readable, 32) or b"-%d" % errno.ECHILD)
+    result = int(os.read(readable, 32) or b"-%d" % errno.ECHILD)
     os.close(readable)
     os.waitpid(helper, 0)
-    if answer < 0:
-        raise OSError(-answer, os.strerror(-answer))
-    return answer
+    if result < 0:
+        raise OSError(-result, os.strerror(-result))
+    return result

@@ -1,16 +1,17 @@
-"""Starts containers and execs without another OCI runtime, in one of two ways.
+"""Starts containers and execs without an external OCI runtime, on the fast path or by the fallback.
 
-The first way is a list of system calls (steps.py) that a child of the runner follows (runner/client.py). The second is
-a child of this interpreter (launch.py, child.py). It is used if there is no runner, if the plan has no list, and after
-a step of the list has failed. So only the second way has error messages and rare cases.
+On the fast path, a child of the runner (runner/client.py) runs a list of system calls (runner/steps.py). The fallback
+is a child of this interpreter (launch.py, init/child.py). It is used if there is no runner, if the fast path does not
+support the plan, and after one of its steps has failed. So only the fallback has error messages and rare cases.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import struct
 
-from .. import kernel as k
+from .. import kernel
 from ..init import rootfs
 from ..protocol import wire
 from ..runner import steps
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from ..init.child import Settings, Stdio
     from ..loop import Loop
     from ..protocol.plans import ContainerPlan, ExecPlan
-    from .container_cgroups import Groups
+    from .container_cgroups import ContainerCgroups
     from .process_table import ProcessTable
     from .tracked_process import Forked
 
@@ -34,10 +35,15 @@ CAP_SYS_MODULE, CAP_SYS_PTRACE = 1 << 16, 1 << 19
 
 
 class NativeRuns:
-    """null: an open /dev/null."""
+    """Forks the processes of the native runtime. `null` is an open /dev/null."""
 
-    def __init__(self, loop: Loop, settings: Settings, null: int, groups: Groups, table: ProcessTable) -> None:
-        self._settings, self._null, self._groups, self._table = settings, null, groups, table
+    def __init__(
+        self, loop: Loop, settings: Settings, null: int, groups: ContainerCgroups, table: ProcessTable
+    ) -> None:
+        self._settings = settings
+        self._null = null
+        self._groups = groups
+        self._table = table
         self._runner = Runner(table.helpers, settings)
         self._prefork = Prefork(loop, table.helpers)
         self._capabilities = 0
@@ -58,30 +64,31 @@ class NativeRuns:
 
     def start(self, fds: list[int], plan: ContainerPlan) -> Process:
         """Begin a container's first process. Raises OSError."""
-        container = plan["container_id"]
-        self._groups.make(container, plan["cgroup"])
-        process = Process(container, "", plan["run"], plan["stdio"])
-        process.group, process.kills_group = plan["cgroup"], not plan["own_pid_namespace"]
+        container_id = plan["container_id"]
+        self._groups.create(container_id, plan["cgroup"])
+        process = Process(container_id, "", plan["run"], plan["stdio"])
+        process.group = plan["cgroup"]
+        process.kills_group = not plan["own_pid_namespace"]
         process.filter = {
             "seccomp": plan["process"]["seccomp"],
             "seccomp_flags": plan["process"]["seccomp_flags"],
             "seccomp_early": plan["process"]["seccomp_early"],
         }
         if plan["pid_namespace"]:
-            donor = self._table.by_pid.get(int(plan["pid_namespace"].split("/")[2]))
-            process.pids_of = donor.pids_of if donor else ""
+            namespace_owner = self._table.by_pid.get(int(plan["pid_namespace"].split("/")[2]))
+            process.pid_namespace_owner = namespace_owner.pid_namespace_owner if namespace_owner else ""
 
-        def by_list(stdio: Stdio) -> Forked:
-            joined = joins + [(netns, k.CLONE_NEWNET)] * (netns >= 0)
-            listed = steps.container(plan, [flag for _, flag in joined], self._settings)
-            given = (stdio.stdin, stdio.stdout, stdio.stderr, *(fd for fd, _ in joined))
-            given += (plan["gate"],) if "gate" in plan else ()
-            pid, report = self._runner.create(plan["clone_flags"], plan["cgroup"]["into"], given, listed)
+        def fork_fast_path(stdio: Stdio) -> Forked:
+            joined = joins + [(netns, kernel.CLONE_NEWNET)] * (netns >= 0)
+            step_list = steps.container(plan, [flag for _, flag in joined], self._settings)
+            child_fds = (stdio.stdin, stdio.stdout, stdio.stderr, *(fd for fd, _ in joined))
+            child_fds += (plan["gate"],) if "gate" in plan else ()
+            pid, report = self._runner.create(plan["clone_flags"], plan["cgroup"]["into"], child_fds, step_list)
             return (0, report, (pid,)) if plan["pid_namespace"] else (pid, report, ())
 
-        def by_interpreter(stdio: Stdio) -> Forked:
+        def fork_fallback(stdio: Stdio) -> Forked:
             rootfs.allow_another_mount(plan["rootfs"])
-            plan["traced"] = self._table.is_traced(process.pids_of)
+            plan["traced"] = self._table.is_traced(process.pid_namespace_owner)
             return launch.fork_container(plan, stdio, netns, joins, self._settings)
 
         try:
@@ -92,59 +99,60 @@ class NativeRuns:
                 plan["sources"] = process.hold(os.dup(plan["sources"]))
             _pin_namespace_owners(process, plan)
             # Joining a pid namespace affects only children of the process; see child.py.
-            paths = (*plan["joins"], (plan["pid_namespace"], k.CLONE_NEWPID))
+            paths = (*plan["joins"], (plan["pid_namespace"], kernel.CLONE_NEWPID))
             joins = [(process.hold(os.open(path, os.O_RDONLY | os.O_CLOEXEC)), flag) for path, flag in paths if path]
-            self._fork(process, plan, by_list, by_interpreter)
+            self._fork(process, plan, fork_fast_path, fork_fallback)
         except BaseException:
             process.close()
-            self._groups.discard(container)
+            self._groups.discard(container_id)
             raise
-        self._table.hear(process)
+        self._table.watch_start(process)
         return process
 
     def prepare_exec(self, target: Process, plan: ExecPlan) -> None:
         """Prepare for an `execute` with the same plan. Raises OSError."""
-        key, given = (target.id, plan["exec_id"]), self._given(target, plan)
-        if self._prefork.wants(key, given):
-            self._prefork.keep(self._fork_exec(target, plan, waits=True), given)
+        key = (target.id, plan["exec_id"])
+        fingerprint = self._fingerprint(target, plan)
+        if self._prefork.needs_child(key, fingerprint):
+            self._prefork.add(self._fork_exec(target, plan, waits=True), fingerprint)
 
     def execute(self, target: Process, plan: ExecPlan) -> Process:
         """Begin an additional process in the container whose first process is `target`. Raises OSError."""
-        process = self._prefork.release((target.id, plan["exec_id"]), self._given(target, plan))
+        process = self._prefork.release((target.id, plan["exec_id"]), self._fingerprint(target, plan))
         process = process or self._fork_exec(target, plan, waits=False)
-        self._table.hear(process)
+        self._table.watch_start(process)
         return process
 
-    def _given(self, target: Process, plan: ExecPlan) -> bytes:
+    def _fingerprint(self, target: Process, plan: ExecPlan) -> bytes:
         """Return everything on which the child of an exec depends."""
-        return wire.encode((plan, target.pid, self._table.is_traced(target.pids_of)))
+        return wire.encode((plan, target.pid, self._table.is_traced(target.pid_namespace_owner)))
 
     def _fork_exec(self, target: Process, plan: ExecPlan, *, waits: bool) -> Process:
         process = Process(target.id, plan["exec_id"], target.run, plan["stdio"])
-        process.pids_of = target.pids_of
+        process.pid_namespace_owner = target.pid_namespace_owner
         plan["process"] = {**plan["process"], **target.filter}
         plan["user_namespace"] = target.user
 
-        def entrance() -> int:
+        def open_target() -> int:
             if self._table.find(target.id) is not target:  # its pid may be another process's by now
-                raise ProcessLookupError(3, f"container {target.id} is not running")
+                raise ProcessLookupError(errno.ESRCH, f"container {target.id} is not running")
             plan["cgroup"] = {"into": target.group["into"], "join": self._groups.join_files(target.id)}
-            plan["namespaces"] = k.namespaces_to_enter(target.pid)
-            return process.hold(k.pidfd_open(target.pid))
+            plan["namespaces"] = kernel.namespaces_to_enter(target.pid)
+            return process.hold(kernel.pidfd_open(target.pid))
 
-        def by_list(stdio: Stdio) -> Forked:
-            given = (stdio.stdin, stdio.stdout, stdio.stderr, entrance(), *plan["cgroup"]["join"])
-            listed = steps.exec_process(plan, self._settings, waits=waits)
-            pid, report = self._runner.create(0, plan["cgroup"]["into"], given, listed)
+        def fork_fast_path(stdio: Stdio) -> Forked:
+            child_fds = (stdio.stdin, stdio.stdout, stdio.stderr, open_target(), *plan["cgroup"]["join"])
+            step_list = steps.exec_process(plan, self._settings, waits=waits)
+            pid, report = self._runner.create(0, plan["cgroup"]["into"], child_fds, step_list)
             return 0, report, (pid,)
 
-        def by_interpreter(stdio: Stdio) -> Forked:
-            plan["traced"] = self._table.is_traced(target.pids_of)
+        def fork_fallback(stdio: Stdio) -> Forked:
+            plan["traced"] = self._table.is_traced(target.pid_namespace_owner)
             is_ordered = self._table.find(*process.key) is process
-            return launch.fork_exec(plan, stdio, entrance(), self._settings, waits=waits and not is_ordered)
+            return launch.fork_exec(plan, stdio, open_target(), self._settings, waits=waits and not is_ordered)
 
         try:
-            self._fork(process, plan, by_list, by_interpreter)
+            self._fork(process, plan, fork_fast_path, fork_fallback)
         except BaseException:
             process.close()
             raise
@@ -154,25 +162,25 @@ class NativeRuns:
         self,
         process: Process,
         plan: ContainerPlan | ExecPlan,
-        by_list: Callable[[Stdio], Forked],
-        by_interpreter: Callable[[Stdio], Forked],
+        fork_fast_path: Callable[[Stdio], Forked],
+        fork_fallback: Callable[[Stdio], Forked],
     ) -> None:
         for name in ("bounding", "permitted", "effective", "inheritable", "ambient"):
             plan["process"][name] &= self._capabilities  # as in runc, no more than the supervisor has
-        process.user, process.traces = plan["user_namespace"], _traces(plan["process"]["bounding"])
+        process.user, process.may_trace = plan["user_namespace"], _may_trace(plan["process"]["bounding"])
 
-        def second_way() -> None:
-            process.fork(self._null, plan["process"]["uid"], by_interpreter)
+        def fallback() -> None:
+            process.fork(self._null, plan["process"]["uid"], fork_fallback)
 
-        if not self._runner.is_there:
-            second_way()
+        if not self._runner.is_available:
+            fallback()
             return
         try:
-            process.fork(self._null, plan["process"]["uid"], by_list)
+            process.fork(self._null, plan["process"]["uid"], fork_fast_path)
         except (OSError, ValueError, OverflowError, struct.error):
-            second_way()
+            fallback()
         else:
-            process.second_way = second_way
+            process.fallback = fallback
 
 
 def _pin_namespace_owners(process: Process, plan: ContainerPlan) -> None:
@@ -191,9 +199,11 @@ def _pin_namespace_owners(process: Process, plan: ContainerPlan) -> None:
             user["path"] = pinned + user["path"].removeprefix(by_pid)
 
 
-def _traces(capabilities: int) -> bool:
-    """Whether a process may inspect others. Privileged processes do not count, because they have access to the whole
-    kernel anyway."""
+def _may_trace(capabilities: int) -> bool:
+    """Whether a process may inspect others.
+
+    Privileged processes do not count, because they have access to the whole kernel anyway.
+    """
     return capabilities & (CAP_SYS_MODULE | CAP_SYS_PTRACE) == CAP_SYS_PTRACE
 
 

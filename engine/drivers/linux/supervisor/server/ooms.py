@@ -10,8 +10,7 @@ from __future__ import annotations
 import os
 import struct
 
-from .. import cgroups
-from .. import kernel as k
+from .. import cgroups, kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -23,13 +22,15 @@ if TYPE_CHECKING:
 EVENT = struct.Struct("iIII")
 READ_BYTES = 4096
 CONTROL = "memory.oom_control"
-FIRST_LOOK_S, LAST_LOOK_S = 0.001, 10.0
+POLL_MIN_S, POLL_MAX_S = 0.001, 10.0
 
 
-class Ooms:
-    def __init__(self, loop: Loop, told: Callable[[Process, int], None]) -> None:
-        """told: called with a process and its count whenever the count has grown."""
-        self._loop, self._told = loop, told
+class OomWatcher:
+    """Counts the OOM kills of containers, and calls `on_oom` with a process and its count whenever that has grown."""
+
+    def __init__(self, loop: Loop, on_oom: Callable[[Process, int], None]) -> None:
+        self._loop = loop
+        self._on_oom = on_oom
         self._counts: dict[int, int] = {}
         self._eventfds: dict[int, int] = {}
         self._watches: dict[int, Process] = {}
@@ -39,8 +40,10 @@ class Ooms:
         return self._counts.get(process.pid, 0)
 
     def watch(self, process: Process) -> None:
-        """Watch a container, and report what happened before. Only for a container's first process. A cgroup that
-        cannot be watched (a kernel without the controller) is ignored."""
+        """Watch a container, and report what happened before.
+
+        Execs are ignored, and so is a cgroup that cannot be watched (a kernel without the controller).
+        """
         path = process.group["oom"]
         if process.exec_id or not path:
             return
@@ -51,23 +54,23 @@ class Ooms:
                 self._watch_events(process, path)
         except OSError:
             return
-        self._look(process)
+        self._check(process)
 
-    def last_look(self, process: Process) -> None:
+    def final_check(self, process: Process) -> None:
         """Report a kill of v1 before the exit that it caused."""
         if process.pid in self._eventfds:
-            self._look(process)
+            self._check(process)
 
     def forget(self, process: Process) -> None:
         """The process has ended; its exit has the final count."""
-        self._loop.forget((self, process))
+        self._loop.cancel((self, process))
         fd = self._eventfds.pop(process.pid, -1)
         if fd >= 0:
             self._loop.unwatch(fd)
             os.close(fd)
         for watch in [watch for watch, watched in self._watches.items() if watched is process]:
             del self._watches[watch]
-            k.inotify_remove(self._inotify, watch)
+            kernel.inotify_remove(self._inotify, watch)
         self._counts.pop(process.pid, None)
 
     def _watch_control(self, process: Process, path: str) -> None:
@@ -85,34 +88,37 @@ class Ooms:
         self._loop.watch(fd, lambda events: self._on_control(process, fd))
 
     def _on_control(self, process: Process, fd: int) -> None:
-        """The kernel sends this event before it has counted the kill, and may send several for one kill."""
-        shortages = os.eventfd_read(fd)
-        if cgroups.is_spared(process.group["oom"]):
-            self._grown(process, self.count(process) + shortages)
-        else:
-            self._look_for_a_while(process, FIRST_LOOK_S)
+        """Handle an event of v1.
 
-    def _look_for_a_while(self, process: Process, pause_s: float) -> None:
-        self._look(process)
-        if pause_s < LAST_LOOK_S:
-            self._loop.after(pause_s, (self, process), lambda: self._look_for_a_while(process, 2 * pause_s))
+        The kernel sends it before it has counted the kill, and may send several for one kill.
+        """
+        shortages = os.eventfd_read(fd)
+        if cgroups.is_oom_kill_disabled(process.group["oom"]):
+            self._update_count(process, self.count(process) + shortages)
+        else:
+            self._poll(process, POLL_MIN_S)
+
+    def _poll(self, process: Process, pause_s: float) -> None:
+        self._check(process)
+        if pause_s < POLL_MAX_S:
+            self._loop.call_later(pause_s, (self, process), lambda: self._poll(process, 2 * pause_s))
 
     def _watch_events(self, process: Process, path: str) -> None:
         if self._inotify < 0:
-            self._inotify = k.inotify()
+            self._inotify = kernel.inotify()
             self._loop.watch(self._inotify, lambda events: self._on_events())
-        self._watches[k.inotify_add(self._inotify, os.fsencode(path), k.IN_MODIFY)] = process
+        self._watches[kernel.inotify_add(self._inotify, os.fsencode(path), kernel.IN_MODIFY)] = process
 
     def _on_events(self) -> None:
         data = os.read(self._inotify, READ_BYTES)
         changed = {watch for watch, _, _, _ in EVENT.iter_unpack(data)}  # events of single files have no names
         for watch in changed & self._watches.keys():
-            self._look(self._watches[watch])
+            self._check(self._watches[watch])
 
-    def _look(self, process: Process) -> None:
-        self._grown(process, cgroups.oom_kills(process.group["oom"]))
+    def _check(self, process: Process) -> None:
+        self._update_count(process, cgroups.oom_kills(process.group["oom"]))
 
-    def _grown(self, process: Process, count: int) -> None:
+    def _update_count(self, process: Process, count: int) -> None:
         if count > self.count(process):
             self._counts[process.pid] = count
-            self._told(process, count)
+            self._on_oom(process, count)

@@ -15,7 +15,7 @@ import time
 
 from .. import cgroups
 from ..loop import HANGUP
-from .ooms import Ooms
+from .ooms import OomWatcher
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,38 +24,45 @@ if TYPE_CHECKING:
     from ..loop import Loop
     from ..protocol.messages import ErrorReply, OomRecord
     from ..protocol.plans import ExitRecord
-    from .container_cgroups import Groups
+    from .container_cgroups import ContainerCgroups
     from .copier_link import CopierLink
     from .engine_connections import EngineConnections
     from .external_runtime import Bundle
     from .journal import Journal
     from .tracked_process import Process
 
-STOPPED_LOOK_S, STOPPED_LOOKS = 0.5, 6
+STOPPED_CHECK_S, CONTINUES_MAX = 0.5, 6
 """Other processes in a container can stop a process before it executes its program. It is continued this many times,
 then killed."""
-DECLINED_LINES_MAX = 64
+LOGGED_FALLBACKS_MAX = 64
 KILLED_IN_SETUP = "the process was killed before its program began"
 
 
 class ProcessTable:
-    """clean: removes what a foreign runtime stored for a container that has ended."""
+    """The supervisor's children, and the exits that are not forgotten.
+
+    `clean` removes what an external runtime has stored for a container that has ended.
+    """
 
     def __init__(
         self,
         loop: Loop,
         engines: EngineConnections,
-        groups: Groups,
+        groups: ContainerCgroups,
         journal: Journal,
         copier: CopierLink,
         clean: Callable[[Bundle], None],
     ) -> None:
-        self._loop, self._engines, self._groups, self._journal = loop, engines, groups, journal
-        self._copier, self._clean = copier, clean
-        self._ooms = Ooms(loop, self._tell_oom)
+        self._loop = loop
+        self._engines = engines
+        self._groups = groups
+        self._journal = journal
+        self._copier = copier
+        self._clean = clean
+        self._ooms = OomWatcher(loop, self._report_oom)
         self._by_key: dict[tuple[str, str], Process] = {}
         self._starting: set[Process] = set()
-        self._declined: set[str] = set()
+        self._logged_fallbacks: set[str] = set()
         self._strays: dict[int, int] = {}
         self.by_pid: dict[int, Process] = {}
         self.exits: dict[tuple[str, str, int], ExitRecord] = {}
@@ -76,11 +83,13 @@ class ProcessTable:
         for pid, container_id in containers.items():
             process = self.find(container_id)
             if process is None or process.pid != pid:
-                raise ProcessLookupError(3, f"container {container_id} is not running")
+                raise ProcessLookupError(errno.ESRCH, f"container {container_id} is not running")
 
-    def is_traced(self, pids: str) -> bool:
+    def is_traced(self, namespace_owner: str) -> bool:
         """Whether any process in this container's pid namespace may trace others."""
-        return any(process.traces and process.pids_of == pids for process in self._by_key.values())
+        return any(
+            process.may_trace and process.pid_namespace_owner == namespace_owner for process in self._by_key.values()
+        )
 
     @property
     def starting(self) -> int:
@@ -92,14 +101,14 @@ class ProcessTable:
 
     # ---- starts
 
-    def hear(self, process: Process) -> None:
+    def watch_start(self, process: Process) -> None:
         """Wait until a child execs. The child exists already, or its helper will fork it."""
         assert process.report is not None
         self.helpers.update((pid, lambda status: None) for pid in process.helpers)
         if process.pid:
             self.by_pid[process.pid] = process
         self.enter(process)
-        self._keep_going(process, STOPPED_LOOKS)
+        self._continue_if_stopped(process, CONTINUES_MAX)
         self._loop.watch(process.report.sock.fileno(), lambda events: self._on_report(process), HANGUP)
 
     def _learn_pid(self, process: Process) -> None:
@@ -114,88 +123,96 @@ class ProcessTable:
         self._starting.add(process)
 
     def adopt(self, process: Process) -> None:
-        """Take over a process that a foreign runtime has started. It may have ended already."""
+        """Take over a process that an external runtime has started. It may have ended already."""
         self.by_pid[process.pid] = process
         self._on_start(process)
         if process.pid in self._strays:
             self._on_exit(process, self._strays.pop(process.pid))
 
     def _on_report(self, process: Process, *, reaped: bool = False) -> None:
-        """The child has executed its program, or it has ended. reaped: its pid is free already."""
+        """Read the report of a child that has executed its program or ended.
+
+        If it is `reaped`, its pid is free already.
+        """
         self._learn_pid(process)
         report, process.report = process.report, None
         assert report is not None
         note = report.note()
-        if process.shape["tty"]:
+        if process.stdio["tty"]:
             process.master = report.terminal()
         self._loop.unwatch(report.sock.fileno())
-        self._loop.forget(process)
+        self._loop.cancel(process)
         report.close()
         if note.kind == "ready":
             self._on_start(process)
         elif note.kind == "error":
-            self.fail(process, note.words, note.exit_code, note.number, reaped=reaped)
+            self.fail(process, note.message, note.exit_code, note.errno, reaped=reaped)
         elif note.kind == "withdrawn" and not process.helpers:  # in a shared PID namespace a tracer could forge it
             self._undo(process, reaped=reaped)
             self._reply_error(
                 process, {"message": "the start was withdrawn", "errno": errno.ECANCELED, "exit_code": 128}
             )
-        elif note.kind == "declined" and process.second_way is not None:
-            step = f"system call {note.words[:8]!r}, errno {note.number}"
+        elif note.kind == "declined" and process.fallback is not None:
+            step = f"system call {note.message[:8]!r}, errno {note.errno}"
             self._log_once(f"a list of steps ended ({step}), so the interpreter starts such processes, more slowly")
-            self._fork_again(process, process.second_way, reaped=reaped)
+            self._fall_back(process, process.fallback, reaped=reaped)
         else:  # an OOM kill, for example: the limit was too low even for the setup
             self.fail(process, KILLED_IN_SETUP, 128, 0, reaped=reaped)
 
     def _log_once(self, line: str) -> None:
-        if line not in self._declined and len(self._declined) < DECLINED_LINES_MAX:
-            self._declined.add(line)
+        if line not in self._logged_fallbacks and len(self._logged_fallbacks) < LOGGED_FALLBACKS_MAX:
+            self._logged_fallbacks.add(line)
             print(line, file=sys.stderr, flush=True)
 
-    def _fork_again(self, process: Process, second_way: Callable[[], None], *, reaped: bool) -> None:
-        """Fork a process in the second way, when the children of the first are gone, and their overlay with them."""
-        left = {pid for pid in process.helpers if pid in self.helpers}
-        left |= {process.pid} if process.pid and not reaped else set()
+    def _fall_back(self, process: Process, fallback: Callable[[], None], *, reaped: bool) -> None:
+        """Fork a process by the fallback, when the children of the fast path are gone, and their overlay with them."""
+        remaining = {pid for pid in process.helpers if pid in self.helpers}
+        remaining |= {process.pid} if process.pid and not reaped else set()
         self._remove(process)
         self._copier.close_pipes(process.take_pipes())
-        process.pid, process.helpers, process.second_way = 0, (), None
+        process.pid = 0
+        process.helpers = ()
+        process.fallback = None
         self.enter(process)
 
-        def go_on(status: int = 0) -> None:
-            if not left.isdisjoint(self.helpers):
+        def fork_when_reaped(status: int = 0) -> None:
+            if not remaining.isdisjoint(self.helpers):
                 return
             try:
-                second_way()
+                fallback()
             except OSError as error:
                 self.fail(process, error.strerror or str(error), 0, error.errno or 0, reaped=True)
             except Exception as error:  # a request waits for the outcome
                 self.fail(process, f"{type(error).__name__}: {error}", 128, 0, reaped=True)
             else:
-                self.hear(process)
+                self.watch_start(process)
 
-        for pid in left:
-            self._end(pid)
-            self.helpers[pid] = go_on
-        go_on()
+        for pid in remaining:
+            self._kill_child(pid)
+            self.helpers[pid] = fork_when_reaped
+        fork_when_reaped()
 
-    def _keep_going(self, process: Process, looks: int) -> None:
-        """Other processes in the pid namespace can see the child, and may send SIGSTOP before it executes its program.
-        The request would then never get a reply."""
+    def _continue_if_stopped(self, process: Process, attempts: int) -> None:
+        """Continue a child that is stopped before it executes its program, and kill it after `attempts` times.
 
-        def look() -> None:
+        Other processes in the pid namespace can see the child and send it SIGSTOP. The request would then never get a
+        reply.
+        """
+
+        def check() -> None:
             self._learn_pid(process)
             stopped = bool(process.pid) and _is_stopped(process.pid)
             if stopped:
-                os.kill(process.pid, signal.SIGCONT if looks else signal.SIGKILL)
-            if looks or not stopped:
-                self._keep_going(process, looks - stopped)
+                os.kill(process.pid, signal.SIGCONT if attempts else signal.SIGKILL)
+            if attempts or not stopped:
+                self._continue_if_stopped(process, attempts - stopped)
 
-        self._loop.after(STOPPED_LOOK_S, process, look)
+        self._loop.call_later(STOPPED_CHECK_S, process, check)
 
     def _on_start(self, process: Process) -> None:
-        process.started, process.begun_ns = True, time.monotonic_ns()
+        process.started, process.started_ns = True, time.monotonic_ns()
         self._starting.discard(process)
-        process.settle()
+        process.finish_setup()
         self._copier.open(process)
         if not process.exec_id and not process.group["trees"]:
             self._groups.claim_process(process.id, process.pid)
@@ -203,16 +220,16 @@ class ProcessTable:
             self._engines.reply(process.callers.pop(), process.pid)
         self._ooms.watch(process)
 
-    def fail(self, process: Process, message: str, exit_code: int, number: int, *, reaped: bool) -> None:
+    def fail(self, process: Process, message: str, exit_code: int, error_number: int, *, reaped: bool) -> None:
         """The child failed before it executed its program: clean up, then reply."""
         self._undo(process, reaped=reaped)
         self._copier.abort(*process.run_key)
-        self._reply_error(process, {"message": message, "errno": number, "exit_code": exit_code})
+        self._reply_error(process, {"message": message, "errno": error_number, "exit_code": exit_code})
 
     def _undo(self, process: Process, *, reaped: bool) -> None:
-        self._end_helpers(process)
+        self._kill_helpers(process)
         if not reaped and process.pid:
-            self._end(process.pid)
+            self._kill_child(process.pid)
         self._remove(process)
         self._copier.close_pipes(process.take_pipes())
         process.close()
@@ -221,13 +238,13 @@ class ProcessTable:
         if not process.exec_id:
             self._groups.discard(process.id)
 
-    def _end_helpers(self, process: Process) -> None:
+    def _kill_helpers(self, process: Process) -> None:
         """End the helpers before the first process, which ends only when its pid namespace has no other process."""
         for pid in process.helpers:
             if pid in self.helpers:
-                self._end(pid)
+                self._kill_child(pid)
 
-    def _end(self, pid: int) -> None:
+    def _kill_child(self, pid: int) -> None:
         """Kill a child that is reaped later. It cannot exit while its cgroup is frozen, so do not wait for it here."""
         os.kill(pid, signal.SIGKILL)
         self.helpers[pid] = lambda status: None
@@ -274,7 +291,7 @@ class ProcessTable:
     def kill(self) -> None:
         """Kill all processes of containers, and wait for all children."""
         for process in self._starting:
-            self._end_helpers(process)
+            self._kill_helpers(process)
             self._learn_pid(process)
         for pid in self.by_pid:
             os.kill(pid, signal.SIGKILL)
@@ -286,12 +303,12 @@ class ProcessTable:
     def _on_exit(self, process: Process, status: int) -> None:
         now = time.time_ns()
         if not process.started:
-            self._end_helpers(process)
+            self._kill_helpers(process)
             self._on_report(process, reaped=True)
             if not process.started:
                 return
         self._remove(process)
-        self._ooms.last_look(process)
+        self._ooms.final_check(process)
         self._ooms.forget(process)
         if not process.exec_id:
             self.on_container_end(process.id)
@@ -304,7 +321,7 @@ class ProcessTable:
             "exit_code": os.WEXITSTATUS(status) if os.WIFEXITED(status) else 128 + os.WTERMSIG(status),
             "oom_killed": not process.exec_id and cgroups.oom_kills(process.group["oom"]) > 0,
             "finished_at_ns": now,
-            "ran_for_ns": time.monotonic_ns() - process.begun_ns,
+            "ran_for_ns": time.monotonic_ns() - process.started_ns,
             "signal": os.WTERMSIG(status) if os.WIFSIGNALED(status) else 0,
         }
         self.exits[process.id, process.exec_id, process.run] = exit_
@@ -316,12 +333,12 @@ class ProcessTable:
         if process.bundle is not None and not process.exec_id:
             self._clean(process.bundle)
 
-    def _tell_oom(self, process: Process, count: int) -> None:
+    def _report_oom(self, process: Process, count: int) -> None:
         oom: OomRecord = {"container_id": process.id, "run": process.run, "count": count}
         self._engines.broadcast(("oom", oom))
 
 
 def _is_stopped(pid: int) -> bool:
-    """Whether a signal or a tracer has stopped a process. pid: of a child that was not reaped."""
+    """Whether a signal or a tracer has stopped a child that was not reaped."""
     with open(f"/proc/{pid}/stat") as stat:
         return stat.read().rpartition(")")[2].split()[0] in "Tt"

@@ -14,16 +14,16 @@ import signal
 import socket
 import time
 
-from .. import kernel as k
-from ..init import process as p
+from .. import kernel
+from ..init import pre_exec
 from ..init.child import Settings
 from ..loop import Loop
 from ..protocol.wire import PROTOCOL_VERSION
 from . import launch
-from .container_cgroups import Groups
+from .container_cgroups import ContainerCgroups
 from .copier_link import CopierLink
 from .engine_connections import LATER, Call, EngineConnections
-from .external_runs import ForeignRuns
+from .external_runs import ExternalRuns
 from .journal import Journal
 from .native_runs import NativeRuns
 from .process_table import ProcessTable
@@ -31,7 +31,7 @@ from .process_table import ProcessTable
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from ..protocol import messages
-    from ..protocol.plans import CheckpointPlan, ContainerPlan, ExecPlan, ForeignPlan
+    from ..protocol.plans import CheckpointPlan, ContainerPlan, ExecPlan, ExternalRuntimePlan
     from .engine_connections import Handler
     from .external_runtime import Bundle
     from .tracked_process import Process
@@ -42,12 +42,14 @@ SHUTDOWN_S = 5.0
 
 
 class Supervisor:
+    """Serves the engines that connect to `listener`."""
+
     def __init__(self, listener: socket.socket, exec_root: str, data_root: str) -> None:
         self._listener = listener
         self._exec_root = exec_root
-        self._settings = Settings(os.fsencode(exec_root + "/rootfs"), [], (), k.pidfd_open(os.getpid()))
+        self._settings = Settings(os.fsencode(exec_root + "/rootfs"), [], (), kernel.pidfd_open(os.getpid()))
         self._journal = Journal(data_root + "/supervisor/exits")
-        self._groups = Groups(exec_root + "/groups")
+        self._groups = ContainerCgroups(exec_root + "/groups")
         self._loop = Loop()
         self._engines = EngineConnections(self._loop, listener, self._request_handlers())
         self._copier = CopierLink(
@@ -57,8 +59,8 @@ class Supervisor:
             lambda key: key in self._table.exits,
         )
         self._table = ProcessTable(self._loop, self._engines, self._groups, self._journal, self._copier, self._clean)
-        self._null = k.open_null()
-        self._foreign = ForeignRuns(exec_root, self._settings, self._null, self._groups, self._table)
+        self._null = kernel.open_null()
+        self._external = ExternalRuns(exec_root, self._settings, self._null, self._groups, self._table)
         self._native = NativeRuns(self._loop, self._settings, self._null, self._groups, self._table)
         self._placeholders: set[int] = set()
         self._idle_since = time.monotonic()
@@ -77,17 +79,17 @@ class Supervisor:
         self._settings.limits = [(resource.RLIMIT_NOFILE, soft, hard)]
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         self._native.prepare()
-        self._take_signals()
+        self._install_signal_handlers()
         self._engines.listen()
 
-    def _take_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         readable, writable = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
         signal.set_wakeup_fd(writable, warn_on_full_buffer=False)
         for ignored in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
             # Only `shutdown` or SIGKILL end the supervisor, not a signal from a terminal
             signal.signal(ignored, signal.SIG_IGN)
-        self._settings.ignored_signals = p.ignored_signals()
+        self._settings.ignored_signals = pre_exec.ignored_signals()
         self._loop.watch(readable, lambda events: self._on_child(readable))
 
     def _on_child(self, wakeup: int) -> None:
@@ -99,13 +101,13 @@ class Supervisor:
             self._table.reap()
         except Exception:
             # Other children may have ended too, and there will be no further signal for them
-            self._loop.after(0, "reap", self._reap)
+            self._loop.call_later(0, "reap", self._reap)
             raise
 
     def run(self) -> None:
         swept = True
         while not self._stopping and not self._is_abandoned():
-            self._loop.turn(IDLE_S if swept else SWEEP_S)
+            self._loop.run_once(IDLE_S if swept else SWEEP_S)
             # Call both each time, because they wait for different things: the disk and the kernel.
             written = self._journal.write()
             swept = self._groups.sweep() and written
@@ -128,7 +130,7 @@ class Supervisor:
         return time.monotonic() - self._idle_since >= IDLE_S
 
     def _clean(self, bundle: Bundle) -> None:
-        self._foreign.clean(bundle)
+        self._external.clean(bundle)
 
     # ---- requests
 
@@ -210,8 +212,8 @@ class Supervisor:
         finally:
             process = self._table.find(plan["container_id"])
             placeholder = plan["placeholder"]
-            if process is not None and process.second_way is not None:  # the cgroup must outlive its first child
-                process.releases.append(lambda: self._kill_placeholder(placeholder))
+            if process is not None and process.fallback is not None:  # the cgroup must outlive its first child
+                process.cleanups.append(lambda: self._kill_placeholder(placeholder))
             else:
                 self._kill_placeholder(placeholder)
 
@@ -228,7 +230,7 @@ class Supervisor:
         self._native.start(fds, plan).callers.append(call)
         return LATER
 
-    def _on_start_external(self, plan: ForeignPlan, call: Call) -> object:
+    def _on_start_external(self, plan: ExternalRuntimePlan, call: Call) -> object:
         """Like `start`, with an external OCI runtime."""
         container_id = plan["container_id"]
         existing = self._table.find(container_id)
@@ -239,7 +241,7 @@ class Supervisor:
         if (container_id, "", plan["run"]) in self._table.exits:
             return 0
         self._table.require_first_processes(plan["namespace_owners"])
-        self._foreign.start(call, plan)
+        self._external.start(call, plan)
         return LATER
 
     def _on_execute(self, plan: ExecPlan, call: Call) -> object:
@@ -255,7 +257,7 @@ class Supervisor:
             return 0
         self._table.require_first_processes({plan["container_pid"] or target.pid: container_id})
         if target.bundle is not None:
-            self._foreign.execute(call, target, plan)
+            self._external.execute(call, target, plan)
         else:
             self._native.execute(target, plan).callers.append(call)
         return LATER
@@ -268,7 +270,7 @@ class Supervisor:
 
     def _on_checkpoint(self, plan: CheckpointPlan, call: Call) -> object:
         """Save a container's processes. The reply is None, or the runtime's log after a failure."""
-        self._foreign.checkpoint(plan, lambda log: self._engines.reply(call, log))
+        self._external.checkpoint(plan, lambda log: self._engines.reply(call, log))
         return LATER
 
     def _on_fork_placeholder(self, request: messages.NoArguments, call: Call) -> int:
@@ -305,7 +307,7 @@ class Supervisor:
         container_id, exec_id, run = key = _run_key(request)
         self._table.exits.pop(key, None)
         self._journal.forget(container_id, run, exec_id)
-        self._copier.known(key)
+        self._copier.on_exit_logged(key)
         if self._table.find(container_id, exec_id) is not None:
             return
         if exec_id:

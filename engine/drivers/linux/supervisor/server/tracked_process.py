@@ -27,28 +27,61 @@ Forked = tuple[int, Report, tuple[int, ...]]
 """A child: its pid, its report, the pids of its helpers. The pid is 0 if it joins a pid namespace: then
 a helper forks it, and the report has its pid."""
 NO_GROUP: GroupPlan = {
-    "made": False, "trees": [], "join": [], "writes": [], "into": "", "oom": "", "device_program": b"",
+    "exists": False, "trees": [], "join": [], "writes": [], "into": "", "oom": "", "device_program": b"",
 }  # fmt: skip
 NO_FILTER: FilterPlan = {"seccomp": b"", "seccomp_flags": 0, "seccomp_early": False}
 """Those of execs, which use their container's."""
 
 
 class Process:
-    """The container's first process (exec_id "") or an exec. callers: requests that wait for the start. fds: the
-    supervisor's ends of its pipes, by name. master: of its terminal, or -1. log_fd: the log's file or the connection to
-    its server, until a copier has it. spool_fd: entries that its server has not taken yet (logs/spool.py)."""
+    """A container's first process, or an exec.
 
-    __slots__ = ("begun_ns", "bundle", "callers", "exec_id", "fds", "filter", "group", "helpers", "id", "kills_group",
-                 "log_fd", "master", "pid", "pids_of", "releases", "report", "run", "second_way", "shape", "spool_fd",
-                 "started", "traces", "user")  # fmt: skip
+    Attributes:
+        exec_id: "" for the first process.
+        callers: The requests that wait for its start.
+        fds: The supervisor's ends of its pipes, by the stream's name.
+        master: That of its terminal, or -1.
+        log_fd: The log's file or the connection to its server, until a copier has it.
+        spool_fd: Entries that its log server has not taken yet (logs/spool.py).
+        kills_group: Its cgroup is killed when it exits, because it has no pid namespace of its own.
+    """
 
-    def __init__(self, container_id: str, exec_id: str, run: int, shape: StdioPlan) -> None:
-        self.id, self.exec_id, self.run, self.shape = container_id, exec_id, run, shape
+    __slots__ = (
+        "bundle",
+        "callers",
+        "cleanups",
+        "exec_id",
+        "fallback",
+        "fds",
+        "filter",
+        "group",
+        "helpers",
+        "id",
+        "kills_group",
+        "log_fd",
+        "master",
+        "may_trace",
+        "pid",
+        "pid_namespace_owner",
+        "report",
+        "run",
+        "spool_fd",
+        "started",
+        "started_ns",
+        "stdio",
+        "user",
+    )  # fmt: skip
+
+    def __init__(self, container_id: str, exec_id: str, run: int, stdio: StdioPlan) -> None:
+        self.id = container_id
+        self.exec_id = exec_id
+        self.run = run
+        self.stdio = stdio
         self.pid = 0
-        self.begun_ns = 0
+        self.started_ns = 0
         """The start time, by the monotonic clock."""
         self.bundle: Bundle | None = None
-        """Set if a foreign runtime runs the process."""
+        """Set if an external runtime runs the process."""
         self.report: Report | None = None
         self.callers: list[Call] = []
         self.started = False
@@ -60,16 +93,16 @@ class Process:
         """The part of its plan about the seccomp filter."""
         self.helpers: tuple[int, ...] = ()
         """Children that its start needs: one that forks it into a pid namespace, one that builds its file tree."""
-        self.pids_of = container_id
+        self.pid_namespace_owner = container_id
         """The container whose pid namespace it is in."""
-        self.traces = False
+        self.may_trace = False
         """Whether it may inspect the processes that it sees."""
         self.user: UserNamespace | None = None
         """Its user namespace, as in plans."""
-        self.second_way: Callable[[], None] | None = None
-        """Forks it again if a step of its list fails (native_runs.py)."""
-        self.releases: list[Callable[[], None]] = []
-        """They give back what it needs only until it has started or failed."""
+        self.fallback: Callable[[], None] | None = None
+        """Forks it again if a step of the fast path fails (native_runs.py)."""
+        self.cleanups: list[Callable[[], None]] = []
+        """They release what it needs only until it has started or failed."""
 
     @property
     def key(self) -> tuple[str, str]:
@@ -85,101 +118,114 @@ class Process:
         return self.started and self.bundle is None
 
     def take_descriptors(self, fds: list[int]) -> int:
-        """Keep the connection to the log server, which is the last descriptor if there is one. Returns the network
-        namespace, which stays open until the start is over, or -1."""
-        if self.shape["log"].get("handed"):
+        """Keep the connection to the log server, which is the last descriptor if there is one.
+
+        Returns:
+            The network namespace, which stays open until the start is over, or -1.
+        """
+        if self.stdio["log"].get("handed"):
             self.log_fd = os.dup(fds[-1])
             fds = fds[:-1]
         return self.hold(os.dup(fds[0])) if fds else -1
 
     def hold(self, fd: int) -> int:
         """Return a descriptor, and close it when the process has started or failed."""
-        self.releases.append(lambda: os.close(fd))
+        self.cleanups.append(lambda: os.close(fd))
         return fd
 
-    def settle(self) -> None:
+    def finish_setup(self) -> None:
         """The process has started or failed."""
-        self.second_way = None
-        while self.releases:
-            self.releases.pop()()
+        self.fallback = None
+        while self.cleanups:
+            self.cleanups.pop()()
 
     def fork(self, null: int, uid: int, fork: Callable[[child.Stdio], Forked]) -> None:
-        """Fork a child with new pipes. uid: its user in the container. Raises what `fork` raises."""
+        """Fork a child with new pipes, which belong to the container's user `uid`. Raises what `fork` raises."""
         self._close_stdio()
-        theirs: list[int] = []
+        child_fds: list[int] = []
         try:
-            self.pid, self.report, self.helpers = fork(self.open_stdio(null, theirs, uid))
+            self.pid, self.report, self.helpers = fork(self.open_stdio(null, child_fds, uid))
         finally:
-            for fd in theirs:
+            for fd in child_fds:
                 os.close(fd)
 
-    def open_stdio(self, null: int, theirs: list[int], uid: int = 0) -> child.Stdio:
-        """Open the log, so that an error fails the start, and create the pipes. The child's ends are also added to
-        `theirs`, to be closed after the fork. uid: the user in the container, who may open /dev/stdout by its name."""
-        if self.log_fd < 0 and self.shape["log"]["driver"] in FILES:
-            self.log_fd = open_log(self.shape["log"]["path"])
-        if self.shape["tty"]:
-            return child.Stdio(null, null, null)
-        ends = {}
-        for name in ("stdout", "stderr"):
-            self.fds[name], ends[name] = os.pipe2(os.O_CLOEXEC)
-            theirs.append(ends[name])
-        stdin = null
-        if self.shape["open_stdin"]:
-            stdin, self.fds["stdin"] = os.pipe2(os.O_CLOEXEC)
-            theirs.append(stdin)
-        uid = self._on_host(uid)
-        for fd in theirs if uid else ():
-            os.fchown(fd, uid, -1)
-        return child.Stdio(stdin, ends["stdout"], ends["stderr"])
+    def open_stdio(self, null: int, child_fds: list[int], uid: int = 0) -> child.Stdio:
+        """Open the log, so that an error fails the start, and create the pipes.
 
-    def _on_host(self, uid: int) -> int:
+        Args:
+            null: An open /dev/null, for streams without a pipe.
+            child_fds: The child's ends are added to it, to be closed after the fork.
+            uid: The user in the container, who may open /dev/stdout by its name.
+        """
+        if self.log_fd < 0 and self.stdio["log"]["driver"] in FILES:
+            self.log_fd = open_log(self.stdio["log"]["path"])
+        if self.stdio["tty"]:
+            return child.Stdio(null, null, null)
+        write_ends = {}
+        for name in ("stdout", "stderr"):
+            self.fds[name], write_ends[name] = os.pipe2(os.O_CLOEXEC)
+            child_fds.append(write_ends[name])
+        stdin = null
+        if self.stdio["open_stdin"]:
+            stdin, self.fds["stdin"] = os.pipe2(os.O_CLOEXEC)
+            child_fds.append(stdin)
+        uid = self._host_uid(uid)
+        for fd in child_fds if uid else ():
+            os.fchown(fd, uid, -1)
+        return child.Stdio(stdin, write_ends["stdout"], write_ends["stderr"])
+
+    def _host_uid(self, uid: int) -> int:
         for inside, outside, size in self.user["uids"] if self.user else ():
             if inside <= uid < inside + size:
                 return int(outside + uid - inside)
         return uid
 
-    def stream(self) -> tuple[StreamPlan, tuple[int, ...]]:
-        """Return what a copier needs: the shape, and duplicates of stdout, stderr, stdin and the log, as far as they
-        exist. Raises OSError; nothing is taken then."""
-        shape = self.shape
-        if shape["tty"]:
-            names = [self.master]
-            if shape["open_stdin"] and "stdin" not in self.fds:
+    def copier_handover(self) -> tuple[StreamPlan, tuple[int, ...]]:
+        """Return the copier's plan, and duplicates of stdout, stderr, stdin and the log, as far as they exist.
+
+        Raises:
+            OSError: Descriptors are short. Nothing is taken then.
+        """
+        stdio = self.stdio
+        if stdio["tty"]:
+            stream_fds = [self.master]
+            if stdio["open_stdin"] and "stdin" not in self.fds:
                 self.fds["stdin"] = os.dup(self.master)
         else:
-            names = [self.fds["stdout"], self.fds["stderr"]]
+            stream_fds = [self.fds["stdout"], self.fds["stderr"]]
         if "stdin" in self.fds:
-            names.append(self.fds["stdin"])
-        if self.log_fd < 0 and shape["log"]["driver"] in FILES:
-            self.log_fd = open_log(shape["log"]["path"])
-        if self.spool_fd < 0 and shape["log"]["driver"] in SERVERS and not shape["log"]["queue"]["lossy"]:
+            stream_fds.append(self.fds["stdin"])
+        if self.log_fd < 0 and stdio["log"]["driver"] in FILES:
+            self.log_fd = open_log(stdio["log"]["path"])
+        if self.spool_fd < 0 and stdio["log"]["driver"] in SERVERS and not stdio["log"]["queue"]["lossy"]:
             self.spool_fd = os.memfd_create("spool", os.MFD_CLOEXEC)
         fds: list[int] = []
         try:
-            fds.extend(os.dup(fd) for fd in (*names, self.log_fd, self.spool_fd) if fd >= 0)
+            fds.extend(os.dup(fd) for fd in (*stream_fds, self.log_fd, self.spool_fd) if fd >= 0)
         except OSError:
             _close(*fds)
             raise
         has_log = self.log_fd >= 0
         _close(self.log_fd)
         self.log_fd = -1
-        what: StreamPlan = {
-            "tty": shape["tty"],
-            "stdin_once": shape["stdin_once"],
+        stream_plan: StreamPlan = {
+            "tty": stdio["tty"],
+            "stdin_once": stdio["stdin_once"],
             "stdout": True,
-            "stderr": not shape["tty"],
+            "stderr": not stdio["tty"],
             "stdin": "stdin" in self.fds,
-            "log": shape["log"],
+            "log": stdio["log"],
             "log_fd": has_log,
             "spool_fd": self.spool_fd >= 0,
         }
-        return what, tuple(fds)
+        return stream_plan, tuple(fds)
 
     def take_stdin(self) -> tuple[int, ...]:
-        """The copier has closed its end of stdin. Return the duplicate to close, or the process never sees the end of
-        its input."""
-        self.shape = {**self.shape, "open_stdin": False}
+        """Return the duplicate of stdin, after the copier has closed its own.
+
+        The caller must close it, or the process never sees the end of its input.
+        """
+        self.stdio = {**self.stdio, "open_stdin": False}
         return (self.fds.pop("stdin"),) if "stdin" in self.fds else ()
 
     def take_pipes(self) -> tuple[int, ...]:
@@ -192,7 +238,7 @@ class Process:
             fcntl.ioctl(self.master, termios.TIOCSWINSZ, struct.pack("4H", height, width, 0, 0))
 
     def close(self) -> None:
-        self.settle()
+        self.finish_setup()
         self._close_stdio()
         _close(self.log_fd, self.spool_fd)
         self.log_fd = self.spool_fd = -1
@@ -201,7 +247,8 @@ class Process:
 
     def _close_stdio(self) -> None:
         _close(*self.fds.values(), self.master)
-        self.fds, self.master = {}, -1
+        self.fds = {}
+        self.master = -1
 
 
 def _close(*fds: int) -> None:

@@ -1,7 +1,7 @@
 """The last steps before exec: limits, capabilities, user, seccomp, terminal, and finding the program.
 
 Their order is important. A narrow filter is loaded as late as the capabilities for it allow: only capset and execve
-follow, so it need not allow more than for any other runtime. A wide one is loaded early (`filter_early`).
+follow, so it need not allow more than for any other runtime. A wide one is loaded early (`apply_seccomp_early`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import stat
 import struct
 import termios
 
-from .. import kernel as k
+from .. import kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,28 +27,32 @@ TIOCSPTLCK, TIOCGPTPEER = 0x40045431, 0x5441
 PTMX = os.makedev(5, 2)
 SIOCSIFFLAGS, LOOPBACK_UP = 0x8914, struct.pack("16sh22x", b"lo", 1)
 LAST_CAPABILITY = 40
-TO_FILTER = 1 << 21 | 1 << 8
+SECCOMP_CAPABILITIES = 1 << 21 | 1 << 8
 """CAP_SYS_ADMIN and CAP_SETPCAP, which a user other than root needs to load a filter."""
 
 
 class ExecError(Exception):
-    """The program cannot be run. exit_code: 126 or 127. The message is runc's, which clients know."""
+    """The program cannot be run.
 
-    def __init__(self, message: str, exit_code: int, number: int) -> None:
+    The message is runc's, which clients know. `exit_code` is 126, 127 or 128.
+    """
+
+    def __init__(self, message: str, exit_code: int, error_number: int) -> None:
         super().__init__(message)
         self.exit_code = exit_code
-        self.number = number
+        self.errno = error_number
 
 
 def open_terminal(process: ProcessPlan, height: int, width: int, *, console: bool) -> tuple[int, int]:
-    """Open a pseudo-terminal of the container's own devpts. Returns (master, slave). console: also bind the slave to
-    /dev/console.
+    """Open a pseudo-terminal of the container's own devpts, and return (master, slave).
+
+    With `console`, the slave is also bound to /dev/console.
 
     The container may have replaced these files (with a volume on /dev). So the master is checked, the slave is opened
     through it and not by path, and no link to the console is followed (CVE-2025-52565).
     """
     master = os.open("/dev/pts/ptmx", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
-    if os.fstat(master).st_rdev != PTMX or k.filesystem_type(master) != k.DEVPTS_MAGIC:
+    if os.fstat(master).st_rdev != PTMX or kernel.filesystem_type(master) != kernel.DEVPTS_MAGIC:
         raise ExecError("/dev/pts/ptmx is not a terminal multiplexer", 128, errno.ENOTTY)
     fcntl.ioctl(master, TIOCSPTLCK, struct.pack("i", 0))
     slave = fcntl.ioctl(master, TIOCGPTPEER, os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
@@ -63,27 +67,30 @@ def open_terminal(process: ProcessPlan, height: int, width: int, *, console: boo
 
 def bind_console(slave: int) -> None:
     try:
-        made = os.open("/dev/console", os.O_CREAT | os.O_EXCL | os.O_RDONLY | os.O_CLOEXEC, 0o666)
+        created = os.open("/dev/console", os.O_CREAT | os.O_EXCL | os.O_RDONLY | os.O_CLOEXEC, 0o666)
     except FileExistsError:
-        made = -1
-    if made >= 0:
-        os.close(made)
+        created = -1
+    if created >= 0:
+        os.close(created)
     target = os.open("/dev/console", os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     if stat.S_ISLNK(os.fstat(target).st_mode):
         raise ExecError("/dev/console is a symbolic link", 128, errno.ELOOP)
-    tree = k.open_tree(b"", recursive=False, dir_fd=slave)
-    k.move_mount(tree, target)
+    tree = kernel.open_tree(b"", recursive=False, dir_fd=slave)
+    kernel.move_mount(tree, target)
     os.close(tree)
     os.close(target)
 
 
-def take_terminal(slave: int) -> None:
+def set_controlling_terminal(slave: int) -> None:
     fcntl.ioctl(slave, termios.TIOCSCTTY, 0)
 
 
 def set_limits(process: ProcessPlan, *, forks: bool) -> None:
-    """forks: this process forks the one that the limits are for. Then the limit of processes is set here only if it
-    must be raised, which needs privileges; `limit_processes` does the rest."""
+    """Set the plan's rlimits.
+
+    If this process `forks` the one that the limits are for, the limit of processes is set here only if it must be
+    raised, which needs privileges. `limit_processes` does the rest.
+    """
     for number, soft, hard in process["rlimits"]:
         if forks and number == resource.RLIMIT_NPROC:
             if not _is_above(hard, resource.getrlimit(number)[1]):
@@ -92,8 +99,8 @@ def set_limits(process: ProcessPlan, *, forks: bool) -> None:
         try:
             resource.setrlimit(number, (soft, hard))
         except (ValueError, OSError) as error:  # ValueError: above the system's maximum
-            words = f"error setting rlimits for ready process: error setting rlimit type {number}"
-            raise ExecError(f"{words}: operation not permitted", 128, errno.EPERM) from error
+            message = f"error setting rlimits for ready process: error setting rlimit type {number}"
+            raise ExecError(f"{message}: operation not permitted", 128, errno.EPERM) from error
 
 
 def _is_above(limit: int, other: int) -> bool:
@@ -106,11 +113,11 @@ def limit_processes(process: ProcessPlan) -> None:
             resource.setrlimit(number, (soft, hard))
 
 
-def bound(process: ProcessPlan) -> None:
+def drop_bounding_set(process: ProcessPlan) -> None:
     """Drop the capabilities that no program may regain."""
     for capability in capabilities_in(~process["bounding"]):
         try:
-            k.prctl(k.PR_CAPBSET_DROP, capability)
+            kernel.prctl(kernel.PR_CAPBSET_DROP, capability)
         except OSError as error:
             if error.errno != errno.EINVAL:  # this kernel does not have the capability yet
                 raise
@@ -120,47 +127,48 @@ def capabilities_in(bits: int) -> list[int]:
     return [capability for capability in range(LAST_CAPABILITY + 1) if bits >> capability & 1]
 
 
-def become(process: ProcessPlan) -> None:
+def switch_user(process: ProcessPlan) -> None:
     """Switch to the user, and keep the capabilities that are needed to load the filter."""
     os.setgroups(process["groups"])
     os.setresgid(process["gid"], process["gid"], process["gid"])
     if process["uid"]:
-        k.prctl(k.PR_SET_KEEPCAPS, 1)
+        kernel.prctl(kernel.PR_SET_KEEPCAPS, 1)
         os.setresuid(process["uid"], process["uid"], process["uid"])
     if process["umask"] >= 0:
         os.umask(process["umask"])
-    k.prctl(k.PR_SET_DUMPABLE, 0)  # a change of user resets it to fs.suid_dumpable
+    kernel.prctl(kernel.PR_SET_DUMPABLE, 0)  # a change of user resets it to fs.suid_dumpable
 
 
-def filter_early(process: ProcessPlan) -> None:
-    """Load the filter before the last steps if it allows them; otherwise `seal` loads it. The steps include the fork of
-    the program's process, which then needs no privilege to load a filter."""
+def apply_seccomp_early(process: ProcessPlan) -> None:
+    """Load the filter before the last steps if it allows them; otherwise `apply_seccomp` loads it.
+
+    The steps include the fork of the program's process, which then needs no privilege to load a filter.
+    """
     if not process["seccomp"] or not process["seccomp_early"]:
         return
     if process["no_new_privileges"]:
-        k.prctl(k.PR_SET_NO_NEW_PRIVS, 1)
-    k.load_seccomp(process["seccomp"], process["seccomp_flags"])
+        kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
+    kernel.load_seccomp(process["seccomp"], process["seccomp_flags"])
     process["seccomp"] = b""
 
 
-def leave_rights(process: ProcessPlan) -> None:
-    """Drop all capabilities that the program will not have, except those needed to load a narrow filter that
-    `filter_early` could not load."""
+def drop_capabilities(process: ProcessPlan) -> None:
+    """Drop the capabilities that the program will not have, except those that a pending filter needs."""
     if process["no_new_privileges"]:
-        k.prctl(k.PR_SET_NO_NEW_PRIVS, 1)
+        kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
     if process["seccomp"] and not process["no_new_privileges"]:
-        k.capset(TO_FILTER | process["effective"], TO_FILTER | process["permitted"], 0)
+        kernel.capset(SECCOMP_CAPABILITIES | process["effective"], SECCOMP_CAPABILITIES | process["permitted"], 0)
     else:
         _set_capabilities(process)
 
 
-def seal(process: ProcessPlan) -> None:
+def apply_seccomp(process: ProcessPlan) -> None:
     """Load the filter and set the final capabilities. Only execve follows."""
     if process["no_new_privileges"]:
-        k.prctl(k.PR_SET_NO_NEW_PRIVS, 1)
+        kernel.prctl(kernel.PR_SET_NO_NEW_PRIVS, 1)
         _set_capabilities(process)
         if process["seccomp"]:
-            k.load_seccomp(process["seccomp"], process["seccomp_flags"])
+            kernel.load_seccomp(process["seccomp"], process["seccomp_flags"])
         return
     if process["seccomp"]:
         _load_filter(process)
@@ -169,14 +177,14 @@ def seal(process: ProcessPlan) -> None:
 
 def _load_filter(process: ProcessPlan) -> None:
     if process["uid"]:
-        k.capset(TO_FILTER | process["permitted"], TO_FILTER | process["permitted"], 0)
-    k.load_seccomp(process["seccomp"], process["seccomp_flags"])
+        kernel.capset(SECCOMP_CAPABILITIES | process["permitted"], SECCOMP_CAPABILITIES | process["permitted"], 0)
+    kernel.load_seccomp(process["seccomp"], process["seccomp_flags"])
 
 
 def _set_capabilities(process: ProcessPlan) -> None:
-    k.capset(process["effective"], process["permitted"], process["inheritable"])
+    kernel.capset(process["effective"], process["permitted"], process["inheritable"])
     for capability in capabilities_in(process["ambient"]):
-        k.prctl(k.PR_CAP_AMBIENT, k.PR_CAP_AMBIENT_RAISE, capability)
+        kernel.prctl(kernel.PR_CAP_AMBIENT, kernel.PR_CAP_AMBIENT_RAISE, capability)
 
 
 def set_selinux_label(process: Confinement) -> None:
@@ -187,13 +195,16 @@ def set_selinux_label(process: Confinement) -> None:
             with open(f"/proc/self/attr/{name}", "wb", buffering=0) as file:
                 file.write(label.encode())
         except OSError as error:
-            words = f"failed to set the SELinux label {label}: {(error.strerror or '').lower()}"
-            raise ExecError(words, 128, error.errno or 0) from error
+            message = f"failed to set the SELinux label {label}: {(error.strerror or '').lower()}"
+            raise ExecError(message, 128, error.errno or 0) from error
 
 
 def open_label(process: Confinement) -> int:
-    """Open the file to which the AppArmor profile of the next exec is written, while /proc is still the host's. Returns
-    -1 for no profile."""
+    """Open the file that takes the AppArmor profile of the next exec, while /proc is still the host's.
+
+    Returns:
+        A descriptor; -1 if the process has no profile.
+    """
     if not process["apparmor"]:
         return -1
     try:
@@ -202,21 +213,26 @@ def open_label(process: Confinement) -> int:
         return os.open("/proc/self/attr/exec", os.O_WRONLY | os.O_CLOEXEC)
 
 
-def confine(process: Confinement, label: int) -> None:
-    if label < 0:
+def apply_apparmor(process: Confinement, label_fd: int) -> None:
+    if label_fd < 0:
         return
     try:
-        os.write(label, b"exec " + process["apparmor"].encode())
+        os.write(label_fd, b"exec " + process["apparmor"].encode())
     except OSError as error:
-        words = "apparmor failed to apply profile: write /proc/self/attr/apparmor/exec"
-        text = f"unable to apply apparmor profile: {words}: {(error.strerror or '').lower()}"
+        message = "apparmor failed to apply profile: write /proc/self/attr/apparmor/exec"
+        text = f"unable to apply apparmor profile: {message}: {(error.strerror or '').lower()}"
         raise ExecError(text, 128, error.errno or 0) from error
 
 
 def change_directory(process: ProcessPlan, *, as_user: bool) -> bool:
-    """Enter the working directory as root, because the user may not have access. as_user: second attempt, as the user,
-    if root was refused (a file system of another host). Returns False if that attempt is needed. Source: runc
-    libcontainer/init_linux.go, finalizeNamespace."""
+    """Enter the working directory.
+
+    The first attempt is made as root, because the user may not have access. If root is refused (on a file system of
+    another host), a second one is made `as_user`. Source: runc libcontainer/init_linux.go, finalizeNamespace.
+
+    Returns:
+        False if the second attempt is needed.
+    """
     cwd = process["cwd"]
     try:
         os.chdir(cwd)
@@ -229,8 +245,8 @@ def change_directory(process: ProcessPlan, *, as_user: bool) -> bool:
     try:
         os.getcwd()
     except FileNotFoundError:  # the kernel's "(unreachable)": a magic link led out of the root (CVE-2024-21626)
-        words = "current working directory is outside of container mount namespace root"
-        raise ExecError(f"{words} -- possible container breakout detected", 128, errno.ENOENT) from None
+        message = "current working directory is outside of container mount namespace root"
+        raise ExecError(f"{message} -- possible container breakout detected", 128, errno.ENOENT) from None
     return True
 
 
@@ -239,9 +255,9 @@ def environment_of(process: ProcessPlan) -> dict[str, str]:
     return {name: value for name, _, value in (item.partition("=") for item in process["env"])}
 
 
-def candidates(name: str, search: str) -> list[str]:
-    """Return the paths at which a program may be, in order. search: the value of PATH."""
-    return [name] if "/" in name else [f"{directory or '.'}/{name}" for directory in search.split(":")]
+def candidates(name: str, search_path: str) -> list[str]:
+    """Return the paths at which a program may be, in the order of `search_path`, which is the value of PATH."""
+    return [name] if "/" in name else [f"{directory or '.'}/{name}" for directory in search_path.split(":")]
 
 
 def find_program(name: str, environment: dict[str, str]) -> str:
