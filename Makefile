@@ -50,7 +50,7 @@ crash: setup tools
 	ISHMAEL_RUNNER=off $(BIN)/python -m pytest tests/crash
 
 # All tests that start containers, as on a machine without a C compiler. `make test` does this only for the mark
-# both_ways. With ISHMAEL_CRASH_MATRIX=full, the crash matrix is complete.
+# both_start_paths. With ISHMAEL_CRASH_MATRIX=full, the crash matrix is complete.
 .PHONY: test-interpreter
 test-interpreter: setup tools
 	ISHMAEL_RUNNER=off $(BIN)/python -m pytest -n 3 --dist loadfile tests/linux tests/contracts tests/e2e tests/crash
@@ -77,8 +77,8 @@ test-programs: setup tools
 races: setup tools
 	ISHMAEL_TRIES=1000 $(BIN)/python -m pytest --timeout 7200 tests/e2e/api/test_response_consistency.py
 
-# A hostile process inspects every process that enters its container: 10,000 execs in each of the two ways and 1,000 with
-# runc, with health probes, copies and starts in between; then 1,000 in the guest.
+# A hostile process inspects every process that enters its container: 10,000 execs on the fast path, as many by the fallback,
+# and 1,000 with runc, with health probes, copies and starts in between; then 1,000 in the guest.
 # The suite tries 40.
 HUNT ?= 10000
 hunt: setup tools

@@ -12,7 +12,7 @@ from hypothesis import settings
 
 from tests.support.containers import RuntimeFixture, make_busybox, runtime_fixture
 from tests.support.engine import Engine
-from tests.support.ways import WAYS, way_chosen
+from tests.support.start_paths import START_PATHS, using_start_path
 
 # Machines are shared and busy: a slow example is not a failure.
 settings.register_profile("ishmael", deadline=None)
@@ -40,14 +40,14 @@ def pytest_configure() -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if metafunc.definition.get_closest_marker("both_ways"):
-        metafunc.parametrize("way", WAYS, indirect=True, scope="module")
+    if metafunc.definition.get_closest_marker("both_start_paths"):
+        metafunc.parametrize("start_path", START_PATHS, indirect=True, scope="module")
 
 
 @pytest.fixture(scope="module", autouse=True)
-def way(request: pytest.FixtureRequest) -> Iterator[str]:
-    """See tests/support/ways.py."""
-    with way_chosen(getattr(request, "param", "")) as chosen:
+def start_path(request: pytest.FixtureRequest) -> Iterator[str]:
+    """See tests/support/start_paths.py."""
+    with using_start_path(getattr(request, "param", "")) as chosen:
         yield chosen
 
 

@@ -28,7 +28,7 @@ from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Behaviour, Machine
 from tests.support.containers import DEADLINE_S, RuntimeFixture, cgroups_of, runtime_fixture
 
-pytestmark = pytest.mark.both_ways
+pytestmark = pytest.mark.both_start_paths
 
 
 class Place(Protocol):

@@ -19,7 +19,7 @@ from engine.drivers.linux.supervisor.protocol.messages import HELLO
 from engine.errors import DriverError, ErrorKind
 from tests.support.containers import Client, RuntimeFixture, cgroups_of, entries, logged, runtime_fixture
 
-pytestmark = [pytest.mark.root, pytest.mark.both_ways]
+pytestmark = [pytest.mark.root, pytest.mark.both_start_paths]
 
 
 async def test_output_is_in_the_log_by_stream_with_dockers_fields(port: RuntimeFixture) -> None:

@@ -98,7 +98,7 @@ class Request(threading.Thread):
 
 
 @pytest.fixture(scope="module")
-def place(way: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+def place(start_path: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
     if os.geteuid() != 0:
         pytest.skip("needs root")
     engine = PointedEngine()
@@ -259,7 +259,7 @@ def test_deaths_that_once_left_something(place: Place, operation: str, point: st
     assert met, "the point has another name now"
 
 
-@pytest.mark.both_ways
+@pytest.mark.both_start_paths
 def test_deaths_while_a_process_waits_at_its_gate(place: Place) -> None:
     _, before, behind = rehearse(place, "start")
     for victim in VICTIMS:

@@ -25,7 +25,7 @@ MOUNTS = """\
         ("/srv/with space/x", "zfs"), ("/covered/x", "xfs"), ("/over/x", "overlayfs"),
     ],
 )  # fmt: skip
-def test_the_file_system_of_a_path_is_told_in_dockers_words(tmp_path: Path, path: str, kind: str) -> None:
+def test_the_file_system_of_a_path_has_dockers_name(tmp_path: Path, path: str, kind: str) -> None:
     """SYS-15: `Backing Filesystem` of `docker info`."""
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/self/mountinfo").write_text(MOUNTS)

@@ -42,7 +42,7 @@ def start(tmp_path: Path, prefix: tuple[str, ...]) -> tuple[int, list[str]]:
 
 
 @pytest.mark.root
-def test_a_host_without_libnftables_is_told_what_to_install(tmp_path: Path) -> None:
+def test_missing_libnftables_is_reported_with_its_package(tmp_path: Path) -> None:
     """Earlier versions printed a long traceback."""
     library = next(Path("/usr/lib").glob("*/libnftables.so.1"), None)
     if library is None:

@@ -38,7 +38,7 @@ def test_lines_of_a_user_by_name_and_by_number(tmp_path: Path) -> None:
         ("root:root", "root cannot be mapped"),
     ],
 )
-def test_whom_nobody_knows_is_refused(remap: str, words: str, tmp_path: Path) -> None:
+def test_unknown_users_and_groups_are_refused(remap: str, words: str, tmp_path: Path) -> None:
     """SEC-10: at the start of the engine, before anything is created."""
     with pytest.raises(ConfigError, match=words):
         user_namespaces.id_map_of(remap, tmp_path)
@@ -67,7 +67,7 @@ def test_a_network_namespace_belongs_to_a_mapped_user() -> None:
 
 
 @pytest.mark.root
-def test_a_kernel_that_is_too_old_is_told_so(tmp_path: Path) -> None:
+def test_a_kernel_that_is_too_old_is_refused(tmp_path: Path) -> None:
     """SEC-10: reported when the engine starts, not with the first container."""
     id_map = IdMap(uids=(IdRange(0, 200000, 1000),), gids=(IdRange(0, 300000, 1000),))
     user_namespaces.check_host(str(tmp_path), id_map, (6, 1))

@@ -35,7 +35,7 @@ from replay.log.reader import LogReader
 from replay.log.state import StateAt, state_at
 from tests.support.engine import Engine
 from tests.support.processes import content, everybody
-from tests.support.ways import runner_of
+from tests.support.start_paths import runner_of
 
 POOL_MAX = 6
 """The number of prepared network namespaces of an engine (four), and of those being created."""

@@ -12,7 +12,7 @@ import pytest
 from tests.support.clients.hijacked import hijacked
 from tests.support.engine import Engine
 
-pytestmark = [pytest.mark.root, pytest.mark.both_ways]
+pytestmark = [pytest.mark.root, pytest.mark.both_start_paths]
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.engine import Engine, running_engine
-from tests.support.ways import runner_of, way_chosen
+from tests.support.start_paths import runner_of, using_start_path
 
 pytestmark = pytest.mark.root
 PORTRAIT = """
@@ -32,7 +32,12 @@ CONTAINERS = {
 
 @pytest.fixture(scope="module")
 def engines() -> Iterator[tuple[Engine, Engine]]:
-    with way_chosen("list"), running_engine() as first, way_chosen("interpreter"), running_engine() as second:
+    with (
+        using_start_path("fast_path"),
+        running_engine() as first,
+        using_start_path("fallback"),
+        running_engine() as second,
+    ):
         for engine in (first, second):
             engine.cli("run", "-d", "--name", "donor", "--ipc", "shareable", "busybox", "sleep", "9999")
         yield first, second
@@ -48,7 +53,7 @@ def portraits(engine: Engine, options: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("options", CONTAINERS.values(), ids=CONTAINERS)
-def test_both_ways_make_the_same_container(engines: tuple[Engine, Engine], options: str) -> None:
+def test_fast_path_and_fallback_make_the_same_container(engines: tuple[Engine, Engine], options: str) -> None:
     first, second = engines
     log = first.exec_root / "supervisor.log"
     before = log.read_text()
@@ -65,7 +70,7 @@ def test_the_interpreter_starts_again_where_a_list_ends(engines: tuple[Engine, E
     engine.cli("run", "--rm", "-v", "links:/v", "busybox", "ln", "-sfn", "/tmp", "/v/link")
     mounts = ("-v", "links:/v", "-v", "/etc/passwd:/v/link/file:ro")
     assert engine.out("run", options, *mounts, "busybox", "find", "/tmp/file").strip() == "/tmp/file"
-    assert "a list of steps ended" in (engine.exec_root / "supervisor.log").read_text()
+    assert "the fast path failed" in (engine.exec_root / "supervisor.log").read_text()
 
 
 def test_a_runner_that_is_killed_is_replaced(engines: tuple[Engine, Engine]) -> None:

@@ -20,9 +20,9 @@ import pytest
 from tests.support.engine import Engine
 from tests.support.images import add, busybox_layer, image_of
 from tests.support.servers.registry import tool
-from tests.support.ways import runner_of
+from tests.support.start_paths import runner_of
 
-pytestmark = [pytest.mark.root, pytest.mark.both_ways]
+pytestmark = [pytest.mark.root, pytest.mark.both_start_paths]
 HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib64:ro")
 """Allows dynamic programs of the host to run in a busybox container."""
 
@@ -111,10 +111,10 @@ def test_a_working_directory_that_is_a_link_stays_inside(engine: Engine, tmp_pat
     engine.cli("rmi", "linked")
 
 
-def test_the_interpreter_of_the_supervisor_can_not_be_written(engine: Engine, way: str) -> None:
+def test_the_interpreter_of_the_supervisor_can_not_be_written(engine: Engine, start_path: str) -> None:
     """CVE-2019-5736: /proc/self/exe as the program is the engine's interpreter. It must be read-only, regardless of the
     container's privileges. A running file is busy, so the test tries a change that is allowed for busy files."""
-    if way == "list":  # then it is the runner, which cannot run a script
+    if start_path == "fast_path":  # then it is the runner, which cannot run a script
         engine.cli("run", "--rm", "busybox", "/proc/self/exe")
         with pytest.raises(OSError, match="Read-only file system"):
             os.utime(f"/proc/{runner_of(engine)}/exe")

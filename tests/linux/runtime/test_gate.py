@@ -18,7 +18,7 @@ from engine.oci.spec import Shared
 from tests.linux.supervisor.test_prefork import sleeper, until
 from tests.support.containers import RuntimeFixture, cgroups_of, logged
 
-pytestmark = [pytest.mark.root, pytest.mark.both_ways]
+pytestmark = [pytest.mark.root, pytest.mark.both_start_paths]
 
 
 def members(launch: Launch) -> set[int]:
@@ -46,7 +46,7 @@ async def test_it_mounts_nothing_and_becomes_the_container(port: RuntimeFixture)
     assert logged(launch).split() == ["0", "1", "2", "3"], "its streams, and the directory"
 
 
-async def test_the_second_way_passes_the_gate_too(port: RuntimeFixture) -> None:
+async def test_the_fallback_passes_the_gate_too(port: RuntimeFixture) -> None:
     with pytest.raises(DriverError, match="executable file not found"):
         await port.runtime.start(port.launch("nosuchcmd"), trio.lowlevel.checkpoint)
 

@@ -18,7 +18,7 @@ from engine.errors import DriverError
 from engine.oci import spec as oci
 from tests.support.containers import RuntimeFixture, logged
 
-pytestmark = [pytest.mark.root, pytest.mark.both_ways]
+pytestmark = [pytest.mark.root, pytest.mark.both_start_paths]
 PRIVATE = HostConfig(cgroupns_mode="private", ipc_mode="private", shm_size=64 << 20)
 
 

@@ -52,7 +52,7 @@ def test_memory_grows_although_its_limit_is_above_swaps_at_first(
     assert written == ["memory.memsw.limit_in_bytes", "memory.limit_in_bytes"]
 
 
-def test_memory_and_swap_find_their_way_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_and_swap_are_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     memory, swap = tmp_path / "memory.limit_in_bytes", tmp_path / "memory.memsw.limit_in_bytes"
     memory.write_text("10")
     swap.write_text("20")

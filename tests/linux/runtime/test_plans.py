@@ -100,7 +100,7 @@ def test_users_are_found_as_docker_finds_them(user: str, groups: tuple[str, ...]
         ("4294967295", "uids and gids must be in range 0-2147483647"),
     ],
 )
-def test_unknown_users_are_refused_in_dockers_words(user: str, words: str) -> None:
+def test_unknown_users_are_refused_with_dockers_message(user: str, words: str) -> None:
     with pytest.raises(TaskError, match=words) as caught:
         resolve_user(user, (), read)
     assert ErrorKind(caught.value.kind) is ErrorKind.INVALID

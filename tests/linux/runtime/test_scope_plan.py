@@ -29,7 +29,7 @@ def test_what_is_no_slice_is_refused(name: str) -> None:
         scope_plan.slice_path(name)
 
 
-def test_a_scope_is_known_by_its_words_and_by_its_path() -> None:
+def test_a_scope_is_parsed_from_runcs_form_and_from_its_path() -> None:
     scope = scope_plan.scope_of("web-front.slice:docker:abc")
     assert scope == Scope(name="docker-abc.scope", slice="web-front.slice")
     assert scope.path == "/web.slice/web-front.slice/docker-abc.scope"
@@ -79,7 +79,7 @@ def test_quotas_are_whole_percents() -> None:
     assert scope_plan.rounded(whole) is whole
 
 
-def test_device_rules_are_told_where_systemd_has_words_for_them() -> None:
+def test_device_rules_are_converted_where_systemd_can_express_them() -> None:
     rules = [
         DeviceRule(allow=False),
         DeviceRule(allow=True, type="c", access="m"),

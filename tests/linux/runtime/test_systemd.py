@@ -98,7 +98,7 @@ async def test_a_scope_is_there_when_its_job_is_done(tmp_path: Path, monkeypatch
         assert manager.asked == ["Subscribe", "StartTransientUnit"]
 
 
-async def test_a_unit_on_its_way_out_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_unit_that_is_being_removed_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with managed(tmp_path, monkeypatch) as manager:
         manager.units[SCOPE.name] = {}
         manager.on_reset = manager.units.clear
@@ -106,7 +106,7 @@ async def test_a_unit_on_its_way_out_is_waited_for(tmp_path: Path, monkeypatch: 
         assert manager.asked.count("StartTransientUnit") == 2
 
 
-async def test_a_job_that_fails_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_job_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refusal: DriverError | None = None
     async with managed(tmp_path, monkeypatch) as manager:
         manager.results = ["failed"]

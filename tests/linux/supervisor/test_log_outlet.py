@@ -88,7 +88,7 @@ def test_it_connects_by_itself_when_there_is_something_to_send(loop: Loop, liste
     assert sender.lost == 0
 
 
-def test_a_slow_server_fills_the_queue_and_room_is_told(loop: Loop, listening: Listening) -> None:
+def test_a_slow_server_fills_the_queue_and_free_space_is_reported(loop: Loop, listening: Listening) -> None:
     room: list[int] = []
     sender = outlet(loop, listening.server, on_room=lambda: room.append(1), limit=100_000)
     entries = [b"%099d\n" % number for number in range(200)]

@@ -40,7 +40,7 @@ def test_a_number_that_becomes_anothers_in_the_same_turn_is_not_taken_for_ready(
             os.close(fd)
 
 
-def test_a_failure_is_told_and_the_others_are_called(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failure_is_logged_and_the_other_handlers_are_called(capsys: pytest.CaptureFixture[str]) -> None:
     """If a supervisor ended because of an error with one container, all others would be lost."""
     loop, heard = Loop(), []
     bad, good = a_pipe_that_is_ready(), a_pipe_that_is_ready()

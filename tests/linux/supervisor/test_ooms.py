@@ -38,7 +38,7 @@ def watched(tmp_path: Path) -> Watched:
     return Watched(tmp_path)
 
 
-def test_each_growth_is_told_once_and_other_events_are_not(watched: Watched) -> None:
+def test_each_oom_kill_is_reported_once_and_other_events_are_not(watched: Watched) -> None:
     """EVT-03: `high` and `max` change the same file."""
     for name in ("web", "db"):
         watched.kills(name, 0)
@@ -53,7 +53,7 @@ def test_each_growth_is_told_once_and_other_events_are_not(watched: Watched) -> 
     assert watched.told == [("web", 1), ("db", 2)]
 
 
-def test_what_was_before_the_watch_is_told_and_nothing_after_it(watched: Watched) -> None:
+def test_kills_before_the_watch_are_reported_and_none_after_it(watched: Watched) -> None:
     watched.kills("web", 1)
     process = watched.process("web")
     watched.ooms.watch(process)

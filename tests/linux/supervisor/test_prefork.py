@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import HostConfig
 from engine.drivers.interfaces.runtime import ExecLaunch, Launch
-from engine.drivers.linux.supervisor.server.prefork import WAITING_MAX, WAIT_S
+from engine.drivers.linux.supervisor.server.prefork import WAIT_S, WAITING_MAX
 from engine.errors import DriverError
 from tests.support.containers import RuntimeFixture
 
-pytestmark = [pytest.mark.root, pytest.mark.both_ways]
+pytestmark = [pytest.mark.root, pytest.mark.both_start_paths]
 PRIVATE = HostConfig(cgroupns_mode="private", ipc_mode="private", shm_size=64 << 20)
 
 
@@ -119,7 +119,7 @@ async def test_an_exec_that_is_created_is_approached(port: RuntimeFixture) -> No
         assert await trio.to_thread.run_sync(client.recv, 100) == b"here\n"
 
 
-async def test_those_that_nobody_asks_for_are_few_and_go(port: RuntimeFixture) -> None:
+async def test_unused_children_are_limited_and_end(port: RuntimeFixture) -> None:
     launch, _first, namespace = await inhabited(port)
     for _ in range(3 * WAITING_MAX):
         port.runtime.prepare_exec(port.exec_of(launch, "true"))
@@ -174,7 +174,7 @@ async def test_without_it_the_exec_is_forked_anew(port: RuntimeFixture) -> None:
         assert await trio.to_thread.run_sync(client.recv, 100) == b"anew\n"
 
 
-async def test_it_is_told_what_to_become_and_waits(port: RuntimeFixture) -> None:
+async def test_a_prepared_child_waits_for_its_exec(port: RuntimeFixture) -> None:
     launch, _first, namespace = await inhabited(port)
     command = port.exec_of(launch, "sh", "-c", "pwd; exec sleep 50")
     command = replace(command, process={**command.process, "cwd": "/etc"})
@@ -188,7 +188,7 @@ async def test_it_is_told_what_to_become_and_waits(port: RuntimeFixture) -> None
         assert await trio.to_thread.run_sync(client.recv, 100) == b"/etc\n"
 
 
-async def test_told_something_else_than_is_asked_for(port: RuntimeFixture) -> None:
+async def test_a_child_prepared_for_another_plan_is_not_used(port: RuntimeFixture) -> None:
     launch, _first, namespace = await inhabited(port)
     command = port.exec_of(launch, "echo", "asked for")
     async with attached(port, command) as client:
@@ -198,7 +198,7 @@ async def test_told_something_else_than_is_asked_for(port: RuntimeFixture) -> No
         assert await trio.to_thread.run_sync(client.recv, 100) == b"asked for\n"
 
 
-async def test_told_of_what_cannot_be(port: RuntimeFixture) -> None:
+async def test_preparing_an_impossible_exec_is_harmless(port: RuntimeFixture) -> None:
     launch, _first, namespace = await inhabited(port)
     command = port.exec_of(launch, "nosuchcmd")
     async with attached(port, command):

@@ -11,7 +11,7 @@ import pytest
 from engine.drivers.linux.supervisor.server.server import Supervisor
 
 
-def test_an_end_that_cannot_be_told_does_not_hide_the_next_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_in_reaping_one_child_does_not_hide_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One signal may stand for several children, so there is no further signal for those after the failed one."""
     readable, writable = os.pipe()
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:

@@ -14,7 +14,7 @@ import pytest
 from engine.drivers.linux.supervisor import __main__ as program
 from engine.drivers.linux.supervisor.protocol import wire
 
-pytestmark = [pytest.mark.root, pytest.mark.both_ways]
+pytestmark = [pytest.mark.root, pytest.mark.both_start_paths]
 PATIENCE_S = 20.0
 
 

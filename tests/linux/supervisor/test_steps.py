@@ -98,13 +98,13 @@ def test_no_program_runs_after_a_failed_step(name: str) -> None:
         {"rlimits": [(7, 1 << 64, 1)]},
     ],
 )  # fmt: skip
-def test_values_that_the_kernel_would_cut_have_no_list(changes: dict[str, Any]) -> None:
+def test_values_that_the_kernel_would_cut_need_the_fallback(changes: dict[str, Any]) -> None:
     with pytest.raises(s.UnsupportedError):
         exec_list(**changes)
 
 
 @pytest.mark.parametrize("path", ["/", "/proc", "//proc/./sys", "proc/self/attr", "/a/../proc/sys", "/a" * 99])
-def test_doubtful_mount_points_have_no_list(path: str) -> None:
+def test_doubtful_mount_points_need_the_fallback(path: str) -> None:
     mounts = [mount_entry({"type": "tmpfs", "destination": path})]
     made: Any = {"propagation": kernel.MS_SLAVE, "rootfs": {"lowers": [], "upper": "/u"}, "mounts": mounts}
     with pytest.raises(s.UnsupportedError):

@@ -154,7 +154,7 @@ class ProcessTable:
             )
         elif note.kind == "declined" and process.fallback is not None:
             step = f"system call {note.message[:8]!r}, errno {note.errno}"
-            self._log_once(f"a list of steps ended ({step}), so the interpreter starts such processes, more slowly")
+            self._log_once(f"the fast path failed ({step}), so the slower fallback starts such processes")
             self._fall_back(process, process.fallback, reaped=reaped)
         else:  # an OOM kill, for example: the limit was too low even for the setup
             self.fail(process, KILLED_IN_SETUP, 128, 0, reaped=reaped)

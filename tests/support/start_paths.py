@@ -1,6 +1,7 @@
-"""The two ways into a container: a list of system calls, or a child of the interpreter (docs/design/runtime.md).
+"""How a container starts: on the fast path (the runner), or by the fallback (docs/design/runtime.md).
 
-A module with the mark `both_ways` runs once with each. Its fixtures that start engines must ask for the fixture `way`.
+A module with the mark `both_start_paths` runs once with each. Its fixtures that start engines must ask for the fixture
+`start_path`.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ from engine.drivers.linux.supervisor.runner.client import PROGRAM, SWITCH
 from tests.support.engine import Engine
 from tests.support.processes import everybody
 
-WAYS = ("list", "interpreter")
+START_PATHS = ("fast_path", "fallback")
 
 
 @contextlib.contextmanager
-def way_chosen(way: str) -> Iterator[str]:
-    """Let supervisors that start during the block use this way; "" for the machine's."""
-    if way == "list" and not os.path.exists(PROGRAM):
+def using_start_path(start_path: str) -> Iterator[str]:
+    """Let supervisors that start during the block use this path; "" for the machine's."""
+    if start_path == "fast_path" and not os.path.exists(PROGRAM):
         pytest.skip("the runner was not built: no C compiler")
     with pytest.MonkeyPatch.context() as patch:
-        if way:
-            patch.setenv(SWITCH, "on" if way == "list" else "off")
-        yield way
+        if start_path:
+            patch.setenv(SWITCH, "on" if start_path == "fast_path" else "off")
+        yield start_path
 
 
 def runner_of(engine: Engine) -> int:
