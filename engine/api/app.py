@@ -1,12 +1,16 @@
-"""The API as one Quart application: registers the blueprints of all objects, and those that support `?at=`.
+"""The API as one Quart application: gives each blueprint the operations that it uses.
 
 `quart --app scripts.routes routes` lists all routes.
 """
 
 from __future__ import annotations
 
+from functools import partial
+
+from quart import Blueprint
+
 from engine.api.authorization.gate import Gate
-from engine.api.context import ApiContext
+from engine.api.backends import Backends
 from engine.api.http.app import EngineApp, Middleware
 from engine.api.past import Past
 from engine.api.routes import networks, plugins, volumes
@@ -27,39 +31,84 @@ from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.swarm import nodes, secrets, services, swarm
 from engine.api.routes.system import diagnosis, disk_usage, drift, events, info
 from engine.config.daemon import DaemonConfig
+from engine.operations.context import EngineContext
+from engine.operations.network.lifecycle import NetworkOperations
+from engine.operations.refusals import Refusals
+from engine.operations.swarm.access import SwarmAccess
+from engine.operations.volume.lifecycle import VolumeOperations
 from engine.version import parse_min_api_version
 
-OBJECTS = (
-    info, events, lifecycle, inspect, update, streams, attach, logs,
-    files, execs, commit, images, transfers, networks, registry, volumes, disk_usage, build, grpc,
-    diagnosis, plugins, drift, swarm, nodes, secrets, services, checkpoints,
-)  # fmt: skip
-"""Each module has a `blueprint(context)`."""
-READS = (inspect, images, transfers, networks, volumes)
-"""The modules that can answer requests about the past."""
 
-
-def create_app(context: ApiContext) -> EngineApp:
+def create_app(backends: Backends) -> EngineApp:
+    """Return the application that serves an engine's API."""
+    config = backends.context.config
     app = EngineApp()
-    app.oldest = parse_min_api_version(context.config.min_api_version)
-    app.any_host_name = context.config.tls is not None
-    for module in OBJECTS:
-        app.register_blueprint(module.blueprint(context))
-    app.past = Past(context, _reading_app).answer
+    app.oldest = parse_min_api_version(config.min_api_version)
+    app.any_host_name = config.tls is not None
+    for blueprint in blueprints(backends):
+        app.register_blueprint(blueprint)
+    app.past = Past(backends.context, partial(_app_for_the_past, backends)).answer
     return app
 
 
-async def authorization(context: ApiContext, config: DaemonConfig) -> tuple[Middleware, ...]:
-    """Return the gate that a configuration asks for, if any. Raises ConfigError."""
+def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
+    """Return all routes."""
+    context, settings = backends.context, backends.settings
+    return (
+        info.blueprint(context, settings, backends.swarm, backends.conditions),
+        events.blueprint(context),
+        diagnosis.blueprint(context, settings, backends.conditions),
+        disk_usage.blueprint(context, backends.sizes, backends.builder),
+        drift.blueprint(backends.drift),
+        lifecycle.blueprint(backends.containers, backends.checkpoints, backends.refusals, settings, backends.nursery),
+        inspect.blueprint(context, settings, backends.sizes, backends.recent_health),
+        update.blueprint(backends.containers, settings),
+        streams.blueprint(backends.containers, backends.console, backends.stats),
+        attach.blueprint(backends.console, backends.logs),
+        logs.blueprint(backends.containers, backends.logs, context.clock),
+        files.blueprint(backends.files),
+        execs.blueprint(backends.execs, context.clock),
+        checkpoints.blueprint(backends.checkpoints),
+        commit.blueprint(context, backends.images),
+        images.blueprint(context, backends.images, backends.image_removals),
+        transfers.blueprint(backends.images),
+        registry.blueprint(context.drivers.registry),
+        networks.blueprint(backends.networks, backends.connections, context.views),
+        volumes.blueprint(backends.volumes, backends.swarm, context.config.data_root),
+        build.blueprint(context, backends.builder),
+        grpc.blueprint(backends.builder),
+        plugins.blueprint(backends.plugins),
+        swarm.blueprint(backends.swarm, context.config),
+        nodes.blueprint(backends.swarm, context.clock),
+        secrets.blueprint(backends.swarm, context.clock, context.entropy),
+        services.blueprint(backends.swarm, context.clock, backends.nursery),
+    )
+
+
+async def authorization(context: EngineContext, config: DaemonConfig) -> tuple[Middleware, ...]:
+    """Return the gate that a configuration asks for, if any.
+
+    Raises:
+        ConfigError: A rule names no action, or a plugin does not answer.
+    """
     if config.authorization_rules is None and not config.authorization_plugins:
         return ()
-    gate = Gate(context, config)
+    gate = Gate(config, context.drivers.plugins, Refusals(context))
     await gate.validate()
     return (gate,)
 
 
-def _reading_app(context: ApiContext) -> EngineApp:
+def _app_for_the_past(backends: Backends, context: EngineContext) -> EngineApp:
+    """Return the routes that support `?at=`, on the views and the clock of that time."""
+    no_swarm = SwarmAccess(context, None, swarm.mark_response_stale)
+    past_networks = NetworkOperations(context, no_swarm, routes_at_start=tuple)
+    past_volumes = VolumeOperations(context, backends.settings, backends.sizes)
     app = EngineApp()
-    for module in READS:
-        app.register_blueprint(module.blueprint(context))
+    for blueprint in (
+        inspect.blueprint(context, backends.settings, backends.sizes, lambda state: state.health),
+        images.blueprint(context, backends.images, backends.image_removals),
+        networks.blueprint(past_networks, backends.connections, context.views),
+        volumes.blueprint(past_volumes, no_swarm, context.config.data_root),
+    ):
+        app.register_blueprint(blueprint)
     return app

@@ -14,12 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
-from engine.api import filters
+from engine.aggregates.values.image.platform import Platform
 from engine.api.http.peer import Peer
 from engine.api.http.request import EngineRequest
 from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp, timestamps
+from engine.operations import filters
 
 _FALSE_WORDS = frozenset({"", "0", "no", "false", "none"})
 
@@ -76,6 +77,18 @@ class Query:
         text = self.text(key)
         return timestamps.timestamp_ns(text, now_ns=now_ns) if text else None
 
+    def object_version(self, kind: str) -> int:
+        """Return the version of a swarm's object on which an update is based.
+
+        Raises:
+            Rejected: It is missing or not a number.
+        """
+        text = self.text("version")
+        if not regexp.fullmatch(r"[0-9]{1,19}", text):
+            message = f"invalid {kind} version '{text}': strconv.ParseUint: parsing \"{text}\": invalid syntax"
+            raise Rejected(Reason.INVALID, message)
+        return int(text)
+
     def filters(self) -> filters.Filters:
         return filters.parse(self.text("filters"))
 
@@ -88,6 +101,29 @@ def cause_of(request: EngineRequest) -> Cause:
         correlation=cast(str, request.state["correlation"]),
         causation=f"{request.method} {request.path}",
     )
+
+
+class _PlatformParameter(msgspec.Struct, frozen=True):
+    os: str = ""
+    architecture: str = ""
+    variant: str = ""
+
+
+def decode_platform(text: str) -> Platform:
+    """Parse the JSON form of the parameter `platform`: `{"os":"linux","architecture":"arm64"}`.
+
+    Pull, import, create and build have the form `linux/arm64` instead.
+
+    Raises:
+        Rejected: With the messages of moby's httputils.DecodePlatform.
+    """
+    try:
+        fields = msgspec.json.decode(text, type=_PlatformParameter)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise Rejected(Reason.INVALID, f"failed to parse platform: {error}") from error
+    if not fields.os or not fields.architecture:
+        raise Rejected(Reason.INVALID, "both OS and Architecture must be provided")
+    return Platform(os=fields.os, architecture=fields.architecture, variant=fields.variant).normalized
 
 
 def credentials_of(request: EngineRequest) -> Credentials | None:

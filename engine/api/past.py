@@ -7,16 +7,15 @@ answered with the present.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 from typing import Any, cast
 
 import msgspec
 import trio
+from msgspec.structs import replace
 from quart import Response
 
 from engine.aggregates.values.encrypted import EncryptedValue
-from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
 from engine.api.http.request import EngineRequest
 from engine.api.params import Query
@@ -24,6 +23,7 @@ from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.eventlog.derived.past import views_at
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
+from engine.operations.context import EngineContext
 
 PARAMETER = "at"
 PATHS = regexp.compile(
@@ -37,7 +37,7 @@ ERASED = b'["<erased>"]'
 class Past:
     """The history of one engine. build: creates the reading routes for a context."""
 
-    def __init__(self, context: ApiContext, build: Callable[[ApiContext], EngineApp]) -> None:
+    def __init__(self, context: EngineContext, build: Callable[[EngineContext], EngineApp]) -> None:
         self._context = context
         self._build = build
         self._limiter = trio.CapacityLimiter(1)
@@ -61,7 +61,7 @@ class Past:
         endpoint, arguments = adapter.match()
         return cast(Response, await cast(Any, app.view_functions[endpoint])(**arguments))
 
-    def _then(self, text: str) -> ApiContext:
+    def _then(self, text: str) -> EngineContext:
         """Return the context at that time. Blocking."""
         application = self._context.application
         now_ns = self._context.clock.now_ns()
@@ -76,13 +76,11 @@ class Past:
         if position > application.position or time_ns > now_ns:
             raise Rejected(Reason.INVALID, f"`at` {text!r} has not come yet: the log ends at @{application.position}")
         views = views_at(application.archive, application.read, position)
-        return dataclasses.replace(
+        return replace(
             self._context,
             views=views,
-            swarm=None,
             clock=_Stopped(time_ns),
             vault=cast(Any, _Forgiving(self._context.vault)),
-            recent_health=lambda state: state.health,
         )
 
 

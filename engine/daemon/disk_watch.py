@@ -11,9 +11,10 @@ import trio
 
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.daemon import DiskUser, ReportDiskFilled
-from engine.api.context import ApiContext
 from engine.errors import DriverError
 from engine.eventlog.disk_space import keep_reserve
+from engine.operations.context import EngineContext
+from engine.operations.disk_usage import Sizes
 from engine.reactors.conditions.checks import low_space_bytes
 
 logger = logging.getLogger("ishmael")
@@ -22,7 +23,7 @@ USERS_MAX = 3
 CAUSE = Cause(actor="reactor:engine", correlation="disk")
 
 
-async def watch_disk(context: ApiContext) -> None:
+async def watch_disk(context: EngineContext, sizes: Sizes) -> None:
     """Check the free space until cancelled. After an event, the next needs twice the threshold free in between."""
     is_recorded = False
     await trio.to_thread.run_sync(keep_reserve, Path(context.config.data_root))
@@ -32,18 +33,18 @@ async def watch_disk(context: ApiContext) -> None:
             disk = await context.drivers.build_trees.disk()
             threshold = low_space_bytes(disk.total)
             if disk.free < threshold and not is_recorded:
-                await _record(context, disk.free)
+                await _record(context, sizes, disk.free)
                 is_recorded = True
             elif disk.free > 2 * threshold and is_recorded:
                 await trio.to_thread.run_sync(keep_reserve, Path(context.config.data_root))
                 is_recorded = False
 
 
-async def _record(context: ApiContext, free_bytes: int) -> None:
+async def _record(context: EngineContext, sizes: Sizes, free_bytes: int) -> None:
     """Record the largest users of the disk. Raises DriverError."""
     now = context.clock.now_ns()
-    users = [DiskUser(what=f"volume {state.name}", size=size) for state, size in await context.sizes.volumes()]
-    for state, size in await context.sizes.containers():
+    users = [DiskUser(what=f"volume {state.name}", size=size) for state, size in await sizes.volumes()]
+    for state, size in await sizes.containers():
         log_size = await trio.to_thread.run_sync(_size_of, context.drivers.folders.path(state.container_id))
         users.append(DiskUser(what=f"the files of container {state.name}", size=size))
         users.append(DiskUser(what=f"the log of container {state.name}", size=log_size))

@@ -17,29 +17,24 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
-from msgspec.structs import replace
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.daemon import ReportReloaded
 from engine.aggregates.values.drift import Outcome
-from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.api.app import authorization, create_app
-from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp, Middleware
-from engine.api.operations.create_container import NewContainer, erased_on_failure
-from engine.api.operations.disk_usage import Sizes
-from engine.api.operations.stats_sampler import Sampling
 from engine.builder.loader import LoadBuilder
 from engine.clock import Clock
 from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.concurrency.waiting import Notifier
-from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig, offered_resources
+from engine.config.daemon import DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
+from engine.daemon.backends import create_backends
 from engine.daemon.daemon_events import DaemonEventRecorder
 from engine.daemon.disk_watch import watch_disk
-from engine.daemon.nri import NriManager
+from engine.daemon.listeners import unix_listener
 from engine.daemon.reactors import Reactors
 from engine.daemon.roots import engine_id
 from engine.drivers.interfaces.drivers import Drivers
@@ -57,7 +52,8 @@ from engine.monitoring.startup import start_tracing, start_webhooks
 from engine.operations.context import EngineContext
 from engine.operations.host_profile import HostProfile
 from engine.operations.network.joins import spec_of
-from engine.planning.container.create import Request
+from engine.operations.plugin.nri import NriManager
+from engine.operations.settings import LiveSettings
 from engine.planning.swarm.membership import AddressRequest
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
@@ -113,6 +109,7 @@ class Engine:
     ) -> None:
         self._load_builder = load_builder
         self.config = config
+        self._settings = LiveSettings(config, host_profile.rules)
         self._drivers = drivers
         self._host_profile = host_profile
         self._clock = clock
@@ -171,24 +168,34 @@ class Engine:
         stack.callback(log.close)
         vault = await stack.enter_async_context(Vault(root / "keys.db", self._entropy).running())
         nursery = await stack.enter_async_context(_cancelled_at_exit())
-        self._assemble(log, views, vault)
+        self._create_context(log, views, vault)
+        self._create_reactors(nursery)
         self.damage = salvaged.statement
         await self._make_app(nursery)
         self.app.refusal = salvaged.statement
 
     async def _make_app(self, nursery: trio.Nursery) -> None:
-        self._context = self._make_context(nursery)
+        self._backends = create_backends(
+            self.reactor_context,
+            self._settings,
+            self._reactors,
+            nursery,
+            self.conditions.current,
+            read_only=bool(self.damage),
+        )
         await self._configure_nri()
-        self.app = create_app(self._context)
+        self.app = create_app(self._backends)
         if self._load_tracer is not None:
             self._tracing = start_tracing(self.reactor_context, nursery, os.environ, self._load_tracer)
-        self.app.middleware = self._tracing + await authorization(self._context, self.config)
+        self.app.middleware = self._tracing + await authorization(self.reactor_context, self.config)
         self.metrics_app = cache(partial(self._begin_metrics, nursery, trio.current_time() - self._began))
 
     def _begin_metrics(self, nursery: trio.Nursery, recovery_s: float, metrics_class: type[Metrics]) -> EngineApp:
         probes = self._reactors.containers.health
         after = self._first_position if self.config.metrics_addr else self.reactor_context.application.position
-        return metrics_class(self._context, self.reactor_context, probes, recovery_s).observe(self.app, nursery, after)
+        return metrics_class(self.reactor_context, self.conditions.current, probes, recovery_s).observe(
+            self.app, nursery, after
+        )
 
     def diagnostic_app(self) -> EngineApp:
         """Return the application for `--network-diagnostic-port`."""
@@ -200,7 +207,7 @@ class Engine:
         await self._reactors.plugins.metrics_plugin_enabled.wait()
         return self._drivers.plugin_files.metrics_listener()
 
-    def _assemble(self, log: EventLog, views: Views, vault: Vault) -> None:
+    def _create_context(self, log: EventLog, views: Views, vault: Vault) -> None:
         self.reactor_context = EngineContext(
             application=log,
             views=views,
@@ -213,8 +220,12 @@ class Engine:
             engine_id=engine_id(self.config.data_root, self._entropy),
         )
         self._first_position = log.position
-        self._reactors = Reactors(self.reactor_context, self._describe_node, self._create_container, self._load_builder)
-        self.conditions = self._monitor_conditions(self.reactor_context)
+
+    def _create_reactors(self, nursery: trio.Nursery) -> None:
+        context = self.reactor_context
+        self._nri = NriManager(context, nursery, unix_listener)
+        self._reactors = Reactors(context, self._settings, nursery, self._nri, self._describe_node, self._load_builder)
+        self.conditions = self._monitor_conditions(context)
 
     def _monitor_conditions(self, context: EngineContext) -> ConditionMonitor:
         in_memory = (
@@ -254,8 +265,9 @@ class Engine:
             self._application = await stack.enter_async_context(
                 Application(root, deciders=ALL_DECIDERS, clock=self._clock, projections=views.all()).running()
             )
-            self._assemble(self._application, views, vault)
+            self._create_context(self._application, views, vault)
             nursery = await stack.enter_async_context(_cancelled_at_exit())
+            self._create_reactors(nursery)
             run_forever(nursery, "events feed", views.events.keep)
             await self._drivers.begin(nursery)
             yield nursery
@@ -273,7 +285,7 @@ class Engine:
     async def watch_disk(self) -> None:
         """Record when the disk runs full, until cancelled. A read-only engine records nothing."""
         if not self.damage:
-            await watch_disk(self._context)
+            await watch_disk(self.reactor_context, self._reactors.sizes)
 
     async def _keep_history(self) -> None:
         await trio.sleep(HISTORY_AFTER_S)
@@ -283,10 +295,6 @@ class Engine:
         )
         log = Path(config.data_root) / "events.db"
         await Archiver(self._application, log, policy, self._clock).run()
-
-    async def _create_container(self, container_id: ContainerID, name: str, request: Request, cause: Cause) -> None:
-        async with erased_on_failure(self._context, container_id):
-            await NewContainer(self._context).create(container_id, name, request, cause)
 
     def _describe_node(self) -> NodeDescription:
         """Return the description of this engine for its cluster."""
@@ -333,10 +341,10 @@ class Engine:
         """Apply the reloadable settings of a configuration, and record it (SYS-04). When the event is visible, all
         parts have the new values. If it cannot be recorded, nothing changes."""
         before, middleware = self.config, self.app.middleware
-        self.app.middleware = self._tracing + await authorization(self._context, read)
-        self._take_up(reloaded(before, read))
+        self.app.middleware = self._tracing + await authorization(self.reactor_context, read)
+        self._apply(reloaded(before, read))
         told = {**attributes(self.config), "name": self._drivers.host.facts().name}
-        report = ReportReloaded(engine_id=self._context.engine_id, attributes=told)
+        report = ReportReloaded(engine_id=self.reactor_context.engine_id, attributes=told)
         try:
             await self._configure_nri()
             await self.reactor_context.application.execute(
@@ -344,59 +352,21 @@ class Engine:
             )
         except BaseException as error:
             self.app.middleware = middleware
-            self._take_up(before)
+            self._apply(before)
             if isinstance(error, Exception):  # a cancellation ends the engine, and the plugins with it
                 await self._configure_nri()
             raise
         self.reloads.notify()
 
-    async def _configure_nri(self) -> None:
-        if self._context.nri is None and self.config.nri_opts.enable and self._drivers.nri and not self.damage:
-            self._context.nri = NriManager(self._context, self._drivers.nri())
-        if self._context.nri is not None:
-            await self._context.nri.configure(self.config.nri_opts)
-
-    def _take_up(self, config: DaemonConfig) -> None:
-        self.config = self._context.config = config
-        self._context.facts = replace(self._context.facts, runtimes=frozenset({*BUILT_IN_RUNTIMES, *config.runtimes}))
+    def _apply(self, config: DaemonConfig) -> None:
+        self.config = config
+        self._settings.reload(config)
         self._drivers.configure(config)
         self._reactors.configure(config)
 
-    def _make_context(self, nursery: trio.Nursery) -> ApiContext:
-        reactor_context, reactors, drivers = self.reactor_context, self._reactors, self._drivers
-        sampling = Sampling(drivers.meter, drivers.host, reactor_context.views.containers)
-        run_forever(nursery, "sampling", sampling.run)
-        return ApiContext(
-            application=reactor_context.application,
-            pump=reactor_context.pump,
-            vault=reactor_context.vault,
-            views=reactor_context.views,
-            drivers=drivers,
-            config=self.config,
-            clock=reactor_context.clock,
-            entropy=reactor_context.entropy,
-            host=drivers.host,
-            engine_id=reactor_context.engine_id,
-            images=reactors.images,
-            facts=self._host_profile.rules,
-            ephemeral=self._host_profile.ephemeral,
-            sampling=sampling,
-            sizes=Sizes(drivers.rootfs, drivers.volumes, drivers.layers, reactor_context.views, nursery),
-            lasting=nursery,
-            removal_delay=reactors.containers.removal_delay,
-            execs_ahead=reactors.containers.execs,
-            plugin_logs=reactors.containers.log_plugins.read,
-            recent_health=reactors.containers.health.recent,
-            host_routes=lambda: reactors.networks.host_routes,
-            current_routes=drivers.networks.host_subnets,
-            init_path=self._host_profile.traits.init_path,
-            builds=None if self.damage else reactors.builds,
-            swarm=None if self.damage else reactors.swarm,
-            plugins=None if self.damage else reactors.plugins,
-            drift=reactors.drift,
-            mounts=reactors.mounts,
-            conditions=self.conditions.current,
-        )
+    async def _configure_nri(self) -> None:
+        if not self.damage:
+            await self._nri.configure(self.config.nri_opts)
 
 
 @asynccontextmanager

@@ -65,6 +65,16 @@ def metrics_listeners(config: DaemonConfig) -> Iterator[Sequence[socket.socket]]
         close_listeners(sockets)
 
 
+@contextlib.contextmanager
+def unix_listener(path: str) -> Iterator[socket.socket]:
+    """Listen at a path, for root alone, during the block."""
+    sockets = open_listeners([f"unix://{path}"], group="")
+    try:
+        yield sockets[0]
+    finally:
+        close_listeners(sockets)
+
+
 def check_exposure(sockets: Sequence[socket.socket], config: DaemonConfig) -> None:
     """Raise ConfigError if other hosts could use the API, and the administrator has not chosen how they may."""
     for sock in sockets:

@@ -9,8 +9,8 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from engine.api.http.tls import TlsTerminator
-from engine.api.operations import stack_dump
 from engine.clock import SystemClock
+from engine.concurrency import stack_dump
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.reload import log_level, needing_restart
 from engine.daemon import memory

@@ -17,17 +17,21 @@ from engine.builder.loader import BuilderLoader, LoadBuilder
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.drift import Inspector
 from engine.drivers.interfaces.runtime import Exit
+from engine.operations.container.create import ContainerAdjuster, ContainerCreator
+from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext
+from engine.operations.disk_usage import Sizes
 from engine.operations.image.manager import ImageManager
 from engine.operations.plugin.manager import PluginManager
+from engine.operations.settings import LiveSettings
 from engine.reactors.container.group import ContainerReactorGroup
 from engine.reactors.network.group import NetworkReactorGroup
 from engine.reactors.recovery.drift import Drift
 from engine.reactors.recovery.inspectors import LeaseInspector, ProcessInspector, StorageInspector
 from engine.reactors.recovery.reconcile import Reconcile
-from engine.reactors.swarm.agent.task_support import ContainerMaker, TaskSupport
+from engine.reactors.swarm.agent.task_support import TaskSupport
 from engine.reactors.swarm.node.membership import SwarmService
 from engine.reactors.volume import VolumeReactor
 
@@ -47,11 +51,12 @@ class Reactors:
     def __init__(
         self,
         context: EngineContext,
+        settings: LiveSettings,
+        nursery: trio.Nursery,
+        adjuster: ContainerAdjuster,
         describe_node: Callable[[], NodeDescription],
-        create: ContainerMaker,
         load_builder: LoadBuilder,
     ) -> None:
-        """describe_node, create: see `TaskSupport`."""
         self._context = context
         self.mounts = VolumeMounts(context)
         self.images = ImageManager(context)
@@ -63,8 +68,18 @@ class Reactors:
         self.networks = NetworkReactorGroup(context, network, self.reconcile.unrestored)
         self.volumes = VolumeReactor(context, self.mounts)
         self.containers = ContainerReactorGroup(context, network, self.mounts, self._other_ended)
+        drivers, removal_delay = context.drivers, self.containers.removal_delay
+        self.sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, context.views, nursery)
+        creator = ContainerCreator(context, settings, self.images, adjuster, removal_delay)
+        self.container_operations = ContainerOperations(
+            context, settings, creator, removal_delay, self.sizes, lambda: self.swarm.guests
+        )
         support = TaskSupport(
-            create=create, images=self.images, network=network, plugins=self.plugins, describe=describe_node
+            containers=self.container_operations,
+            images=self.images,
+            network=network,
+            plugins=self.plugins,
+            describe=describe_node,
         )
         self.swarm: SwarmService = SwarmService(
             context, Path(context.config.data_root), context.drivers.networks, support

@@ -6,7 +6,7 @@ daemon/internal/metrics/metrics.go.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import prometheus_client as prometheus
 import trio
@@ -17,8 +17,8 @@ from quart import Response
 from engine.aggregates.builder.build import BuildCancelled, BuildFailed, BuildStarted
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Recorded
+from engine.aggregates.values.condition import Condition
 from engine.aggregates.values.container.health import HealthStatus
-from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
 from engine.api.http.request import current_request
 from engine.api.routes.system.diagnosis import health
@@ -46,9 +46,15 @@ class Metrics(Collector):
         recovery_s: How long the engine's start took.
     """
 
-    def __init__(self, api: ApiContext, context: EngineContext, probes: HealthReactor, recovery_s: float) -> None:
-        self._api = api
+    def __init__(
+        self,
+        context: EngineContext,
+        conditions: Callable[[], Sequence[Condition]],
+        probes: HealthReactor,
+        recovery_s: float,
+    ) -> None:
         self._context = context
+        self._conditions = conditions
         self._probes = probes
         self._recovery_s = recovery_s
         prometheus.disable_created_metrics()  # type: ignore[no-untyped-call]  # it has no annotations
@@ -97,7 +103,7 @@ class Metrics(Collector):
 
         @metrics_app.get("/health")
         async def healthy() -> Response:
-            return health(self._api)
+            return health(self._conditions())
 
         return metrics_app
 
@@ -125,23 +131,23 @@ class Metrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Called for each scrape."""
-        api = self._api
-        views = self._api.views
-        host = self._api.host.facts()
+        context = self._context
+        views = context.views
+        host = context.drivers.host.facts()
         states = GaugeMetricFamily("engine_daemon_container_states_containers", "Containers by state", labels=["state"])
         for state, count in zip(("running", "paused", "stopped"), count_containers(views.containers), strict=True):
             states.add_metric([state], count)
         labels = {
-            "version": ENGINE_VERSION, "architecture": host.machine, "graphdriver": api.config.storage_driver,
+            "version": ENGINE_VERSION, "architecture": host.machine, "graphdriver": context.config.storage_driver,
             "kernel": host.kernel_version, "os": host.operating_system, "os_type": "linux",
-            "os_version": host.os_version, "daemon_id": api.engine_id,
+            "os_version": host.os_version, "daemon_id": context.engine_id,
         }  # fmt: skip
         info = GaugeMetricFamily("engine_daemon_engine_info", "The engine and its host", labels=list(labels))
         info.add_metric(list(labels.values()), 1)
         conditions = GaugeMetricFamily(
             "ishmael_condition", "1 for each condition that holds", labels=["kind", "subject", "severity"]
         )
-        for condition in api.conditions():
+        for condition in self._conditions():
             conditions.add_metric([condition.kind, condition.subject, condition.severity.value], 1)
         yield from (states, info, conditions)
         unhealthy = sum(
@@ -152,9 +158,13 @@ class Metrics(Collector):
             ("engine_daemon_engine_memory_bytes", "Memory of the host", host.memory_bytes),
             ("engine_daemon_events_subscribers_total", "Clients that wait for events", views.events.listeners),
             ("ishmael_containers_unhealthy", "Running containers that are unhealthy", unhealthy),
-            ("ishmael_healthy", "1 if /health reports no problem", int(health(api).status_code == 200)),
-            ("ishmael_log_position", "Position of the newest event", api.application.position),
-            ("ishmael_log_archive_bytes", "Size of the archive", sum(s.size for s in api.application.archive.segments)),
+            ("ishmael_healthy", "1 if /health reports no problem", int(health(self._conditions()).status_code == 200)),
+            ("ishmael_log_position", "Position of the newest event", context.application.position),
+            (
+                "ishmael_log_archive_bytes",
+                "Size of the archive",
+                sum(s.size for s in context.application.archive.segments),
+            ),
             ("ishmael_recovery_seconds", "Duration of the last start", self._recovery_s),
         ):
             yield GaugeMetricFamily(name, description, value)

@@ -17,13 +17,13 @@ import trio
 
 from engine.aggregates.catalog import CURSOR
 from engine.aggregates.system.cursor import OF_WEBHOOK, MoveCursor
-from engine.api.filters import Filters
 from engine.api.serializers import events as shapes
 from engine.concurrency.keyed_tasks import retry_until_done
 from engine.config.daemon import Webhook
 from engine.errors import DriverError
 from engine.monitoring.posting import post
 from engine.operations.context import EngineContext
+from engine.operations.filters import Filters
 from engine.sockets.http_transport import HttpTransport
 from engine.version import API_VERSION_MAX
 

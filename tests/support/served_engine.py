@@ -12,6 +12,7 @@ from typing import Any
 from unittest import mock
 
 import trio
+from quart import Blueprint
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.container.rules import RuleFacts
@@ -22,7 +23,6 @@ from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
 from engine.aggregates.values.network.drivers import DOCKERS, NetworkDriver
 from engine.api.http.app import EngineApp
-from engine.api.operations.disk_usage import Sizes
 from engine.api.routes import networks, volumes
 from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.system import disk_usage
@@ -37,9 +37,15 @@ from engine.entropy import SystemEntropy
 from engine.errors import DriverError, ErrorKind
 from engine.eventlog.vault import Vault
 from engine.eventlog.write.application import Application
+from engine.operations.container.connections import ContainerConnections
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext
+from engine.operations.disk_usage import Sizes
+from engine.operations.image.delete import ImageRemovals
 from engine.operations.image.manager import ImageManager
+from engine.operations.network.lifecycle import NetworkOperations
+from engine.operations.settings import LiveSettings
+from engine.operations.volume.lifecycle import VolumeOperations
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
@@ -50,7 +56,7 @@ from engine.projections.volumes import Volumes as VolumesView
 from engine.reactors.network.reactor import NetworkReactor
 from engine.reactors.volume import VolumeReactor
 from tests.support.images import TestImage, digest
-from tests.unit.api.harness import Served, context, served
+from tests.unit.api.harness import Served, no_swarm, served
 
 HOST = Platform(os="linux", architecture="amd64")
 CAUSE = Cause(actor="test", correlation="test")
@@ -200,6 +206,9 @@ class RememberedNetworks:
         self.made: dict[str, NetworkSpec] = {}
         self.refuse = ""
 
+    async def host_subnets(self) -> tuple[str, ...]:
+        return ()
+
     async def create(self, spec: NetworkSpec) -> None:
         await trio.lowlevel.checkpoint()
         if self.refuse:
@@ -315,6 +324,20 @@ def empty_views() -> Views:
     )
 
 
+def _blueprints(context: EngineContext, settings: LiveSettings, manager: ImageManager, sizes: Sizes) -> list[Blueprint]:
+    swarm = no_swarm(context)
+    network_operations = NetworkOperations(context, swarm, routes_at_start=lambda: ("172.18.0.0/16",))
+    connections = ContainerConnections(context, network_operations, swarm)
+    return [
+        images.blueprint(context, manager, ImageRemovals(context, manager)),
+        transfers.blueprint(manager),
+        registry.blueprint(context.drivers.registry),
+        networks.blueprint(network_operations, connections, context.views),
+        volumes.blueprint(VolumeOperations(context, settings, sizes), swarm, context.config.data_root),
+        disk_usage.blueprint(context, sizes, None),
+    ]
+
+
 @contextlib.asynccontextmanager
 async def running_engine(
     data_root: Path,
@@ -322,7 +345,7 @@ async def running_engine(
     registry_port: Any = None,
     config: DaemonConfig | None = None,
     prepare: Callable[[TestEngine], Any] | None = None,
-    also: Callable[[EngineApp, Any], None] | None = None,
+    also: Callable[[EngineApp, LiveSettings], None] | None = None,
 ) -> AsyncIterator[TestEngine]:
     """Run and serve it. prepare: awaited before the reactors start (first start, recovery)."""
     data_root.mkdir(parents=True, exist_ok=True)
@@ -360,25 +383,14 @@ async def running_engine(
         if prepare is not None:
             await prepare(engine)
         async with trio.open_nursery() as nursery:
-            given = context(
-                application=application,
-                pump=application.pump,
-                views=views,
-                drivers=drivers,
-                config=config,
-                images=service,
-                facts=RuleFacts(cpus=frozenset({0})),
-                vault=vault,
-                ephemeral=None,
-                sizes=Sizes(drivers.rootfs, drivers.volumes, drivers.layers, views, nursery),
-                host_routes=lambda: ("172.18.0.0/16",),
-            )
+            settings = LiveSettings(config, RuleFacts(cpus=frozenset({0})))
+            sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, views, nursery)
 
             def register(app: EngineApp) -> None:
-                for routes in (images, transfers, networks, volumes, registry, disk_usage):
-                    app.register_blueprint(routes.blueprint(given))
+                for blueprint in _blueprints(reactor_context, settings, service, sizes):
+                    app.register_blueprint(blueprint)
                 if also is not None:
-                    also(app, given)
+                    also(app, settings)
 
             position = application.position
             for run in (

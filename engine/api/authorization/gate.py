@@ -16,18 +16,17 @@ from quart import Response
 from engine.aggregates.system.refusal import Refusal
 from engine.api.actions import PING, further_action
 from engine.api.authorization import plugins
-from engine.api.context import ApiContext
 from engine.api.http.app import Route
 from engine.api.http.hijack import HIJACKED
 from engine.api.http.peer import Peer, user_name
 from engine.api.http.request import EngineRequest
-from engine.api.operations.refusals import Refusals
 from engine.api.params import cause_of
 from engine.api.risks import RISKS, warnings_of
 from engine.config.authorization import Client, Rule, denial, unmatched_patterns
 from engine.config.daemon import ConfigError, DaemonConfig
-from engine.drivers.interfaces.plugins import AUTHORIZATION
+from engine.drivers.interfaces.plugins import AUTHORIZATION, Plugins
 from engine.errors import DriverError, Reason, Rejected
+from engine.operations.refusals import Refusals
 
 logger = logging.getLogger("ishmael.authorization")
 
@@ -41,11 +40,11 @@ def check_rules(rules: Sequence[Rule]) -> None:
 class Gate:
     """A middleware for one configuration. A reload makes a new one."""
 
-    def __init__(self, context: ApiContext, config: DaemonConfig) -> None:
-        self._context = context
+    def __init__(self, config: DaemonConfig, driver: Plugins, refusals: Refusals) -> None:
+        self._driver = driver
         self._rules = config.authorization_rules
         self._plugins = tuple(dict.fromkeys(config.authorization_plugins))
-        self._refusals = Refusals(context)
+        self._refusals = refusals
 
     async def validate(self) -> None:
         """Warn of risky rules. Raises ConfigError if a rule names no action, or if a plugin does not answer."""
@@ -54,7 +53,7 @@ class Gate:
             logger.warning("%s", warning)
         for name in self._plugins:
             try:
-                await self._context.drivers.plugins.find(name, AUTHORIZATION, patient=True)
+                await self._driver.find(name, AUTHORIZATION, patient=True)
             except DriverError as error:
                 raise ConfigError(f"error validating authorization plugin: {error.message}") from error
         user_name.cache_clear()
@@ -66,15 +65,14 @@ class Gate:
             self._check_rules(request)
         if not self._plugins:
             return await route()
-        port = self._context.drivers.plugins
         async with self._recording(request):
             question = await plugins.question_of(request)
-            await plugins.ask(port, self._plugins, plugins.REQUEST, question)
+            await plugins.ask(self._driver, self._plugins, plugins.REQUEST, question)
         response = await route()
         if response is not HIJACKED:
             async with self._recording(request):
                 await plugins.ask(
-                    port, self._plugins, plugins.RESPONSE, await plugins.with_response(question, response)
+                    self._driver, self._plugins, plugins.RESPONSE, await plugins.with_response(question, response)
                 )
         return response
 

@@ -1,14 +1,14 @@
 """Long responses: progress and events as JSON messages, frames of output, archives.
 
 Each yielded piece is sent at once as one chunk. The work for a response is cancelled when the client disconnects,
-except with `outlasting` or `unaborted`.
+except with `outlasting`.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractContextManager, aclosing, nullcontext
+from contextlib import aclosing, nullcontext
 from typing import Any, TypeVar, cast
 
 import msgspec
@@ -155,12 +155,6 @@ async def outlasting(engine: trio.Nursery, work: Callable[[], Awaitable[T]], cha
     if not results:
         raise DriverError("engine", "the engine is stopping", kind=ErrorKind.UNAVAILABLE, retriable=True)
     return results[0]
-
-
-def unaborted() -> AbstractContextManager[object]:
-    """Protects a single commit that other requests depend on, even if its client disconnects. It delays the engine's
-    shutdown."""
-    return trio.CancelScope(shield=True)
 
 
 async def _next(incoming: trio.MemoryReceiveChannel[object]) -> object | None:

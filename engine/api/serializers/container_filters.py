@@ -10,10 +10,11 @@ from typing import Any
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
-from engine.api.filters import Filters
-from engine.api.serializers.containers import ports_rows, status_of
+from engine.api.serializers.containers import ports_rows
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
+from engine.operations.filters import Filters
+from engine.planning.container.status import status_of
 
 ACCEPTED = frozenset(
     [

@@ -10,8 +10,9 @@ import msgspec
 
 from engine.aggregates.container.state import ContainerState
 from engine.api.serializers.container_filters import image_name
-from engine.api.serializers.containers import counts_as_running, status_text, summary
+from engine.api.serializers.containers import status_text, summary
 from engine.api.serializers.image_manifests import manifest_descriptor
+from engine.planning.container.status import counts_as_running
 from engine.projections.views import Views
 
 NS = 1_000_000_000

@@ -9,52 +9,23 @@ import posixpath
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.container.log_options import reads_from_cache
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import apparmor_profile, masked_paths, readonly_paths, security_option
 from engine.aggregates.values.ids import short
-from engine.aggregates.values.logging.files import LogFile, log_file
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.api.serializers.full import full, sparse
 from engine.api.serializers.times import rfc3339_nano, status_words
+from engine.operations.container.logs import readable_log
+from engine.planning.container.status import counts_as_running, status_of
 
 NS = 1_000_000_000
 
 WINDOWS_ONLY = {"CpuCount": 0, "CpuPercent": 0, "IOMaximumIOps": 0, "IOMaximumBandwidth": 0}
 """Limits that exist only on Windows. Docker returns them anyway, and clients compare whole documents."""
-
-_WORDS = {
-    Status.CREATED: "created",
-    Status.STARTING: "created",
-    Status.STARTING_AGAIN: "exited",
-    Status.RUNNING: "running",
-    Status.PAUSING: "running",
-    Status.PAUSED: "paused",
-    Status.UNPAUSING: "paused",
-    Status.RESTARTING: "restarting",
-    Status.EXITED: "exited",
-    Status.REMOVING: "removing",
-}
-
-
-def status_of(state: ContainerState) -> str:
-    """Return Docker's status: created, running, paused, restarting, removing, exited."""
-    if state.status is Status.REMOVING and state.alive:
-        return "running"  # running takes precedence over removing (moby daemon/container/state.go)
-    if state.status is Status.STARTING_AGAIN and state.restart_count:
-        # A start by the restart policy counts as restarting, so that clients do not take the container for ended
-        return "restarting"
-    return _WORDS.get(state.status, "dead")
-
-
-def counts_as_running(state: ContainerState) -> bool:
-    """`State.Running`: also true while the container is paused or waits for its restart."""
-    return status_of(state) in ("running", "paused", "restarting")
 
 
 def status_text(state: ContainerState, now_ns: int) -> str:
@@ -302,12 +273,6 @@ def log_path(state: ContainerState, folder: str) -> str:
     logs`."""
     file = readable_log(state, folder)
     return file.path if file is not None and file.format == "json-file" else ""
-
-
-def readable_log(state: ContainerState, folder: str) -> LogFile | None:
-    """Return the file that `docker logs` reads; None for a driver that cannot be read and has no cache."""
-    log = state.host.log_config
-    return log_file(log.type, cached=reads_from_cache(log), folder=folder, container_id=state.container_id)
 
 
 def _host_config(

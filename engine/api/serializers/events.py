@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Any
 
 from engine.aggregates.values.image import reference
-from engine.api.filters import Filters
 from engine.errors import Rejected
+from engine.operations.filters import Filters
 from engine.projections.events.messages import FeedMessage
 from engine.version import ApiVersion
 

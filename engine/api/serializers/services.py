@@ -18,6 +18,7 @@ from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.api.serializers.nodes import generic_resources
 from engine.api.serializers.swarm import meta
 from engine.api.serializers.times import rfc3339_nano
+from engine.operations.swarm.services import desired_state, node_of
 from engine.planning.swarm.assignment.containers import generic_claims
 from engine.planning.swarm.specs import with_defaults
 from engine.projections.swarm.views import ClusterViews
@@ -143,15 +144,6 @@ class ServiceShapes:
         network = self._views.networks.get(network_id)
         pairs = ((address, pool_of(network.pools, address)) for address in addresses if network is not None)
         return [f"{address}/{pool.subnet.partition('/')[2]}" for address, pool in pairs if pool is not None]
-
-
-def desired_state(task: TaskState, service: ServiceState) -> str:
-    return "complete" if task.desired is Phase.RUNNING and service.spec.mode.is_job else task.desired.value
-
-
-def node_of(task: TaskState, service: ServiceState) -> str:
-    """The task of a global service has its node before it is assigned."""
-    return task.slot if service.spec.mode.is_global else task.node_id
 
 
 def _filled(**fields: object) -> Shape:

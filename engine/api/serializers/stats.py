@@ -9,6 +9,7 @@ import msgspec
 from engine.aggregates.container.state import ContainerState
 from engine.api.serializers.times import ZERO_TIME, rfc3339_nano
 from engine.drivers.interfaces.runtime import Sample
+from engine.operations.container.stats import Reading
 
 BLKIO_KEYS = (
     "io_service_bytes_recursive io_serviced_recursive io_queue_recursive io_service_time_recursive "
@@ -17,12 +18,9 @@ BLKIO_KEYS = (
 """The keys of `blkio_stats`. On v2 all except the first are null, on v1 all are lists."""
 
 
-class Reading(msgspec.Struct, frozen=True, kw_only=True):
-    """A container's measurement, and the host's CPU usage at the same time. system_ns: CPU time of all CPUs."""
-
-    sample: Sample
-    system_ns: int
-    cpus: int
+def render_stats(state: ContainerState, reading: Reading | None, previous: Reading | None) -> bytes:
+    """Return one line of the response."""
+    return msgspec.json.encode(stats_document(state, reading, previous)) + b"\n"
 
 
 def stats_document(state: ContainerState, reading: Reading | None, before: Reading | None) -> dict[str, Any]:

@@ -220,12 +220,6 @@ def cluster(state: ClusterState) -> dict[str, Any]:
     }
 
 
-def matches_labels(wanted: Sequence[str], labels: Mapping[str, str]) -> bool:
-    """Whether the labels match all of `name` and `name=value`; an empty value matches any."""
-    pairs = [each.partition("=") for each in wanted]
-    return all(name in labels and (not value or labels[name] == value) for name, _, value in pairs)
-
-
 def tls(trust: TrustRoot, state: ClusterState) -> dict[str, str]:
     """trust: the issuer. As in Docker, the next root becomes the `TrustRoot` only when its rotation ends."""
     shown = state.root.trust if state.root and state.next_root and trust == state.next_root.trust else trust

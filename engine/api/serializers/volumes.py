@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from engine.aggregates.volume import VolumeState
+from engine.api.serializers.swarm import meta
 from engine.api.serializers.times import rfc3339_nano
+
+if TYPE_CHECKING:  # loaded only by a manager
+    from engine.aggregates.swarm.volume import ClusterVolumeState
 
 
 class CreateVolumeBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -40,3 +44,34 @@ def volume(state: VolumeState, mountpoint: str, size: int | None = None) -> dict
     if size is not None:
         shape["UsageData"] = {"RefCount": len(state.references), "Size": size}
     return shape
+
+
+def cluster_volume(state: ClusterVolumeState) -> dict[str, object]:
+    settings = state.settings
+    details: dict[str, object] = {
+        "ID": state.id,
+        **meta(state.version, state.created_at, state.updated_at),
+        "Spec": settings.spec,
+    }
+    if state.info is not None:
+        details["Info"] = state.info
+    if state.publications:
+        details["PublishStatus"] = [
+            {
+                "NodeID": node_id,
+                "State": publication.state.value,
+                **({"PublishContext": publication.context} if publication.context else {}),
+            }
+            for node_id, publication in state.publications.items()
+        ]
+    return {
+        "ClusterVolume": details,
+        "CreatedAt": details["CreatedAt"],
+        "Driver": settings.driver,
+        "Labels": settings.labels or None,
+        "Mountpoint": "",
+        "Name": state.name,
+        "Options": settings.driver_opts or None,
+        "Scope": "global",
+        **({"Status": {"State": state.status.value, "Error": state.trouble}} if state.trouble else {}),
+    }

@@ -24,6 +24,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks, retry_until_done
 from engine.operations.container.networking.sandbox import ContainerNetwork
+from engine.operations.container.removal_delay import RemovalDelay
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext, follow_log
 from engine.reactors.container import plan as effects
@@ -31,9 +32,8 @@ from engine.reactors.container.checkpoint import save
 from engine.reactors.container.copy_up import CopyUpHandler
 from engine.reactors.container.network_connect import NetworkConnections
 from engine.reactors.container.pause import PauseHandler
-from engine.reactors.container.removal_delay import RemovalDelay
 from engine.reactors.container.remove import RemoveHandler
-from engine.reactors.container.shutdown import request_stop
+from engine.reactors.container.shutdown import request_shutdown_stop
 from engine.reactors.container.start import StartHandler
 from engine.reactors.container.stop import StopHandler
 from engine.reactors.container.update import UpdateHandler
@@ -121,7 +121,7 @@ class ContainerReactor:
         context, config = self._context, self._context.config
         for state in self._survivors:
             if context.container(state.container_id).alive:
-                await request_stop(context, state, config.default_stop_timeout_s)
+                await request_shutdown_stop(context, state, config.default_stop_timeout_s)
         survivors, self._survivors = self._survivors, []
         with trio.move_on_after(SURVIVORS_S):
             for state in survivors:

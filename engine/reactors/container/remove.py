@@ -9,10 +9,10 @@ from engine.aggregates.container.exec import RemoveExec
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.volume import ReleaseVolume, RemoveVolume, VolumeStatus
 from engine.errors import Rejected
+from engine.operations.container.removal_delay import RemovalDelay
 from engine.operations.context import EngineContext
 from engine.planning import transactions
 from engine.reactors.container import plan as effects
-from engine.reactors.container.removal_delay import RemovalDelay
 
 NAME = "lifecycle"
 

@@ -7,14 +7,14 @@ import math
 import trio
 
 from engine.aggregates.catalog import CONTAINER
-from engine.aggregates.container import commands as c
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.container.state import ContainerState, stop_deadline
-from engine.aggregates.values.container.signals import SIGTERM, parse_signal
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause
 from engine.errors import Rejected
+from engine.operations.container.start_stop import request_stop, stop_timeout_s
 from engine.operations.context import EngineContext
 
-NAME = "shutdown"
+CAUSE = Cause(actor="reactor:shutdown", correlation="shutdown")
 MARGIN_S = 5
 
 
@@ -30,7 +30,7 @@ async def stop_containers(context: EngineContext, timeout_s: int, default_s: int
         default_s: For containers without a stop timeout.
     """
     running = [s for s in context.views.containers if s.alive or s.starting or s.status is Status.RESTARTING]
-    timeouts_s = [_timeout_s(state, default_s) for state in running]
+    timeouts_s = [stop_timeout_s(state, default_s) for state in running]
     forever = min((timeout_s, *timeouts_s)) < 0
     with trio.move_on_after(math.inf if forever else max(timeout_s, max(timeouts_s, default=0) + MARGIN_S)):
         async with trio.open_nursery() as nursery:
@@ -38,24 +38,16 @@ async def stop_containers(context: EngineContext, timeout_s: int, default_s: int
                 nursery.start_soon(_stop, context, state, default_s, name=f"stop {state.name}")
 
 
-def _timeout_s(state: ContainerState, default_s: int) -> int:
-    return state.config.stop_timeout if state.config.stop_timeout is not None else default_s
-
-
 async def _stop(context: EngineContext, state: ContainerState, default_s: int) -> None:
     await context.pump.until(CONTAINER, state.container_id, lambda after: not after.starting)
-    if await request_stop(context, state, default_s):
+    if await request_shutdown_stop(context, state, default_s):
         await context.pump.until(CONTAINER, state.container_id, lambda after: not after.alive)
 
 
-async def request_stop(context: EngineContext, state: ContainerState, default_s: int) -> bool:
+async def request_shutdown_stop(context: EngineContext, state: ContainerState, default_s: int) -> bool:
     """Begin a stop after which the restart policy still applies. Return False if the container does not need it."""
-    now = context.clock.now_ns()
-    signal = parse_signal(state.config.stop_signal) if state.config.stop_signal else SIGTERM
-    deadline = stop_deadline(now, _timeout_s(state, default_s))
-    command = c.StopContainer(container_id=state.container_id, at=now, signal=signal, deadline=deadline, shutdown=True)
     try:
-        await context.report(NAME, NAME, command)
+        await request_stop(context, state, CAUSE, default_timeout_s=default_s, shutdown=True)
     except Rejected:
         return False
     return True

@@ -29,7 +29,7 @@ from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.restart import wait_ns
 from engine.aggregates.container.shared_namespaces import Kind, dependencies, namespace_owners
 from engine.aggregates.container.state import ContainerState, with_log_secrets
-from engine.aggregates.decider import Command
+from engine.aggregates.decider import Cause, Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.sysctls import dotted
@@ -43,6 +43,7 @@ from engine.errors import DriverError, Reason, Rejected
 from engine.operations.container.log_spec import log_spec
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.oci_process import ProcessSpecs, Sandboxing
+from engine.operations.container.start_stop import record_refused_start, request_start
 from engine.operations.context import EngineContext
 from engine.operations.network.joins import needs_gateway, started
 from engine.planning import transactions
@@ -189,36 +190,16 @@ class StartHandler:
             await self._context.pump.until(CONTAINER, container_id, has_outcome)
 
     async def _request_start(self, state: ContainerState) -> None:
-        state = self._context.newest(state.container_id)
-        intent = c.StartContainer(container_id=state.container_id, at=self._context.clock.now_ns())
+        context = self._context
+        state = context.newest(state.container_id)
+        cause = Cause(actor="reactor:restart", correlation=f"restart:{state.container_id}:{state.run}")
         try:
-            commands = transactions.start(
-                state,
-                intent,
-                find_network=self._context.views.networks.lookup,
-                endpoint_ids=self._context.entropy.hex_id,
-                seed=self._context.entropy.token,
-                ephemeral=self._ephemeral,
-            )
-            await self._context.report("restart", f"restart:{state.container_id}:{state.run}", *commands)
+            await request_start(context, state, cause)
         except Rejected as error:
-            if self._context.newest(state.container_id).status not in STARTABLE:
+            if context.newest(state.container_id).status not in STARTABLE:
                 return  # another request has started it in the meantime, or removes it
             logger.warning("container %s could not be restarted: %s", state.container_id, error.message)
-            await self._report_refused(state, error)
-
-    async def _report_refused(self, state: ContainerState, error: Rejected) -> None:
-        """Report a restart that cannot begin (its network is missing) as a failed start."""
-        correlation = f"restart:{state.container_id}:{state.run}"
-        now = self._context.clock.now_ns()
-        await self._context.report(
-            "restart",
-            correlation,
-            c.StartContainer(container_id=state.container_id, at=now),
-            c.ReportStartFailed(
-                container_id=state.container_id, run=state.run + 1, at=now, error=error.message, exit_code=UNEXECUTABLE
-            ),
-        )
+            await record_refused_start(context, state.container_id, error.message, cause)
 
     async def _launch_on_free_ports(self, state: ContainerState, correlation: str) -> int:
         """Launch and return the pid. If another program has one of the ephemeral ports, others are tried."""

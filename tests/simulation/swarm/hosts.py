@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import operator
 import shutil
 import tempfile
 from collections import deque
@@ -198,19 +199,36 @@ class _RunQueue(deque[trio.lowlevel.Task]):
             super().append(task)
 
 
-class _CurrentContext:
-    """The `ApiContext` of the engine that got the request."""
+class _OfCurrentEngine:
+    """Stands for a part of the `Backends` of whichever engine got the request."""
+
+    def __init__(self, path: str) -> None:
+        self._find = operator.attrgetter(f"engine._backends.{path}")
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(CURRENT.get().engine._context, name)
+        return getattr(self._find(CURRENT.get()), name)
+
+    def __call__(self) -> Any:
+        return self._find(CURRENT.get())()
 
 
 @functools.cache
 def _shared_app() -> EngineApp:
     """All engines share one table of routes, because compiling it takes longer than the rest of a start."""
+    current: Any = _OfCurrentEngine
+    access, clock, nursery, settings = map(current, ("swarm", "context.clock", "nursery", "settings"))
     app = EngineApp()
-    for module in (swarm, nodes, secrets, services, networks, volumes, lifecycle, diagnosis):
-        app.register_blueprint(module.blueprint(_CurrentContext()))
+    for blueprint in (
+        swarm.blueprint(access, current("context.config")),
+        nodes.blueprint(access, clock),
+        secrets.blueprint(access, clock, current("context.entropy")),
+        services.blueprint(access, clock, nursery),
+        networks.blueprint(current("networks"), current("connections"), current("context.views")),
+        volumes.blueprint(current("volumes"), access, data_root="/var/lib/ishmael"),
+        lifecycle.blueprint(current("containers"), current("checkpoints"), current("refusals"), settings, nursery),
+        diagnosis.blueprint(current("context"), settings, current("conditions")),
+    ):
+        app.register_blueprint(blueprint)
     return app
 
 

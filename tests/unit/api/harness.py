@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import http.client
 import socket
 import tempfile
@@ -16,7 +15,6 @@ import trio
 
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.values.network.drivers import DOCKERS
-from engine.api.context import ApiContext
 from engine.api.http.app import EngineApp
 from engine.api.http.listener import serve_api
 from engine.api.routes.container import checkpoints
@@ -27,6 +25,10 @@ from engine.drivers.linux.diagnostics.facts import LinuxHost
 from engine.drivers.linux.host.devices import LinuxHostDevices
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.entropy import SystemEntropy
+from engine.operations.container.checkpoints import CheckpointOperations
+from engine.operations.context import EngineContext
+from engine.operations.settings import LiveSettings
+from engine.operations.swarm.access import SwarmAccess
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
@@ -36,11 +38,11 @@ from engine.projections.views import Views
 from engine.projections.volumes import Volumes
 
 
-def context(**changes: Any) -> ApiContext:
+def context(**changes: Any) -> EngineContext:
     """Return a context without components, for routes that need none."""
-    nothing = {field.name: None for field in dataclasses.fields(ApiContext) if field.default is dataclasses.MISSING}
     fields: dict[str, Any] = {
-        **nothing,
+        "application": None,
+        "vault": None,
         "views": Views(
             containers=Containers(),
             images=Images(),
@@ -52,14 +54,16 @@ def context(**changes: Any) -> ApiContext:
         "config": DaemonConfig(storage_driver="overlay2"),
         "clock": SystemClock(),
         "entropy": SystemEntropy(),
-        "host": LinuxHost(),
-        "facts": RuleFacts(cpus=frozenset({0})),
+        "host_profile": SimpleNamespace(rules=RuleFacts(cpus=frozenset({0})), traits=SimpleNamespace(init_path="")),
         "drivers": SimpleNamespace(
-            networks=SimpleNamespace(drivers=DOCKERS), devices=LinuxHostDevices(), plugins=HostPlugins(())
+            host=LinuxHost(),
+            networks=SimpleNamespace(drivers=DOCKERS),
+            devices=LinuxHostDevices(),
+            plugins=HostPlugins(()),
         ),
         "engine_id": "b3c1f3a2-0000-4000-8000-000000000000",
     }
-    return ApiContext(**{**fields, **changes})
+    return EngineContext(**{**fields, **changes})
 
 
 class Client(http.client.HTTPConnection):
@@ -109,12 +113,18 @@ async def in_thread(work: Callable[[], Any]) -> Any:
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True)
 
 
-def small_app(given: ApiContext) -> EngineApp:
+def small_app(engine: EngineContext) -> EngineApp:
     """Return an application for a context with few components."""
+    settings = LiveSettings(engine.config, engine.host_profile.rules)
     app = EngineApp()
-    for blueprint in (info.blueprint(given), events.blueprint(given), checkpoints.blueprint(given)):
-        app.register_blueprint(blueprint)
+    app.register_blueprint(info.blueprint(engine, settings, no_swarm(engine), conditions=tuple))
+    app.register_blueprint(events.blueprint(engine))
+    app.register_blueprint(checkpoints.blueprint(CheckpointOperations(engine, settings)))
     return app
+
+
+def no_swarm(engine: EngineContext) -> SwarmAccess:
+    return SwarmAccess(engine, None, on_stale=lambda: None)
 
 
 @contextlib.asynccontextmanager

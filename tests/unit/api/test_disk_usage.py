@@ -12,7 +12,7 @@ import trio.testing
 
 from engine.aggregates.container.commands import StartContainer
 from engine.aggregates.values.ids import ContainerID, VolumeName
-from engine.api.operations.disk_usage import Sizes
+from engine.operations.disk_usage import Sizes
 from tests.support.images import image_of, layer_of
 from tests.support.served_engine import TestEngine, running_engine
 from tests.unit.api.test_images import container, pulled
@@ -119,7 +119,7 @@ async def test_a_container_at_rest_is_measured_again_only_when_something_wrote_t
         assert await measured() == (0, [(container_id,)])
         assert await measured() == (0, [])
         Path(root.upper, "copied").write_bytes(bytes(50))
-        sizes.written_to(container_id)
+        sizes.invalidate(container_id)
         assert await measured() == (50, [(container_id,)])
         assert await measured() == (50, [])
         await engine.execute(StartContainer(container_id=container_id, at=2))

@@ -14,7 +14,6 @@ import trio
 from quart import Response
 
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig, HostConfig
-from engine.api import filters
 from engine.api.http.app import EngineApp
 from engine.api.http.json_bodies import decode_body, decode_json
 from engine.api.http.request import request
@@ -27,6 +26,7 @@ from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
 from engine.gocompat import timestamps
 from engine.gocompat.duration import human_duration
+from engine.operations import filters
 from tests.unit.api.harness import served
 
 NS = 1_000_000_000

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from engine.api.app import create_app
 from engine.api.http.app import EngineApp
-from tests.unit.api.harness import context
+from scripts.outline import outline
 
 PATHS = [line.split() for line in (Path(__file__).parent / "paths-v1.53.txt").read_text().splitlines()]
 
 
 @pytest.fixture(scope="module")
 def app() -> EngineApp:
-    return create_app(context(drivers=SimpleNamespace(files=None)))
+    return outline()
 
 
 def found(app: EngineApp, method: str, path: str) -> tuple[str, dict[str, str]]:

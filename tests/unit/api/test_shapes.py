@@ -7,7 +7,7 @@ import pytest
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import ContainerID
-from engine.api.serializers.containers import status_of
+from engine.planning.container.status import status_of
 
 
 @pytest.mark.parametrize(

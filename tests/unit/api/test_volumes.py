@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.values.volume.drivers import LOCAL, VolumeDriver
 from engine.aggregates.volume import ReferenceVolume, ReleaseVolume
-from engine.api.context import ApiContext
+from engine.operations.settings import LiveSettings
 from tests.support.served_engine import running_engine
 
 USER = ContainerID("c" * 64)
@@ -54,8 +54,8 @@ MEMORY = VolumeDriver(name="memory", check=_check_memory, local_options=_in_memo
 async def test_a_volume_driver_is_a_record_in_a_table(tmp_path: Path) -> None:
     """The driver says what is mounted; users see the options that they gave."""
 
-    def with_memory(app: object, context: ApiContext) -> None:
-        context.facts = replace(context.facts, volume_drivers={LOCAL.name: LOCAL, MEMORY.name: MEMORY})
+    def with_memory(app: object, settings: LiveSettings) -> None:
+        settings.facts = replace(settings.facts, volume_drivers={LOCAL.name: LOCAL, MEMORY.name: MEMORY})
 
     async with running_engine(tmp_path, also=with_memory) as engine:
         asked = {"Name": "scratch", "Driver": "memory", "DriverOpts": {"megabytes": "8"}}

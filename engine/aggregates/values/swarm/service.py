@@ -407,7 +407,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A spec as the log has it. env: the environment, a JSON list. Revisions of a service with equal environments share
     one ciphertext, so planners compare them without a key. auth: the credentials for the image's registry. log_secrets:
     the secret options of the log driver, a JSON object, shared like `env`. mount_secrets: the same for the
-    options of volumes (volume_secrets.py). network_secrets: and for those of endpoints."""
+    options of volumes (operations/volume/secrets.py). network_secrets: and for those of endpoints."""
 
     spec: ServiceSpec
     env: EncryptedValue | None = None

@@ -8,24 +8,29 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Mapping
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 from quart import Blueprint, Response
 
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.platform import parse as parse_platform
 from engine.aggregates.values.image.reference import Reference, parse
-from engine.api.context import ApiContext, BuildService
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import Emit, progress_stream
-from engine.api.operations.image_platforms import platform_of
-from engine.api.operations.prune import record_prune
 from engine.api.params import Query, cause_of, credentials_from
+from engine.builder.loader import BuilderLoader
 from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
 from engine.gocompat import timestamps
+from engine.operations.context import EngineContext
+from engine.operations.prune import record_prune
 from engine.planning.builder.cache_policy import AGES, Prune, terms_of
 from engine.planning.builder.requests import CLIENT, UPLOAD, ArchiveBuild, BuildOutput
+
+if TYPE_CHECKING:
+    from engine.builder.facade import Builder
 
 T = TypeVar("T")
 _LIMITS = ("memory", "memswap", "cpushares", "cpuperiod", "cpuquota", "cpusetcpus", "cpusetmems")
@@ -39,7 +44,7 @@ class _Ulimit(msgspec.Struct, frozen=True):
     hard: int = msgspec.field(name="Hard")
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(context: EngineContext, builder: BuilderLoader | None) -> Blueprint:
     routes = Blueprint("build", __name__)
 
     @routes.post("/build")
@@ -47,7 +52,11 @@ def blueprint(context: ApiContext) -> Blueprint:
         request = current_request()
         query = Query.of(request)
         _refuse_what_is_missing(query, experimental=context.config.experimental)
-        wish, cause, builds = wish_of(query, request, context), cause_of(request), await service_of(context)
+        wish, cause, builds = (
+            wish_of(query, request, context.host_profile.platform),
+            cause_of(request),
+            await load_builder(builder),
+        )
 
         async def produce(emit: Emit) -> None:
             await builds.build_archive(wish, request.body, emit, cause)
@@ -59,7 +68,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         client_id = Query.of(current_request()).text("id")
         if not client_id:
             raise Rejected(Reason.INVALID, "build ID not provided")
-        (await service_of(context)).cancel(client_id)
+        (await load_builder(builder)).cancel(client_id)
         return empty(200)
 
     @routes.post("/build/prune")
@@ -67,7 +76,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         """BLD-13."""
         request = current_request()
         wanted = _prune_of(Query.of(request), request, context.clock.now_ns())
-        gone = await (await service_of(context)).prune(wanted, cause_of(request))
+        gone = await (await load_builder(builder)).prune(wanted, cause_of(request))
         reclaimed = sum(record.size for record in gone)
         await record_prune(context, "builder", reclaimed, cause_of(request))
         return json_response({"CachesDeleted": [record.id for record in gone], "SpaceReclaimed": reclaimed})
@@ -99,10 +108,15 @@ def _prune_of(query: Query, request: EngineRequest, now_ns: int) -> Prune:
     )
 
 
-async def service_of(context: ApiContext) -> BuildService:
-    if context.builds is None:
+async def load_builder(builder: BuilderLoader | None) -> Builder:
+    """Return the builder, which is imported at its first use.
+
+    Raises:
+        Rejected: The engine is read-only.
+    """
+    if builder is None:
         raise Rejected(Reason.UNAVAILABLE, "this engine only reads: it can not build images")
-    return await context.builds.load()
+    return await builder.load()
 
 
 def _refuse_what_is_missing(query: Query, *, experimental: bool) -> None:
@@ -118,7 +132,7 @@ def _refuse_what_is_missing(query: Query, *, experimental: bool) -> None:
         raise Rejected(Reason.INVALID, "security options are not supported on linux")
 
 
-def wish_of(query: Query, request: EngineRequest, context: ApiContext) -> ArchiveBuild:
+def wish_of(query: Query, request: EngineRequest, host_platform: Platform) -> ArchiveBuild:
     """Raises Rejected(INVALID) for invalid parameters."""
     network = query.text("networkmode")
     is_buildkit, remote = query.text("version") == "2", query.text("remote")
@@ -138,7 +152,7 @@ def wish_of(query: Query, request: EngineRequest, context: ApiContext) -> Archiv
     if query.flag("nocache"):
         options["no-cache"] = ""
     if request.api_version >= (1, 32) and query.text("platform"):
-        options["platform"] = str(platform_of(context, query.text("platform")))
+        options["platform"] = str(parse_platform(query.text("platform"), host_platform))
     arguments = _json(query, "buildargs", dict[str, str | None], "build args")
     options |= {f"build-arg:{name}": value for name, value in arguments.items() if value is not None}
     labels = _json(query, "labels", dict[str, str], "labels")

@@ -8,25 +8,25 @@ from __future__ import annotations
 
 from quart import Blueprint, Response
 
-from engine.api.context import ApiContext
 from engine.api.http.hijack import HIJACKED, Hijacked, hijack
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty
 from engine.api.params import cause_of
-from engine.api.routes.builder.build import service_of
+from engine.api.routes.builder.build import load_builder
+from engine.builder.loader import BuilderLoader
 from engine.errors import Reason, Rejected
 
 SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n"
 _SESSION = "x-docker-expose-session-"
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(builder: BuilderLoader | None) -> Blueprint:
     routes = Blueprint("grpc", __name__)
 
     @routes.post("/grpc")
     async def grpc() -> Response:
         request = current_request()
-        builds, cause = await service_of(context), cause_of(request)
+        builds, cause = await load_builder(builder), cause_of(request)
         if (call := request.state.get("call")) is not None:  # engine/api/http/http2.py
             call.is_accepted = True
             await builds.serve_call(call, cause)
@@ -46,7 +46,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         shared_key = request.headers.get(f"{_SESSION}sharedkey", "")
         methods = request.headers.getlist(f"{_SESSION}grpc-method")
         async with hijack(request, multiplexed=False, answer=SWITCHING) as client:
-            await (await service_of(context)).serve_session(session_id, shared_key, methods, _Transport(client), b"")
+            await (await load_builder(builder)).serve_session(session_id, shared_key, methods, _Transport(client), b"")
         return HIJACKED
 
     return routes

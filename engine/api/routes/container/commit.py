@@ -8,17 +8,18 @@ from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.image.commit import CommitRequest
-from engine.api.context import ApiContext
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
 from engine.api.params import Query, cause_of
+from engine.operations.context import EngineContext
+from engine.operations.image.manager import ImageManager
 from engine.planning.image.references import tag_reference
 
 UNSETTLED = frozenset({Status.STARTING, Status.STARTING_AGAIN, Status.PAUSING, Status.UNPAUSING})
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(context: EngineContext, images: ImageManager) -> Blueprint:
     routes = Blueprint("commit", __name__)
 
     @routes.post("/commit")
@@ -39,7 +40,7 @@ def blueprint(context: ApiContext) -> Blueprint:
         state = await context.pump.until(
             CONTAINER, state.container_id, lambda now: now.status not in UNSETTLED or now.commits
         )
-        image_id = await context.images.commit(state, wanted, cause_of(request))
+        image_id = await images.commit(state, wanted, cause_of(request))
         return json_response({"Id": image_id}, 201)
 
     return routes

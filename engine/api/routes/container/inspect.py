@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import trio
@@ -12,7 +13,7 @@ from quart import Blueprint, Response
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.exec import ExecStatus
 from engine.aggregates.container.state import ContainerState, with_log_secrets, with_mount_secrets
-from engine.api.context import ApiContext
+from engine.aggregates.values.container.health import Health
 from engine.api.http.request import current_request
 from engine.api.http.responses import JSON, json_response
 from engine.api.params import Query
@@ -20,16 +21,22 @@ from engine.api.serializers import containers as shapes
 from engine.api.serializers.container_filters import ContainerFilter
 from engine.api.serializers.container_rows import ContainerRows
 from engine.eventlog.vault import decrypt_strings
+from engine.operations.context import EngineContext
+from engine.operations.disk_usage import Sizes
+from engine.operations.settings import LiveSettings
+from engine.planning.container.status import counts_as_running
 from engine.version import ApiVersion
 
 START_WAIT_S = 1.0
 """Inspections wait for a start until it is this old, so a start that hangs does not delay them. cAdvisor inspects a
 container when its cgroup appears, and ignores it from then on if it is not running."""
 
+RecentHealth = Callable[[ContainerState], Health]
 
-def blueprint(context: ApiContext) -> Blueprint:
+
+def blueprint(context: EngineContext, settings: LiveSettings, sizes: Sizes, recent_health: RecentHealth) -> Blueprint:
     routes = Blueprint("container_views", __name__)
-    reads = _Reads(context)
+    reads = _Reads(context, settings, sizes, recent_health)
 
     @routes.get("/containers/json")
     async def listing() -> Response:
@@ -61,7 +68,12 @@ def blueprint(context: ApiContext) -> Blueprint:
 class _Reads:
     """What the routes do, without HTTP."""
 
-    def __init__(self, context: ApiContext) -> None:
+    def __init__(
+        self, context: EngineContext, settings: LiveSettings, sizes: Sizes, recent_health: RecentHealth
+    ) -> None:
+        self._settings = settings
+        self._sizes = sizes
+        self._recent_health = recent_health
         self._context = context
         self._rows = ContainerRows(context.views, shows_manifests=not context.config.classic_store)
 
@@ -87,7 +99,7 @@ class _Reads:
         now_ns = self._context.clock.now_ns()
         chosen = []
         for state in views.containers.newest_first():
-            if (everything or shapes.counts_as_running(state)) and wanted.accepts(state):
+            if (everything or counts_as_running(state)) and wanted.accepts(state):
                 chosen.append((state, self._rows.row(state, now_ns, api_version)))
                 if len(chosen) == limit:
                     break
@@ -98,7 +110,7 @@ class _Reads:
         context = self._context
         decrypt = context.vault.decrypt_if_possible
         networks = tuple(attachment.opened(decrypt) for attachment in state.networks)
-        state = replace(state, health=context.recent_health(state), networks=networks)
+        state = replace(state, health=self._recent_health(state), networks=networks)
         execs = context.views.execs.of(state.container_id)
         inspection = shapes.inspection(
             with_mount_secrets(with_log_secrets(state, decrypt), decrypt),
@@ -110,9 +122,9 @@ class _Reads:
             etc_folder=context.drivers.folders.path(context.views.containers.network_owner(state)),
             storage_driver=context.config.storage_driver,
             graph=context.drivers.rootfs.describe(state.container_id, state.layers),
-            default_runtime=context.config.default_runtime,
+            default_runtime=self._settings.config.default_runtime,
             links=self._links(state),
-            apparmor="apparmor" in context.host.security,
+            apparmor="apparmor" in context.drivers.host.security,
             api_version=api_version,
         )
         return inspection | self._rows.manifest_field(state, api_version)
@@ -125,6 +137,5 @@ class _Reads:
         return [f"/{other.name}:/{state.name}/{alias}" for other, alias in others]
 
     async def sizes(self, state: ContainerState) -> dict[str, int]:
-        sizes = self._context.sizes
-        written = await sizes.written(state)
-        return {"SizeRw": written, "SizeRootFs": written + await sizes.below(state)}
+        written = await self._sizes.writable_layer(state)
+        return {"SizeRw": written, "SizeRootFs": written + await self._sizes.lower_layers(state)}

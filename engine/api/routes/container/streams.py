@@ -1,101 +1,73 @@
-"""Requests about a single container that stream or repeat: wait, resize, stats, top."""
+"""Requests about the process of a container: wait, resize, top, stats."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any
 
 from quart import Blueprint, Response
 
-from engine.aggregates.catalog import CONTAINER
-from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.console import CELLS_MAX
-from engine.api.context import ApiContext
-from engine.api.http.request import current_request
+from engine.api.http.request import request
 from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import json_stream
-from engine.api.operations.notes import note
 from engine.api.params import Query, cause_of
 from engine.errors import Reason, Rejected
+from engine.operations.container.console import ContainerConsole
+from engine.operations.container.lifecycle import ContainerOperations
+from engine.operations.container.stats import StatsSampler
 
-CONDITIONS = frozenset({"", "not-running", "next-exit", "removed"})
+WAIT_CONDITIONS = frozenset({"", "not-running", "next-exit", "removed"})
+ONE_SHOT_SINCE = (1, 41)
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(containers: ContainerOperations, console: ContainerConsole, sampler: StatsSampler) -> Blueprint:
     routes = Blueprint("container_streams", __name__)
 
     @routes.post("/containers/<name>/wait")
     async def wait(name: str) -> Response:
-        state = context.views.containers.find(name)
-        condition = Query.of(current_request()).text("condition")
-        if condition not in CONDITIONS:
+        state = containers.find(name)
+        condition = Query.of(request).text("condition")
+        if condition not in WAIT_CONDITIONS:
             raise Rejected(Reason.INVALID, f'invalid condition: "{condition}"')
-        return json_stream(waiting(context, state, condition))  # the headers are sent at once (CTR-14)
+
+        async def result() -> AsyncIterator[dict[str, int]]:
+            yield {"StatusCode": await containers.wait(state, condition)}
+
+        return json_stream(result())  # a stream, so that the headers are sent at once
 
     @routes.post("/containers/<name>/resize")
     async def resize(name: str) -> Response:
-        query = Query.of(current_request())
-        height, width = dimension(query, "h"), dimension(query, "w")
-        state = context.views.containers.find(name)
-        if not state.alive:
-            raise Rejected(Reason.CONFLICT, f"container {state.container_id} is not running")
-        await context.drivers.streams.resize(state.container_id, height, width)
-        size = {"height": str(height), "width": str(width)}
-        await note(context, state.container_id, cause_of(current_request()), "resize", **size)
+        height, width = terminal_size(Query.of(request))
+        await console.resize(containers.find(name), height, width, cause_of(request))
         return empty(200)
 
     @routes.get("/containers/<name>/top")
     async def top(name: str) -> Response:
-        state = context.views.containers.find(name)
-        if state.status is Status.RESTARTING:
-            raise Rejected(
-                Reason.CONFLICT, f"Container {state.container_id} is restarting, wait until the container is running"
-            )
-        if not state.alive:
-            raise Rejected(Reason.CONFLICT, f"container {state.container_id} is not running")
-        arguments = Query.of(current_request()).text("ps_args") or "-ef"
-        pids = await context.drivers.meter.processes(state.container_id)
-        found = await context.drivers.process_table.rows(arguments, pids)
-        await note(context, state.container_id, cause_of(current_request()), "top")
-        return json_response(found)
+        state = containers.find(name)
+        return json_response(await console.top(state, Query.of(request).text("ps_args") or "-ef", cause_of(request)))
 
     @routes.get("/containers/<name>/stats")
     async def stats(name: str) -> Response:
-        request = current_request()
         query = Query.of(request)
-        state = context.views.containers.find(name)
+        state = containers.find(name)
         if query.flag("stream", default=True):
-            return Response(context.sampling.stream(state), content_type=JSON)
-        one_shot = query.flag("one-shot") and request.api_version >= (1, 41)
-        return Response(await context.sampling.once(state, one_shot=one_shot), content_type=JSON)
+            return Response(sampler.stream(state), content_type=JSON)
+        one_shot = query.flag("one-shot") and request.api_version >= ONE_SHOT_SINCE
+        return Response(await sampler.once(state, one_shot=one_shot), content_type=JSON)
 
     return routes
 
 
-async def waiting(context: ApiContext, state: ContainerState, condition: str) -> AsyncIterator[dict[str, Any]]:
-    """`docker wait`, as a stream with one message. Exits count from the request on, so that none is missed."""
-    container_id, exits = state.container_id, state.exits
-    match condition:
-        case "next-exit":
-            after = await context.pump.until(CONTAINER, container_id, lambda now: now.exits > exits)
-        case "removed":
-            context.removal_delay.skip(container_id)
-            after = await context.pump.until(
-                CONTAINER, container_id, lambda now: now.status in (Status.REMOVED, Status.ABSENT)
-            )
-        case _:
-            after = await context.pump.until(
-                CONTAINER,
-                container_id,
-                lambda now: not (now.alive or now.starting or now.status is Status.RESTARTING),
-            )
-    yield {"StatusCode": after.exit_code}
+def terminal_size(query: Query) -> tuple[int, int]:
+    """Return (height, width) in cells.
+
+    Raises:
+        Rejected: With the messages of moby's httputils.Uint32Value.
+    """
+    return _cells(query.text("h"), "height"), _cells(query.text("w"), "width")
 
 
-def dimension(query: Query, key: str) -> int:
-    """Parse height or width of a terminal. Raises Rejected(INVALID) in the words of moby's httputils.Uint32Value."""
-    text, name = query.text(key), {"h": "height", "w": "width"}[key]
+def _cells(text: str, name: str) -> int:
     digits = text.removeprefix("-")
     if not digits.isascii() or not digits.isdecimal():
         raise Rejected(Reason.INVALID, f'invalid resize {name} "{text}": invalid syntax')

@@ -1,68 +1,67 @@
-"""`/images/...`: list, inspect, history, tag, remove, prune (IMG-08 to IMG-13, IMG-18).
-
-routes/image/transfers.py has pull, push and the like.
-"""
+"""`/images/...`: list, inspect, history, tag, remove, prune. transfers.py has pull, push and the like."""
 
 from __future__ import annotations
 
-import trio
 from quart import Blueprint, Response
 
-from engine.aggregates.image.image import ImageStatus
-from engine.api.context import ApiContext
-from engine.api.filters import Filters
+from engine.aggregates.image.image import ImageState
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
-from engine.api.operations.attestations import statements
-from engine.api.operations.image_platforms import decode_platform, find
-from engine.api.operations.list_images import filtered, identity_of, summary_of, target_of
-from engine.api.operations.prune import PRUNE_FILTERS, alone, prune_label_match, prune_until, record_prune
-from engine.api.operations.remove_image import ImageRemovals, Record
-from engine.api.params import Query, cause_of
-from engine.api.serializers import images as shapes
+from engine.api.params import Query, cause_of, decode_platform
+from engine.api.serializers import images as serializers
+from engine.api.serializers.image_details import ImageSerializer
 from engine.api.serializers.image_manifests import manifest_descriptor
 from engine.errors import Reason, Rejected
+from engine.operations.context import EngineContext
+from engine.operations.image.attestations import read_statements
+from engine.operations.image.delete import ImageRemovals
+from engine.operations.image.listing import select_images
+from engine.operations.image.manager import ImageManager
 from engine.planning.image.references import tag_reference
+from engine.projections.views import Views
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(context: EngineContext, images: ImageManager, removals: ImageRemovals) -> Blueprint:
     routes = Blueprint("images", __name__)
-    _add_reads(routes, context)
-    _add_changes(routes, context)
+    _add_reads(routes, context, images)
+    _add_changes(routes, context.views, images, removals)
     return routes
 
 
-def _add_reads(routes: Blueprint, context: ApiContext) -> None:
+def _add_reads(routes: Blueprint, context: EngineContext, images: ImageManager) -> None:
+    views = context.views
+    serializer = ImageSerializer(views, images, context.config)
+
+    def find(name: str, platform: str | None) -> ImageState:
+        if platform is None:
+            return views.images.find(name)
+        return views.images.for_platform(name, decode_platform(platform))
+
     @routes.get("/images/json")
     async def list_images() -> Response:
         query, version = Query.of(request), request.api_version
-        found = filtered(context, query.filters(), every=query.flag("all"))
-        shared = shapes.layer_uses(context.views.images) if version >= (1, 42) and query.flag("shared-size") else None
+        states = select_images(views.images, query.filters(), context.clock.now_ns(), include_all=query.flag("all"))
+        uses = serializers.layer_uses(views.images) if version >= (1, 42) and query.flag("shared-size") else None
         manifests = version >= (1, 47) and query.flag("manifests")
         identity = version >= (1, 54) and query.flag("identity")
         if identity and not manifests:
             raise Rejected(Reason.INVALID, "conflicting options: identity requires manifests=1")
-        summaries = [
-            await summary_of(context, state, version, shared, manifests=manifests, identity=identity) for state in found
-        ]
-        return json_response(summaries)
+        return json_response(
+            [await serializer.summary(state, version, uses, manifests=manifests, identity=identity) for state in states]
+        )
 
     @routes.get("/images/<path:name>/json")
     async def inspect(name: str) -> Response:
         query, version = Query.of(request), request.api_version
         manifests = version >= (1, 48) and query.flag("manifests")
-        asked = query.text("platform") if version >= (1, 49) else ""
-        if manifests and asked:
+        platform = query.text("platform") if version >= (1, 49) else ""
+        if manifests and platform:
             raise Rejected(Reason.INVALID, "conflicting options: manifests and platform options cannot both be set")
-        state = find(context, name, decode_platform(asked) if asked else None)
-        config = await context.images.config_of(state)
-        shape = shapes.inspect(state, config, context.config, version)
-        if version >= (1, 53):
-            shape |= identity_of(context, state)
-        shape |= await target_of(context, state, version, manifests=manifests)
-        if asked and "Descriptor" in shape:
-            shape["Descriptor"] = manifest_descriptor(context.views.images, state.image_id, name) or shape["Descriptor"]
-        return json_response(shape)
+        state = find(name, platform or None)
+        document = await serializer.inspection(state, version, manifests=manifests)
+        if platform and "Descriptor" in document:
+            document["Descriptor"] = manifest_descriptor(views.images, state.image_id, name) or document["Descriptor"]
+        return json_response(document)
 
     @routes.get("/images/<path:name>/attestations")
     async def attestations(name: str) -> Response:
@@ -71,22 +70,21 @@ def _add_reads(routes: Blueprint, context: ApiContext) -> None:
             raise Rejected(Reason.INVALID, "attestations require API version 1.55 or later")
         if context.config.classic_store:
             raise Rejected(Reason.NOT_IMPLEMENTED, "attestations need the feature containerd-snapshotter")
-        if len(asked := query.all("platform")) > 1:
+        platforms = query.all("platform")
+        if len(platforms) > 1:
             raise Rejected(Reason.INVALID, "only one platform value is supported")
-        state = find(context, name, decode_platform(asked[0]) if asked else None)
-        return json_response(await statements(context, state, query.all("type"), bodies=query.flag("statement")))
+        state = find(name, platforms[0] if platforms else None)
+        statements = await read_statements(context, state, query.all("type"), with_bodies=query.flag("statement"))
+        return json_response(statements)
 
     @routes.get("/images/<path:name>/history")
     async def history(name: str) -> Response:
-        asked = Query.of(request).text("platform") if request.api_version >= (1, 48) else ""
-        state = find(context, name, decode_platform(asked) if asked else None)
-        return json_response(shapes.history(state, await context.images.config_of(state)))
+        platform = Query.of(request).text("platform") if request.api_version >= (1, 48) else ""
+        state = find(name, platform or None)
+        return json_response(serializers.history(state, await images.config_of(state)))
 
 
-def _add_changes(routes: Blueprint, context: ApiContext) -> None:
-    removals = ImageRemovals(context)
-    pruning = trio.Lock()
-
+def _add_changes(routes: Blueprint, views: Views, images: ImageManager, removals: ImageRemovals) -> None:
     @routes.post("/images/<path:name>/tag")
     async def tag(name: str) -> Response:
         query = Query.of(request)
@@ -95,53 +93,22 @@ def _add_changes(routes: Blueprint, context: ApiContext) -> None:
             raise Rejected(Reason.INVALID, "invalid reference format")
         if reference.familiar_name == "sha256":
             raise Rejected(Reason.INVALID, "refusing to create an ambiguous tag using digest algorithm as name")
-        state = find(context, name)
-        index = context.views.images.index_of(state, name)
-        await context.images.tag(state.image_id, reference, cause_of(request), index)
+        state = views.images.find(name)
+        await images.tag(state.image_id, reference, cause_of(request), views.images.index_of(state, name))
         return empty(201)
 
     @routes.post("/images/prune")
     async def prune() -> Response:
-        filters = Query.of(request).filters().validate(PRUNE_FILTERS | {"dangling"})
-        with alone(pruning):
-            return json_response(await _prune(context, removals, filters))
+        records, reclaimed_bytes = await removals.prune(Query.of(request).filters(), cause_of(request))
+        return json_response({"ImagesDeleted": records or None, "SpaceReclaimed": reclaimed_bytes})
 
     @routes.delete("/images/<path:name>")
     async def delete(name: str) -> Response:
-        query = Query.of(request)
+        query, cause = Query.of(request), cause_of(request)
         if not name.strip():
             raise Rejected(Reason.INVALID, "image name cannot be blank")
-        force, cause = query.flag("force"), cause_of(request)
-        if request.api_version >= (1, 50) and (asked := query.all("platforms")):
-            platforms = [decode_platform(text) for text in asked]
+        force = query.flag("force")
+        if request.api_version >= (1, 50) and query.all("platforms"):
+            platforms = [decode_platform(text) for text in query.all("platforms")]
             return json_response(await removals.remove_platforms(name, platforms, force=force, cause=cause))
         return json_response(await removals.remove(name, force=force, prune=not query.flag("noprune"), cause=cause))
-
-
-# -- prune -------------------------------------------------------------------------------------------------------------
-
-
-async def _prune(context: ApiContext, removals: ImageRemovals, filters: Filters) -> dict[str, object]:
-    """IMG-18: remove images without a tag (dangling, the default), or all images that no container uses."""
-    dangling = filters.boolean("dangling", default=True)
-    until = prune_until(filters, context.clock.now_ns())
-    deleted: list[Record] = []
-    reclaimed = 0
-    for state in context.views.images:
-        named = state.references or context.views.images.is_part(state)
-        if state.status is not ImageStatus.READY or (dangling and named):
-            continue
-        if (until is not None and state.created_at > until) or not prune_label_match(filters, state.labels):
-            continue
-        sizes = {str(layer.chain_id): layer.size for layer in state.layers}
-        try:
-            records = await removals.remove_unused(state, cause_of(request))
-            if not dangling and not records:
-                records = await removals.remove_unused_tags(state, cause_of(request))
-        except Rejected:
-            continue  # another request removed or used it meanwhile
-        deleted += records
-        reclaimed += sum(sizes.get(record.get("Deleted", ""), 0) for record in records)
-    await context.images.collect()  # also remove what failed pulls left, which belongs to no image
-    await record_prune(context, "image", reclaimed, cause_of(request))
-    return {"ImagesDeleted": deleted or None, "SpaceReclaimed": reclaimed}

@@ -20,8 +20,6 @@ from engine.aggregates.values.image.reference import (
     Reference,
     parse,
 )
-from engine.api.context import ApiContext
-from engine.api.filters import Filters
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
@@ -30,6 +28,7 @@ from engine.api.serializers import distribution as shapes
 from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.errors import DriverError, Reason, Rejected
 from engine.gocompat import regexp
+from engine.operations.filters import Filters
 
 SEARCH_FILTERS = frozenset({"is-automated", "is-official", "stars"})
 SEARCH_LIMIT_DEFAULT, SEARCH_LIMIT_MAX = 25, 100
@@ -49,7 +48,7 @@ class AuthBody(msgspec.Struct, frozen=True, kw_only=True):
         return "AuthBody(***)"
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(registry: Registry) -> Blueprint:
     routes = Blueprint("registry", __name__)
 
     @routes.post("/auth")
@@ -61,13 +60,12 @@ def blueprint(context: ApiContext) -> Blueprint:
             identity_token=body.identitytoken,
             registry_token=body.registrytoken,
         )
-        token = await context.drivers.registry.login(body.serveraddress, credentials)
+        token = await registry.login(body.serveraddress, credentials)
         return json_response({"Status": "Login Succeeded", "IdentityToken": token})
 
     @routes.get("/distribution/<path:name>/json")
     async def distribution(name: str) -> Response:
         reference, credentials = parse(name).with_default_tag(), forgiven_credentials(request)
-        registry: Registry = context.drivers.registry
         found = await registry.manifest(reference, credentials, to_pull=False)
         parsed = parse_manifest(found.body, found.descriptor.media_type)
         if isinstance(parsed, ImageIndex):
@@ -85,7 +83,6 @@ def blueprint(context: ApiContext) -> Blueprint:
             return json_response([])  # according to moby, automated builds no longer exist
         domain, term = search_place(query.text("term"))
         limit = _limit(query.text("limit"))
-        registry: Registry = context.drivers.registry
         found = await registry.search(domain, term, limit, credentials)
         return json_response(
             [

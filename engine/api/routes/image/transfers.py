@@ -5,13 +5,13 @@ from __future__ import annotations
 from quart import Blueprint, Response
 
 from engine.aggregates.values.image.platform import Platform
-from engine.api.context import ApiContext
+from engine.aggregates.values.image.platform import parse as parse_platform
 from engine.api.http.request import request
 from engine.api.http.streaming import Emit, eager_raw_response, progress_stream
-from engine.api.operations.image_platforms import decode_platform, platform_of
-from engine.api.params import Query, cause_of, forgiven_credentials
+from engine.api.params import Query, cause_of, decode_platform, forgiven_credentials
 from engine.errors import DriverError, MissingCredentialsError, Reason, Rejected
 from engine.gocompat import regexp
+from engine.operations.image.manager import ImageManager
 from engine.planning.image.references import pull_reference, push_reference, tag_reference
 from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
 from engine.printable import without_url_secrets
@@ -21,16 +21,17 @@ _ESCAPED_HOST = regexp.compile(r"[^:/]+://[^/?#]*?(%[0-7][0-9A-Fa-f])")
 """A URL with escaped ASCII in its host, which was probably a path. Source: Go's net/url."""
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(images: ImageManager) -> Blueprint:
     routes = Blueprint("image_transfers", __name__)
 
     @routes.post("/images/create")
     async def create() -> Response:
         query = Query.of(request)
-        wanted = platform_of(context, query.text("platform")) if request.api_version >= (1, 32) else None
+        text = query.text("platform") if request.api_version >= (1, 32) else ""
+        wanted = parse_platform(text, images.host_platform) if text else None
         if query.text("fromImage"):
-            return await _pull(context, query, wanted)
-        return await _import(context, query, wanted)
+            return await _pull(images, query, wanted)
+        return await _import(images, query, wanted)
 
     @routes.post("/images/load")
     async def load() -> Response:
@@ -38,18 +39,18 @@ def blueprint(context: ApiContext) -> Blueprint:
         wanted = LoadRequest(quiet=Query.of(request).flag("quiet", default=True), platforms=_platforms())
 
         async def produce(emit: Emit) -> None:
-            await context.images.load(body, wanted, emit, cause)
+            await images.load(body, wanted, emit, cause)
 
         return await progress_stream(produce, always_ok=True)
 
     @routes.get("/images/get")
     async def save_many() -> Response:
         names = Query.of(request).all("names")
-        return await eager_raw_response(context.images.save(names, cause_of(request), _platforms()), TAR)
+        return await eager_raw_response(images.save(names, cause_of(request), _platforms()), TAR)
 
     @routes.get("/images/<path:name>/get")
     async def save(name: str) -> Response:
-        return await eager_raw_response(context.images.save((name,), cause_of(request), _platforms()), TAR)
+        return await eager_raw_response(images.save((name,), cause_of(request), _platforms()), TAR)
 
     @routes.post("/images/<path:name>/push")
     async def push(name: str) -> Response:
@@ -61,14 +62,14 @@ def blueprint(context: ApiContext) -> Blueprint:
         cause = cause_of(request)
 
         async def produce(emit: Emit) -> None:
-            await context.images.push(wanted, emit, cause)
+            await images.push(wanted, emit, cause)
 
         return await progress_stream(produce)
 
     return routes
 
 
-async def _pull(context: ApiContext, query: Query, platform: Platform | None) -> Response:
+async def _pull(images: ImageManager, query: Query, platform: Platform | None) -> Response:
     reference, all_tags = pull_reference(query.text("fromImage"), query.text("tag"))
     if reference.familiar_name == "scratch":
         raise Rejected(Reason.FORBIDDEN, "'scratch' is a reserved name")
@@ -79,7 +80,7 @@ async def _pull(context: ApiContext, query: Query, platform: Platform | None) ->
 
     async def produce(emit: Emit) -> None:
         try:
-            await context.images.pull(wanted, emit, cause)
+            await images.pull(wanted, emit, cause)
         except MissingCredentialsError as error:
             # dockerd answers 500 here. With 401 the CLI would ask for a password, even without a user.
             raise DriverError(error.operation, error.message) from error
@@ -87,7 +88,7 @@ async def _pull(context: ApiContext, query: Query, platform: Platform | None) ->
     return await progress_stream(produce)
 
 
-async def _import(context: ApiContext, query: Query, platform: Platform | None) -> Response:
+async def _import(images: ImageManager, query: Query, platform: Platform | None) -> Response:
     source = query.text("fromSrc")
     reference = tag_reference(query.text("repo"), query.text("tag"))
     body, cause = request.body, cause_of(request)
@@ -95,7 +96,7 @@ async def _import(context: ApiContext, query: Query, platform: Platform | None) 
     if escaped := _ESCAPED_HOST.match(url):
         raise Rejected(Reason.INVALID, f'parse "{url}": invalid URL escape "{escaped[1]}"')
     wanted = ImportRequest(
-        platform=platform or context.images.host_platform,
+        platform=platform or images.host_platform,
         reference=reference,
         message=query.text("message") or f"Imported from {_shown_source(source)}",
         changes=tuple(query.all("changes")),
@@ -103,7 +104,7 @@ async def _import(context: ApiContext, query: Query, platform: Platform | None) 
     )
 
     async def produce(emit: Emit) -> None:
-        await emit({"status": await context.images.import_image(body, wanted, emit, cause)})
+        await emit({"status": await images.import_image(body, wanted, emit, cause)})
 
     return await progress_stream(produce)
 

@@ -8,50 +8,50 @@ from quart import Blueprint, Response
 
 from engine.aggregates.swarm.node import NodeState, RemoveNode
 from engine.aggregates.values.swarm.cluster import Role
-from engine.api.context import ApiContext, SwarmManager
-from engine.api.filters import Filters
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
-from engine.api.routes.swarm.swarm import current, version_of
 from engine.api.serializers import nodes as shapes
-from engine.api.serializers.swarm import matches_labels
+from engine.clock import Clock
 from engine.errors import Reason, Rejected
+from engine.operations.filters import Filters
+from engine.operations.swarm.access import SwarmAccess
+from engine.operations.swarm.interfaces import SwarmManager
 
 FILTERS = frozenset({"name", "id", "label", "role", "membership", "node.label"})
 ACCEPTED = "accepted"
 """All nodes are accepted: this engine has no list of nodes that wait for approval."""
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(swarm: SwarmAccess, clock: Clock) -> Blueprint:
     routes = Blueprint("nodes", __name__)
 
     @routes.get("/nodes")
     async def list_nodes() -> Response:
         filters = Query.of(request).filters()
         _check(filters)
-        manager = await current(context)
+        manager = await swarm.manager()
         return json_response([shown(manager, state) for state in manager.views.nodes if _wanted(state, filters)])
 
     @routes.get("/nodes/<path:reference>")
     async def inspect(reference: str) -> Response:
-        manager = await current(context)
+        manager = await swarm.manager()
         return json_response(shown(manager, manager.views.nodes.find(reference)))
 
     @routes.post("/nodes/<path:reference>/update")
     async def update(reference: str) -> Response:
         body = await decode_body(request, shapes.NodeSpecBody)
-        version, spec = version_of(Query.of(request), "node"), shapes.node_spec(body)
-        manager = await current(context)
+        version, spec = Query.of(request).object_version("node"), shapes.node_spec(body)
+        manager = await swarm.manager()
         await manager.settings.update_node(manager.views.nodes.find(reference), version, spec, cause_of(request))
         return empty(200)
 
     @routes.delete("/nodes/<path:reference>")
     async def remove(reference: str) -> Response:
-        manager = await current(context)
+        manager = await swarm.manager()
         state = manager.views.nodes.find(reference)
-        command = RemoveNode(node_id=state.id, at=context.clock.now_ns(), force=Query.of(request).flag("force"))
+        command = RemoveNode(node_id=state.id, at=clock.now_ns(), force=Query.of(request).flag("force"))
         await manager.execute(command, cause=cause_of(request))
         return empty(200)
 
@@ -78,8 +78,8 @@ def _wanted(state: NodeState, filters: Filters) -> bool:
     return (
         filters.prefix("name", state.description.hostname)
         and filters.prefix("id", state.id)
-        and matches_labels(filters.get("label"), state.description.engine_labels)
-        and matches_labels(filters.get("node.label"), state.spec.labels)
+        and filters.swarm_labels("label", state.description.engine_labels)
+        and filters.swarm_labels("node.label", state.spec.labels)
         and (not roles or state.spec.role.value in roles)
         and (not memberships or ACCEPTED in memberships)
     )

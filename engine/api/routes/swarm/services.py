@@ -1,111 +1,167 @@
-"""`/services/...` and `/tasks/...` (SWM-10, SWM-16, SWM-17). Only a manager loads what they do (operations/)."""
+"""`/services/...` and `/tasks/...`."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+import itertools
+from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
 from typing import TYPE_CHECKING
 
+import trio
 from quart import Blueprint, Response
 
-from engine.api.context import ApiContext
+from engine.aggregates.swarm.service import ServiceState
+from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.api.http.hijack import stream_content_type
-from engine.api.http.request import current_request, request
+from engine.api.http.json_bodies import decode_body
+from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import frame, raw_response
-from engine.api.params import Query, cause_of
-from engine.api.routes.container.logs import log_query
-from engine.api.routes.swarm.swarm import current, swarm_of, version_of
+from engine.api.params import Query, cause_of, forgiven_credentials
+from engine.api.routes.container.logs import parse_log_query
 from engine.api.serializers.log_lines import LogRenderer
-from engine.errors import DriverError
+from engine.clock import Clock
+from engine.drivers.interfaces.logs import LogEntry
+from engine.errors import DriverError, Reason, Rejected
+from engine.operations.swarm.access import SwarmAccess
+from engine.operations.swarm.registry_options import RegistryOptions
 
 if TYPE_CHECKING:
-    from engine.api.operations.services import ServiceOperations
-
+    from engine.api.serializers.services import ServiceShapes
+    from engine.operations.swarm.services import ServiceOperations
 
 ERROR_STREAM = 3
+STATUS_SINCE = (1, 41)
+CLIENTS_PIN_SINCE = (1, 30)
+"""Older clients leave it to the engine to resolve the tag of a service's image."""
+TASKS_PER_STEP = 500
+"""So many tasks are serialized before other requests get a turn."""
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(swarm: SwarmAccess, clock: Clock, nursery: trio.Nursery) -> Blueprint:
+    """Return the routes. Logs are collected from the nodes in the nursery."""
     routes = Blueprint("services", __name__)
-
-    @routes.get("/services")
-    async def list_services() -> Response:
-        query = Query.of(request)
-        status = query.flag("status") and request.api_version >= (1, 41)
-        return json_response((await _operations(context)).services(query.filters(), status=status))
+    _add_reads(routes, swarm)
 
     @routes.post("/services/create")
     async def create() -> Response:
-        operations = await _operations(context)
-        created = {"ID": await operations.create(current_request())}
-        return json_response(created | ({"Warnings": operations.warnings} if operations.warnings else {}), 201)
-
-    @routes.get("/services/<reference>")
-    async def inspect(reference: str) -> Response:
-        operations, defaults = await _operations(context), Query.of(request).flag("insertDefaults")
-        return json_response(operations.shapes.service(operations.find(reference), defaults=defaults))
+        services = await swarm.services()
+        spec = await decode_body(request, ServiceSpec)
+        document: dict[str, object] = {"ID": await services.create(spec, _registry_options(), cause_of(request))}
+        if services.warnings:
+            document["Warnings"] = services.warnings
+        return json_response(document, 201)
 
     @routes.post("/services/<reference>/update")
     async def update(reference: str) -> Response:
-        version = version_of(Query.of(request), "service")
-        operations = await _operations(context)
-        await operations.update(reference, version, current_request())
-        return json_response({"Warnings": operations.warnings or None})
+        query = Query.of(request)
+        version = query.object_version("service")
+        services = await swarm.services()
+        spec = await decode_body(request, ServiceSpec)
+        service = services.find(reference)
+        rollback = query.text("rollback") or "none"
+        if rollback not in ("none", "previous"):
+            raise Rejected(Reason.INVALID, f"unrecognized rollback option {rollback}")
+        revision = _revision_with_credentials(service, query.text("registryAuthFrom") or "spec")
+        if rollback == "previous":
+            await services.roll_back(service, version, cause_of(request))
+        else:
+            await services.update(service, version, spec, _registry_options(), revision, cause_of(request))
+        return json_response({"Warnings": services.warnings or None})
 
     @routes.delete("/services/<reference>")
     async def remove(reference: str) -> Response:
-        await (await _operations(context)).remove(reference, cause_of(request))
+        services = await swarm.services()
+        await services.remove(reference, cause_of(request))
         return empty(200)
 
     @routes.get("/services/<reference>/logs")
     async def service_logs(reference: str) -> Response:
-        return await _logs(context, reference, of_task=False)
-
-    @routes.get("/tasks")
-    async def list_tasks() -> Response:
-        return json_response(await (await _operations(context)).tasks(Query.of(request).filters()))
-
-    @routes.get("/tasks/<reference>")
-    async def inspect_task(reference: str) -> Response:
-        operations = await _operations(context)
-        return json_response(operations.shapes.task(*operations.find_task(reference)))
+        services = await swarm.services()
+        selection = parse_log_query(Query.of(request), clock.now_ns())
+        service = services.find(reference)
+        return _log_response(service, services.manager.read_logs(service.id, "", selection, nursery))
 
     @routes.get("/tasks/<reference>/logs")
     async def task_logs(reference: str) -> Response:
-        return await _logs(context, reference, of_task=True)
+        services = await swarm.services()
+        selection = parse_log_query(Query.of(request), clock.now_ns())
+        task, service = services.find_task(reference)
+        return _log_response(service, services.manager.read_logs(service.id, task.id, selection, nursery))
 
     return routes
 
 
-async def _operations(context: ApiContext) -> ServiceOperations:
-    """Raises Rejected if this node is not a manager."""
-    manager = await current(context)
-    from engine.api.operations.services import ServiceOperations
+def _add_reads(routes: Blueprint, swarm: SwarmAccess) -> None:
+    @routes.get("/services")
+    async def list_services() -> Response:
+        query = Query.of(request)
+        status = query.flag("status") and request.api_version >= STATUS_SINCE
+        services = await swarm.services()
+        serializer = _serializer(services)
+        return json_response([serializer.service(state, status=status) for state in services.select(query.filters())])
 
-    return ServiceOperations(context, manager)
+    @routes.get("/services/<reference>")
+    async def inspect(reference: str) -> Response:
+        services = await swarm.services()
+        defaults = Query.of(request).flag("insertDefaults")
+        return json_response(_serializer(services).service(services.find(reference), defaults=defaults))
+
+    @routes.get("/tasks")
+    async def list_tasks() -> Response:
+        services = await swarm.services()
+        serializer = _serializer(services)
+        tasks = services.select_tasks(Query.of(request).filters())
+        documents: list[object] = []
+        for start in range(0, len(tasks), TASKS_PER_STEP):
+            documents += itertools.starmap(serializer.task, tasks[start : start + TASKS_PER_STEP])
+            await trio.lowlevel.checkpoint()
+        return json_response(documents)
+
+    @routes.get("/tasks/<reference>")
+    async def inspect_task(reference: str) -> Response:
+        services = await swarm.services()
+        return json_response(_serializer(services).task(*services.find_task(reference)))
 
 
-async def _logs(context: ApiContext, reference: str, *, of_task: bool) -> Response:
-    operations, query = await _operations(context), Query.of(request)
-    wanted = log_query(query, context.clock.now_ns())
-    task, service = operations.find_task(reference) if of_task else (None, operations.find(reference))
+def _serializer(services: ServiceOperations) -> ServiceShapes:
+    from engine.api.serializers.services import ServiceShapes  # noqa: PLC0415 - only a manager loads the swarm
+
+    return ServiceShapes(services.manager.views, services.manager.open)
+
+
+def _registry_options() -> RegistryOptions:
+    pin_digest = request.api_version < CLIENTS_PIN_SINCE
+    return RegistryOptions(credentials=forgiven_credentials(request), pin_digest=pin_digest)
+
+
+def _revision_with_credentials(service: ServiceState, registry_auth_from: str) -> int:
+    if registry_auth_from == "spec":
+        return service.version
+    if registry_auth_from != "previous-spec":
+        raise Rejected(Reason.INVALID, "unsupported registryAuthFrom value")
+    if not service.previous:
+        raise Rejected(Reason.INVALID, "service does not have a previous spec")
+    return service.previous
+
+
+def _log_response(service: ServiceState, batches: AsyncGenerator[list[LogEntry]]) -> Response:
+    query = Query.of(request)
     multiplexed = not service.spec.container.tty
-    renderer = partial(
+    new_renderer = partial(
         LogRenderer, multiplexed=multiplexed, timestamps=query.flag("timestamps"), details=query.flag("details")
     )
-    batches = swarm_of(context).manager.read_logs(service.id, task.id if task else "", wanted, context.lasting)
 
     async def chunks() -> AsyncIterator[bytes]:
         try:
             async with contextlib.aclosing(batches):
                 async for entries in batches:
                     # The CLI reads the task's ids in every frame, also in those that continue a long line.
-                    if chunk := b"".join(renderer()([entry]) for entry in entries):
+                    if chunk := b"".join(new_renderer()([entry]) for entry in entries):
                         yield chunk
         except DriverError as error:
-            words = f"Error grabbing logs: {error.message}\n".encode()
-            yield frame(ERROR_STREAM, words) if multiplexed else words
+            line = f"Error grabbing logs: {error.message}\n".encode()
+            yield frame(ERROR_STREAM, line) if multiplexed else line
 
     return raw_response(chunks(), stream_content_type(request.api_version, multiplexed=multiplexed))

@@ -8,15 +8,16 @@ from msgspec.structs import replace
 from quart import Blueprint, Response, after_this_request
 from quart.typing import ResponseTypes
 
-from engine.api.context import ApiContext, Swarm, SwarmManager
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
 from engine.api.serializers import swarm as shapes
+from engine.config.daemon import DaemonConfig
 from engine.errors import Reason, Rejected
-from engine.gocompat import regexp
-from engine.planning.swarm.membership import PREPARING, Rotations
+from engine.operations.swarm.access import SwarmAccess
+from engine.operations.swarm.interfaces import Swarm
+from engine.planning.swarm.membership import Rotations
 
 STALE = '110 - "no majority of managers has confirmed this state"'
 """The header `Warning` of such a response (RFC 7234, 5.5.1)."""
@@ -25,12 +26,12 @@ _TRUE, _FALSE = frozenset("1 t T TRUE true True".split()), frozenset("0 f F FALS
 Entering = TypeVar("Entering", shapes.InitBody, shapes.JoinBody)
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(swarm: SwarmAccess, config: DaemonConfig) -> Blueprint:
     routes = Blueprint("swarm", __name__)
 
     @routes.get("/swarm")
     async def inspect() -> Response:
-        manager = await current(context)
+        manager = await swarm.manager()
         state = manager.cluster
         assert state.worker_token is not None
         assert state.manager_token is not None
@@ -42,18 +43,18 @@ def blueprint(context: ApiContext) -> Blueprint:
 
     @routes.post("/swarm/init")
     async def init() -> Response:
-        body = _for_this_node(context, await decode_body(request, shapes.InitBody))
-        return json_response(await _init(swarm_of(context), body))
+        body = _for_this_node(config, await decode_body(request, shapes.InitBody))
+        return json_response(await _init(swarm.membership, body))
 
     @routes.post("/swarm/join")
     async def join() -> Response:
-        body = _for_this_node(context, await decode_body(request, shapes.JoinBody))
-        await swarm_of(context).join(shapes.join_request(body), cause_of(request))
+        body = _for_this_node(config, await decode_body(request, shapes.JoinBody))
+        await swarm.membership.join(shapes.join_request(body), cause_of(request))
         return empty(200)
 
     @routes.post("/swarm/leave")
     async def leave() -> Response:
-        await swarm_of(context).leave(force=Query.of(request).flag("force"), cause=cause_of(request))
+        await swarm.membership.leave(force=Query.of(request).flag("force"), cause=cause_of(request))
         return empty(200)
 
     @routes.post("/swarm/update")
@@ -65,20 +66,20 @@ def blueprint(context: ApiContext) -> Blueprint:
             manager_token=_flag(query, "rotateManagerToken"),
             unlock_key=_flag(query, "rotateManagerUnlockKey"),
         )
-        version = version_of(query, "swarm")
+        version = query.object_version("swarm")
         spec = shapes.cluster_spec(body, shapes.UNSAID)
-        await (await current(context)).settings.update(version, spec, body.signing_root, rotations, cause_of(request))
+        await (await swarm.manager()).settings.update(version, spec, body.signing_root, rotations, cause_of(request))
         return empty(200)
 
     @routes.get("/swarm/unlockkey")
     async def unlock_key() -> Response:
-        manager = await current(context)
+        manager = await swarm.manager()
         return json_response({"UnlockKey": manager.settings.unlock_key()})
 
     @routes.post("/swarm/unlock")
     async def unlock() -> Response:
         body = await decode_body(request, shapes.UnlockBody)
-        await swarm_of(context).unlock(body.unlock_key)
+        await swarm.membership.unlock(body.unlock_key)
         return empty(200)
 
     return routes
@@ -97,38 +98,14 @@ async def _init(swarm: Swarm, body: shapes.InitBody) -> str:
     return node_id
 
 
-def swarm_of(context: ApiContext) -> Swarm:
-    """Raises Rejected if the engine is read-only."""
-    if context.swarm is None:
-        raise Rejected(Reason.UNAVAILABLE, "this engine only reads: it takes no part in a swarm")
-    return context.swarm
+def mark_response_stale() -> None:
+    """Tell the current request's client that the swarm's state in the response may be old."""
+    after_this_request(_add_stale_warning)
 
 
-async def current(context: ApiContext) -> SwarmManager:
-    """Return this node's manager, with up-to-date read models; without a majority, the response says that they may be
-    old. Raises Rejected if this node is not a manager, or if the swarm goes on without it."""
-    manager = swarm_of(context).manager
-    if not await manager.refresh_for_client():
-        if manager.views.nodes.get(manager.node_id) is None:  # empty lists would be wrong, and not only old
-            raise Rejected(Reason.UNAVAILABLE, PREPARING)
-        if manager.exclusion:
-            raise Rejected(Reason.UNAVAILABLE, manager.exclusion)
-        after_this_request(_mark_stale)
-    return manager
-
-
-async def _mark_stale(response: ResponseTypes) -> ResponseTypes:
+async def _add_stale_warning(response: ResponseTypes) -> ResponseTypes:
     response.headers["Warning"] = STALE
     return response
-
-
-def version_of(query: Query, kind: str) -> int:
-    """The version that the update is based on. Raises Rejected with Docker's message."""
-    text = query.text("version")
-    if not regexp.fullmatch(r"[0-9]{1,19}", text):
-        words = f"invalid {kind} version '{text}': strconv.ParseUint: parsing \"{text}\": invalid syntax"
-        raise Rejected(Reason.INVALID, words)
-    return int(text)
 
 
 def _flag(query: Query, name: str) -> bool:
@@ -140,8 +117,8 @@ def _flag(query: Query, name: str) -> bool:
     return False
 
 
-def _for_this_node(context: ApiContext, body: Entering) -> Entering:
+def _for_this_node(config: DaemonConfig, body: Entering) -> Entering:
     """Complete a request to enter a swarm. Raises Rejected if this engine cannot."""
-    if context.config.rootless:
+    if config.rootless:
         raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine cannot be part of a swarm: its tunnels need root")
-    return replace(body, advertise_addr=body.advertise_addr or context.config.swarm_default_advertise_addr)
+    return replace(body, advertise_addr=body.advertise_addr or config.swarm_default_advertise_addr)

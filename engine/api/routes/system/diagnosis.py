@@ -6,35 +6,39 @@ import gc
 import resource
 import sys
 import threading
+from collections.abc import Callable, Sequence
 
 import trio
 from quart import Blueprint, Response
 from werkzeug.exceptions import NotFound
 
-from engine.aggregates.values.condition import Severity
-from engine.api.context import ApiContext
+from engine.aggregates.values.condition import Condition, Severity
+from engine.api import profiles
 from engine.api.http.app import not_implemented
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
-from engine.api.operations import profiles
-from engine.api.operations.stack_dump import task_stacks
 from engine.api.params import Query
+from engine.concurrency.stack_dump import task_stacks
 from engine.errors import Reason, Rejected
+from engine.operations.context import EngineContext
+from engine.operations.settings import LiveSettings
 
 PROFILE_S_MAX = 3600
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(
+    context: EngineContext, settings: LiveSettings, conditions: Callable[[], Sequence[Condition]]
+) -> Blueprint:
     routes = Blueprint("diagnosis", __name__)
     profiling = trio.Lock()
 
     @routes.get("/health")
     async def healthy() -> Response:
-        return health(context)
+        return health(conditions())
 
     @routes.get("/debug/<path:page>")
     async def debug(page: str) -> Response:
-        match page.split("/") if context.config.debug else []:
+        match page.split("/") if settings.config.debug else []:
             case ["vars"]:
                 return json_response(_variables(context))
             case ["pprof", "goroutine"] | ["tasks"]:
@@ -49,9 +53,8 @@ def blueprint(context: ApiContext) -> Blueprint:
     return routes
 
 
-def health(context: ApiContext) -> Response:
+def health(conditions: Sequence[Condition]) -> Response:
     """Return the conditions (docs/health.md), with the status 503 if one of them is an error."""
-    conditions = context.conditions()
     problems = [condition.cause for condition in conditions if condition.severity is Severity.ERROR]
     listed = [
         {
@@ -80,7 +83,7 @@ async def _profile(kind: str, profiling: trio.Lock) -> Response:
     return Response(body, content_type="application/octet-stream")
 
 
-def _variables(context: ApiContext) -> dict[str, object]:
+def _variables(context: EngineContext) -> dict[str, object]:
     """Unlike Go's expvar without the command line, which may have passwords."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return {

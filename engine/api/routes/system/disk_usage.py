@@ -1,7 +1,7 @@
 """`GET /system/df`: disk usage of images, containers, volumes and the build cache (SYS-17).
 
 The sizes of layers come from the log; which images and containers share them is computed from the read models.
-Read-write layers and volumes are measured (engine/api/operations/disk_usage.py).
+Read-write layers and volumes are measured (engine/operations/disk_usage.py).
 Source: moby router/system/system_routes.go, daemon/disk_usage.go.
 """
 
@@ -12,7 +12,6 @@ from typing import Any
 from quart import Blueprint, Response
 
 from engine.aggregates.image.image import ImageStatus
-from engine.api.context import ApiContext
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
 from engine.api.params import Query
@@ -21,17 +20,21 @@ from engine.api.serializers import images as image_shapes
 from engine.api.serializers import volumes as volume_shapes
 from engine.api.serializers.container_filters import image_name
 from engine.api.serializers.times import rfc3339_nano
+from engine.builder.loader import BuilderLoader
 from engine.errors import Reason, Rejected
+from engine.operations.context import EngineContext
+from engine.operations.disk_usage import Sizes
 from engine.planning.builder.cache_policy import Record
+from engine.planning.container.status import counts_as_running
 from engine.version import ApiVersion
 
 TYPES = ("container", "image", "volume", "build-cache")
 TRUE, FALSE = frozenset({"1", "t", "T", "true", "TRUE", "True"}), frozenset({"0", "f", "F", "false", "FALSE", "False"})
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(context: EngineContext, sizes: Sizes, builder: BuilderLoader | None) -> Blueprint:
     routes = Blueprint("disk_usage", __name__)
-    usage = DiskUsage(context)
+    usage = DiskUsage(context, sizes, builder)
 
     @routes.get("/system/df")
     async def disk_usage() -> Response:
@@ -70,7 +73,9 @@ def _detail(query: Query, version: ApiVersion) -> tuple[bool, bool]:
 
 
 class DiskUsage:
-    def __init__(self, context: ApiContext) -> None:
+    def __init__(self, context: EngineContext, sizes: Sizes, builder: BuilderLoader | None) -> None:
+        self._sizes = sizes
+        self._builder = builder
         self._context = context
 
     async def images(self, version: ApiVersion, *, legacy: bool, verbose: bool) -> dict[str, Any]:
@@ -82,7 +87,7 @@ class DiskUsage:
         sizes = {layer.chain_id: layer.size for state in states for layer in state.layers}
         held = {each for state in views.containers for each in state.layers}
         held |= {each for state in views.containers for point in state.mounts for each in point.layers}
-        sizes |= await self._context.sizes.layers(sorted(held - sizes.keys()))
+        sizes |= await self._sizes.layers(sorted(held - sizes.keys()))
         users = {state.image_id: len(views.containers.using_image(state.image_id)) for state in states}
         items = [
             image_shapes.summary(
@@ -103,7 +108,7 @@ class DiskUsage:
         )
 
     async def containers(self, version: ApiVersion, *, legacy: bool, verbose: bool) -> dict[str, Any]:
-        views, sizes = self._context.views, self._context.sizes
+        views, sizes = self._context.views, self._sizes
         measured = await sizes.containers()
         items = []
         for state, size in measured:
@@ -115,19 +120,19 @@ class DiskUsage:
                 api_version=version,
                 link_names=views.containers.link_names(state.container_id),
             )
-            measured_sizes = {"SizeRw": size, "SizeRootFs": size + await sizes.below(state)}
+            measured_sizes = {"SizeRw": size, "SizeRootFs": size + await sizes.lower_layers(state)}
             items.append(row | {name: value for name, value in measured_sizes.items() if value})
         total = sum(size for _, size in measured)
         usage = {
-            "ActiveCount": sum(container_shapes.counts_as_running(state) for state, _ in measured),
+            "ActiveCount": sum(counts_as_running(state) for state, _ in measured),
             "TotalCount": len(measured),
-            "Reclaimable": sum(size for state, size in measured if not container_shapes.counts_as_running(state)),
+            "Reclaimable": sum(size for state, size in measured if not counts_as_running(state)),
             "TotalSize": total,
         }
         return _section("ContainerUsage", usage, "Containers", items, legacy=legacy, verbose=verbose)
 
     async def volumes(self, *, legacy: bool, verbose: bool) -> dict[str, Any]:
-        measured = await self._context.sizes.volumes()
+        measured = await self._sizes.volumes()
         root, decrypt = self._context.config.data_root, self._context.vault.decrypt_if_possible
         items = [
             volume_shapes.volume(state.opened(decrypt), volume_shapes.mountpoint(root, state.name), size)
@@ -143,7 +148,7 @@ class DiskUsage:
 
     async def build_cache(self, *, legacy: bool, verbose: bool) -> dict[str, Any]:
         """The build cache. Results that an image also uses are not reclaimable."""
-        builds = self._context.builds
+        builds = self._builder
         records = await (await builds.load()).cached() if builds is not None and await builds.has_cache() else ()
         usage = {
             "ActiveCount": sum(record.in_use for record in records),

@@ -1,22 +1,31 @@
-"""`/drift`: the differences between the log and the machine. Not in Docker's API; `ishmaeld doctor` uses it
-(docs/design/drift.md)."""
+"""`/drift`: the differences between the log and the machine.
+
+This is not in Docker's API; `ishmaeld doctor` uses it (docs/design/drift.md).
+"""
 
 from __future__ import annotations
 
+from typing import Protocol
+
 from quart import Blueprint, Response
 
-from engine.api.context import ApiContext
+from engine.aggregates.values.drift import Outcome
 from engine.api.http.responses import json_response
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+class DriftInspector(Protocol):
+    """Compares the log with the machine (reactors/recovery/drift.py)."""
+
+    async def inspect(self) -> tuple[Outcome, ...]: ...
+
+    async def repair(self) -> tuple[Outcome, ...]: ...
+
+
+def blueprint(drift: DriftInspector) -> Blueprint:
     routes = Blueprint("drift", __name__)
-    drift = context.drift
-    if drift is None:
-        return routes
 
     @routes.get("/drift")
-    async def look() -> Response:
+    async def inspect() -> Response:
         return json_response(await drift.inspect())
 
     @routes.post("/drift/repair")

@@ -18,8 +18,6 @@ from quart import Blueprint, Response
 
 from engine.aggregates.catalog import CURSOR
 from engine.aggregates.system.cursor import OF_WEBHOOK, MoveCursor, RemoveCursor
-from engine.api.context import ApiContext
-from engine.api.filters import Filters
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import EVENT_STREAM, JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
@@ -27,6 +25,8 @@ from engine.api.params import Query, cause_of
 from engine.api.serializers import events as shapes
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
+from engine.operations.context import EngineContext
+from engine.operations.filters import Filters
 from engine.projections.events.feed import Feed
 from engine.projections.events.messages import FeedMessage
 from engine.version import ApiVersion
@@ -58,7 +58,7 @@ class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
         return in_time and shapes.wanted(message, self.filters, self.api_version)
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(context: EngineContext) -> Blueprint:
     routes = Blueprint("events", __name__)
     written = Written()
 

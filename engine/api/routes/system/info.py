@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import trio
@@ -11,79 +11,82 @@ from quart import Blueprint, Response
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.api.context import ApiContext
+from engine.aggregates.values.condition import Condition
 from engine.api.http import versions
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
 from engine.api.serializers import swarm as swarm_shapes
 from engine.api.serializers import system as shapes
+from engine.config.daemon import DaemonConfig
+from engine.drivers.interfaces.host import Host
 from engine.drivers.interfaces.plugins import LOG, NETWORK, VOLUME
 from engine.errors import Rejected
 from engine.oci import cdi
-from engine.planning.swarm.membership import SwarmStatus
+from engine.operations.context import EngineContext
+from engine.operations.settings import LiveSettings
+from engine.operations.swarm.access import SwarmAccess
 
 NO_CACHE = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "no-cache"}
 PING_HEADERS = {**versions.COMMON_HEADERS, **NO_CACHE}
 
 
-def blueprint(context: ApiContext) -> Blueprint:
+def blueprint(
+    context: EngineContext, settings: LiveSettings, swarm: SwarmAccess, conditions: Callable[[], Sequence[Condition]]
+) -> Blueprint:
     routes = Blueprint("system", __name__)
-    experimental = context.config.experimental
+    experimental = settings.config.experimental
     fixed = {**PING_HEADERS, "Docker-Experimental": str(experimental).lower()}
-
-    def swarm_header() -> str:
-        return swarm_shapes.ping_header(context.swarm.status if context.swarm is not None else SwarmStatus())
 
     @routes.get("/_ping")  # clients send HEAD first
     async def ping() -> Response:
-        builder = "2" if context.config.features.get("buildkit", True) else "1"  # BLD-19
+        builder = "2" if settings.config.features.get("buildkit", True) else "1"  # BLD-19
         response = Response(b"OK", content_type="text/plain; charset=utf-8")
-        response.headers.extend({**fixed, "Builder-Version": builder, "Swarm": swarm_header()})
+        response.headers.extend({**fixed, "Builder-Version": builder, "Swarm": swarm_shapes.ping_header(swarm.status)})
         return response
 
     @routes.get("/version")
     async def version() -> Response:
-        facts = context.host.facts()
-        return json_response(shapes.version(facts, context.config.min_api_version, experimental=experimental))
+        facts = context.drivers.host.facts()
+        return json_response(shapes.version(facts, settings.config.min_api_version, experimental=experimental))
 
     @routes.get("/info")
     async def info() -> Response:
-        swarm = await swarm_info(context)
-        specifications, invalid = await context.drivers.devices.specifications(context.config.cdi_spec_dirs)
+        swarm_document = await swarm_info(swarm)
+        specifications, invalid = await context.drivers.devices.specifications(settings.config.cdi_spec_dirs)
         facts = shapes.InfoFacts(
-            runtime_features=await _runtime_features(context),
-            host=context.host.facts(),
-            config=context.config,
+            runtime_features=await _runtime_features(context.drivers.host, settings.config),
+            host=context.drivers.host.facts(),
+            config=settings.config,
             engine_id=context.engine_id,
             now_ns=context.clock.now_ns(),
             containers=count_containers(context.views.containers),
             images=len(context.views.images),
-            file_system=context.host.file_system(context.config.data_root),
+            file_system=context.drivers.host.file_system(settings.config.data_root),
             tasks=trio.lowlevel.current_statistics().tasks_living,
             listeners=context.views.events.listeners,
-            log_drivers=tuple(sorted({*context.facts.log_drivers, *context.drivers.plugins.active(LOG)})),
-            volume_drivers=tuple(sorted({*context.facts.volume_drivers, *context.drivers.plugins.active(VOLUME)})),
+            log_drivers=tuple(sorted({*settings.facts.log_drivers, *context.drivers.plugins.active(LOG)})),
+            volume_drivers=tuple(sorted({*settings.facts.volume_drivers, *context.drivers.plugins.active(VOLUME)})),
             network_drivers=tuple(
                 sorted({*context.drivers.networks.drivers, *context.drivers.plugins.active(NETWORK)})
             ),
-            init_path=context.init_path,
-            selinux=context.facts.selinux is not None,
-            problems=(*(condition.sentence for condition in context.conditions()), *invalid),
+            init_path=context.host_profile.traits.init_path,
+            selinux=settings.facts.selinux is not None,
+            problems=(*(condition.sentence for condition in conditions()), *invalid),
             devices=tuple(cdi.by_name(specifications)),
-            swarm=swarm,
+            swarm=swarm_document,
         )
         return json_response(shapes.info(facts, current_request().api_version))
 
     return routes
 
 
-async def swarm_info(context: ApiContext) -> Mapping[str, Any]:
+async def swarm_info(swarm: SwarmAccess) -> Mapping[str, Any]:
     """`Info.Swarm`. What keeps a manager from answering stands in it: `/info` itself always answers."""
-    status = context.swarm.status if context.swarm is not None else SwarmStatus()
-    if context.swarm is None or not status.manages:
+    status = swarm.status
+    if not status.manages:
         return swarm_shapes.local_info(status, None, ())
     try:
-        manager = context.swarm.manager
+        manager = swarm.membership.manager
         await manager.refresh()
         return swarm_shapes.local_info(status, manager.cluster, tuple(manager.views.nodes))
     except Rejected as error:
@@ -97,9 +100,9 @@ def count_containers(containers: Iterable[ContainerState]) -> tuple[int, int, in
     return alive - paused, paused, sum(1 for _ in containers) - alive
 
 
-async def _runtime_features(context: ApiContext) -> dict[str, str]:
+async def _runtime_features(host: Host, config: DaemonConfig) -> dict[str, str]:
     if current_request().api_version < (1, 44):
         return {}
-    commands = {name: (runtime.path, *runtime.runtime_args) for name, runtime in context.config.runtimes.items()}
+    commands = {name: (runtime.path, *runtime.runtime_args) for name, runtime in config.runtimes.items()}
     commands = {"native": ("native",), **commands}
-    return {name: await context.host.runtime_features(command) for name, command in commands.items()}
+    return {name: await host.runtime_features(command) for name, command in commands.items()}

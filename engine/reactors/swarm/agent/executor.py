@@ -20,11 +20,10 @@ from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.events import ContainerStopRequested
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.container.state import ContainerState, stop_deadline
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.swarm.task import Observation, Phase, TaskState, container_of
 from engine.aggregates.values.container.health import HealthStatus
-from engine.aggregates.values.container.signals import SIGTERM, parse_signal
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.network.subnet import overlap
 from engine.aggregates.values.swarm.service import PluginSpec, TaskID
@@ -32,8 +31,8 @@ from engine.concurrency.keyed_tasks import RETRY_S_MIN, KeyedTasks
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.registry import Credentials
 from engine.errors import DriverError, Rejected
+from engine.operations.container.start_stop import request_start, request_stop
 from engine.operations.context import EngineContext
-from engine.planning import transactions
 from engine.planning.image.requests import PullRequest
 from engine.planning.swarm.assignment.containers import (
     container_request,
@@ -237,7 +236,9 @@ class Executor:
                     task, spec.with_container(templates.container()), task_endpoints(task, spec, assigned), files
                 )
                 request = with_volumes(request, mounted)
-                await self._support.create(container_of(task.id), task.name_in(spec.name), request, _cause(task.id))
+                await self._support.containers.create_for_task(
+                    container_of(task.id), task.name_in(spec.name), request, _cause(task.id)
+                )
             if task.desired is Phase.RUNNING:
                 await self._start(task.id)
 
@@ -246,15 +247,7 @@ class Executor:
         container = context.newest(container_of(task_id))
         if container.run:
             return
-        commands = transactions.start(
-            container,
-            c.StartContainer(container_id=container.container_id, at=context.clock.now_ns()),
-            find_network=context.views.networks.lookup,
-            endpoint_ids=context.entropy.hex_id,
-            seed=context.entropy.token,
-            ephemeral=context.host_profile.ephemeral,
-        )
-        await context.application.execute(*commands, cause=_cause(task_id))
+        await request_start(context, container, _cause(task_id))
         await context.pump.until(CONTAINER, container.container_id, lambda now: not now.starting)
 
     async def _pull(self, task: TaskState, item: SpecItem) -> None:
@@ -329,12 +322,8 @@ async def remove_task(context: EngineContext, task_id: TaskID, patience_s: float
 
 
 async def _stop(context: EngineContext, task_id: TaskID) -> None:
-    container, now = context.container(container_of(task_id)), context.clock.now_ns()
-    signal = parse_signal(container.config.stop_signal) if container.config.stop_signal else SIGTERM
-    deadline = stop_deadline(now, container.config.stop_timeout or 0)
     with contextlib.suppress(Rejected):  # It has ended.
-        stop = c.StopContainer(container_id=container.container_id, at=now, signal=signal, deadline=deadline)
-        await context.application.execute(stop, cause=_cause(task_id))
+        await request_stop(context, context.container(container_of(task_id)), _cause(task_id), default_timeout_s=0)
 
 
 def _cause(task_id: TaskID) -> Cause:

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import msgspec
 
-from engine.aggregates.decider import Cause
-from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.swarm.cluster import NodeDescription
+from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.image.manager import ImageManager
 from engine.operations.plugin.manager import PluginManager
-from engine.planning.container.create import Request
-
-ContainerMaker = Callable[[ContainerID, str, Request, Cause], Awaitable[object]]
-"""Creates a container with this id and name, as `docker create` does. Raises Rejected and DriverError."""
 
 
 class TaskSupport(msgspec.Struct, frozen=True, kw_only=True):
-    create: ContainerMaker
+    containers: ContainerOperations
     images: ImageManager
     network: ContainerNetwork
     plugins: PluginManager

@@ -1,0 +1,69 @@
+"""The operations behind the routes, as the engine hands them to `create_app`. No route gets the whole record."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+
+import trio
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.condition import Condition
+from engine.aggregates.values.container.health import Health
+from engine.api.routes.system.drift import DriftInspector
+from engine.builder.loader import BuilderLoader
+from engine.operations.container.checkpoints import CheckpointOperations
+from engine.operations.container.connections import ContainerConnections
+from engine.operations.container.console import ContainerConsole
+from engine.operations.container.execs import ExecOperations
+from engine.operations.container.files import ContainerFiles
+from engine.operations.container.lifecycle import ContainerOperations
+from engine.operations.container.logs import ContainerLogs
+from engine.operations.container.stats import StatsSampler
+from engine.operations.context import EngineContext
+from engine.operations.disk_usage import Sizes
+from engine.operations.image.delete import ImageRemovals
+from engine.operations.image.manager import ImageManager
+from engine.operations.network.lifecycle import NetworkOperations
+from engine.operations.plugin.manager import PluginManager
+from engine.operations.refusals import Refusals
+from engine.operations.settings import LiveSettings
+from engine.operations.swarm.access import SwarmAccess
+from engine.operations.volume.lifecycle import VolumeOperations
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Backends:
+    """Everything that the API uses of one engine.
+
+    Attributes:
+        nursery: For work that continues when its client disconnects. It ends with the engine.
+        recent_health: Returns the last probes of a container, including those that changed nothing.
+        builder: None in a read-only engine.
+        plugins: None in a read-only engine.
+        conditions: Returns what is wrong now (docs/health.md).
+    """
+
+    context: EngineContext
+    settings: LiveSettings
+    nursery: trio.Nursery
+    containers: ContainerOperations
+    checkpoints: CheckpointOperations
+    connections: ContainerConnections
+    console: ContainerConsole
+    execs: ExecOperations
+    files: ContainerFiles
+    logs: ContainerLogs
+    stats: StatsSampler
+    recent_health: Callable[[ContainerState], Health]
+    images: ImageManager
+    image_removals: ImageRemovals
+    networks: NetworkOperations
+    volumes: VolumeOperations
+    sizes: Sizes
+    refusals: Refusals
+    swarm: SwarmAccess
+    builder: BuilderLoader | None
+    plugins: PluginManager | None
+    drift: DriftInspector
+    conditions: Callable[[], Sequence[Condition]]

@@ -1,0 +1,114 @@
+"""The body of `POST /containers/create`, and its conversion from older API versions. Pure.
+
+Newer fields are dropped if older versions ignored them, and refused if the client would not notice that they are
+ignored. Source: moby daemon/server/router/container/container_routes.go postContainersCreate.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from engine.aggregates.container.log_options import split_secrets
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Mount, NetworkingConfig
+from engine.aggregates.values.volume.secrets import split_mounts
+from engine.api.creation_networks import networks_as_meant
+from engine.errors import Reason, Rejected
+from engine.planning.container.create import Request
+from engine.version import ApiVersion
+
+OPTIONS = (("VolumeOptions", "volume"), ("BindOptions", "bind"), ("TmpfsOptions", "tmpfs"), ("ImageOptions", "image"))
+
+
+class CreateBody(ContainerConfig, frozen=True, kw_only=True):
+    """The body of `POST /containers/create`."""
+
+    host_config: HostConfig = HostConfig()
+    networking_config: NetworkingConfig = NetworkingConfig()
+
+    def secrets(self) -> list[str]:
+        """Return the values that must not enter the log, not even in an error message."""
+        secrets = [entry.partition("=")[2] for entry in self.env or ()]
+        _, log_secrets = split_secrets(self.host_config.log_config.config or {})
+        secrets += log_secrets.values()
+        _, mount_secrets = split_mounts(self.host_config.mounts or ())
+        for options in mount_secrets.values():
+            secrets += (option for value in options.values() for option in value.split(","))
+        return secrets
+
+
+def convert_create_body(body: CreateBody, version: ApiVersion, *, cgroup_v2: bool) -> tuple[Request, tuple[str, ...]]:
+    """Return the request in the terms of the newest API version, and warnings for the client.
+
+    Raises:
+        Rejected: The body is empty, or has fields that its version does not know and that must not be ignored.
+    """
+    config = ContainerConfig(**{name: getattr(body, name) for name in ContainerConfig.__struct_fields__})
+    if config == ContainerConfig():
+        raise Rejected(Reason.INVALID, "config cannot be empty in order to create a container")
+    host = _host_config(body.host_config, version, cgroup_v2=cgroup_v2)
+    networking = _networking_config(body.networking_config, host, version)
+    converted = networks_as_meant(_config(config, version), host, networking, version)
+    return Request(config=converted.config, host=converted.host, networking=converted.networking), converted.warnings
+
+
+def _config(config: ContainerConfig, version: ApiVersion) -> ContainerConfig:
+    """StartInterval of health checks exists since 1.44."""
+    health = config.healthcheck
+    if version < (1, 44) and health is not None:
+        return replace(config, healthcheck=replace(health, start_interval=0))
+    return config
+
+
+def _host_config(host: HostConfig, version: ApiVersion, *, cgroup_v2: bool) -> HostConfig:
+    """Raises Rejected(INVALID) for fields that must not be ignored silently."""
+    mounts = tuple(_mount(mount, version) for mount in host.mounts or ())
+    host = replace(host, mounts=mounts or host.mounts)
+    if version < (1, 40) and not host.ipc_mode:
+        host = replace(host, ipc_mode="shareable")
+    if version < (1, 41) and not (host.cgroupns_mode or cgroup_v2):
+        host = replace(host, cgroupns_mode="host")
+    if version < (1, 42):
+        host = replace(host, console_size=None)
+    if version < (1, 43):
+        host = replace(host, annotations=None)
+    return host
+
+
+def _networking_config(networking: NetworkingConfig, host: HostConfig, version: ApiVersion) -> NetworkingConfig:
+    """Several networks at creation exist since 1.44. Raises Rejected(INVALID)."""
+    given = networking.endpoints_config or {}
+    if len(given) > 1 and version < (1, 44) and not host.network_mode.startswith("container:"):
+        names = ", ".join(sorted(given))
+        raise Rejected(Reason.INVALID, f"Container cannot be created with multiple network endpoints: {names}")
+    return networking
+
+
+def _mount(mount: Mount, version: ApiVersion) -> Mount:
+    mount = _options(mount, version)
+    bind, volume = mount.bind_options, mount.volume_options
+    if version < (1, 48) and mount.type == "image":
+        raise Rejected(Reason.INVALID, 'Mount type "Image" needs API v1.48 or newer')
+    if version < (1, 45) and volume is not None and volume.subpath:
+        raise Rejected(Reason.INVALID, "VolumeOptions.Subpath needs API v1.45 or newer")
+    if bind is None:
+        return mount
+    if version < (1, 44) and mount.type == "bind" and bind.read_only_force_recursive:
+        raise Rejected(Reason.INVALID, "BindOptions.ReadOnlyForceRecursive needs API v1.44 or newer")
+    if version < (1, 42):
+        bind = replace(bind, create_mountpoint=False)
+    if version < (1, 40):
+        bind = replace(bind, non_recursive=False)
+    return replace(mount, bind_options=bind)
+
+
+def _options(mount: Mount, version: ApiVersion) -> Mount:
+    """Options of another mount type are refused since 1.42, and dropped for older clients."""
+    for name, kind in OPTIONS:
+        field = f"{kind}_options"
+        if getattr(mount, field) is None or mount.type == kind:
+            continue
+        if version < (1, 42):
+            mount = replace(mount, **{field: None})
+        else:
+            raise Rejected(Reason.INVALID, f'{name} must not be specified on mount type "{mount.type}"')
+    return mount

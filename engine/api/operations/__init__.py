@@ -1,1 +1,0 @@
-"""What routes do after a request is parsed. Uses commands and projections, not HTTP."""

@@ -1,0 +1,130 @@
+"""`docker network connect` and `disconnect`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+
+import trio
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.commands import ConnectContainer, DisconnectContainer
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause
+from engine.aggregates.network.network import NetworkState, ReleaseEndpoint
+from engine.aggregates.values.container.config import EndpointConfig
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
+from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.errors import DriverError, Reason, Rejected
+from engine.eventlog.network_secrets import encrypt_attachment
+from engine.operations.container.start_stop import wait_until_settled
+from engine.operations.context import EngineContext
+from engine.operations.network.lifecycle import SETTLE_DEADLINE_S, NetworkOperations
+from engine.operations.swarm.access import SwarmAccess
+from engine.operations.swarm.attachments import swarm_endpoints
+from engine.planning import transactions
+from engine.planning.network import ipam
+
+
+class ContainerConnections:
+    """Connects containers to networks, and disconnects them. Methods raise Rejected and DriverError."""
+
+    def __init__(self, context: EngineContext, networks: NetworkOperations, swarm: SwarmAccess) -> None:
+        self._context = context
+        self._networks = networks
+        self._swarm = swarm
+
+    async def connect(self, network_name: str, container_name: str, config: EndpointConfig, cause: Cause) -> None:
+        """Return when the endpoint exists, or for a stopped container when the request is recorded."""
+        container = self._find_container(container_name)
+        async with AsyncExitStack() as stack:
+            endpoints = await swarm_endpoints(
+                self._context.views, self._swarm.attachments, stack, container.container_id, network_name, config
+            )
+            if any(attachment.name == GATEWAY_NETWORK for attachment in container.networks):
+                endpoints.pop(GATEWAY_NETWORK, None)
+            for name, endpoint in (endpoints or {network_name: config}).items():
+                await self._connect(container.container_id, self._networks.find_local(name), endpoint, cause)
+
+    async def _connect(
+        self, container_id: ContainerID, network: NetworkState, config: EndpointConfig, cause: Cause
+    ) -> None:
+        context = self._context
+        network_id, name = network.network_id, network.settings.name
+        ipam.check_connect(network, config)
+        attachment = NetworkAttachment(name=name, network_id=network_id, config=config)
+        attachment = await encrypt_attachment(context.vault, container_id, attachment)
+        connect = ConnectContainer(container_id=container_id, at=context.clock.now_ns(), attachment=attachment)
+        container = await wait_until_settled(context, container_id)
+        commands = transactions.connect(
+            container, connect, network_id, endpoint_ids=context.entropy.hex_id, seed=context.entropy.token
+        )
+        if network.settings.of_swarm and any(existing.name == name for existing in container.networks):
+            # As in moby, a stopped container gets the new settings on a swarm's network, unlike on a local one.
+            if container.alive:
+                raise Rejected(Reason.CONFLICT, f"{container.name} is already attached to network {name}")
+            disconnect = DisconnectContainer(container_id=container_id, at=connect.at, network_id=network_id, name=name)
+            commands = (disconnect, *commands)
+        await context.application.execute(*commands, cause=cause)
+        state = await self._wait_for(
+            container_id, lambda now: all(pending.network_id != network_id for pending in now.connecting)
+        )
+        error = dict(state.connect_errors).get(network_id)
+        if error is not None and all(joined.network_id != network_id for joined in state.networks):
+            raise DriverError("connect", error)
+
+    async def disconnect(self, network_name: str, container_name: str, cause: Cause, *, force: bool) -> None:
+        """Disconnect a container, and from the gateway network too if no other network needs that.
+
+        A stopped container can be disconnected from a removed network, because otherwise it could not start again.
+
+        Args:
+            force: Also remove the endpoint of a container that no longer exists.
+        """
+        context = self._context
+        try:
+            container = self._find_container(container_name)
+        except Rejected as error:
+            if force and error.reason is Reason.NOT_FOUND:
+                await self._release_endpoint(self._networks.find_local(network_name), container_name, cause)
+                return
+            raise
+        container_id = container.container_id
+        await wait_until_settled(context, container_id)
+        network_id, name = "", network_name
+        if context.views.networks.lookup(network_name) is not None or (container.alive and not force):
+            network = self._networks.find_local(network_name)
+            network_id, name = network.network_id, network.settings.name
+        now_ns = context.clock.now_ns()
+        command = DisconnectContainer(container_id=container_id, at=now_ns, network_id=network_id, name=name)
+        await context.application.execute(command, cause=cause)
+        after = await self._wait_for(container_id, lambda now: network_id not in now.disconnecting)
+        if self._has_needless_gateway(after):
+            await self.disconnect(GATEWAY_NETWORK, container_name, cause, force=force)
+
+    def _has_needless_gateway(self, container: ContainerState) -> bool:
+        names = {attachment.name for attachment in container.networks}
+        networks = filter(None, map(self._context.views.networks.named, names))
+        is_needed = any(network.settings.of_swarm or network.settings.driver_record.is_plugin for network in networks)
+        return GATEWAY_NETWORK in names - {container.host.network_mode} and not is_needed
+
+    async def _release_endpoint(self, network: NetworkState, id_prefix: str, cause: Cause) -> None:
+        owners = [owner for owner in network.endpoints if id_prefix and owner.startswith(id_prefix)]
+        if len(owners) != 1:
+            message = f"unable to find endpoint for {id_prefix} in network {network.settings.name}"
+            raise Rejected(Reason.NOT_FOUND, message)
+        command = ReleaseEndpoint(network_id=network.network_id, container_id=ContainerID(owners[0]))
+        await self._context.application.execute(command, cause=cause)
+
+    def _find_container(self, reference: str) -> ContainerState:
+        if not reference:
+            raise Rejected(Reason.INVALID, "invalid container name or ID: value is empty")
+        return self._context.views.containers.find(reference)
+
+    async def _wait_for(
+        self, container_id: ContainerID, predicate: Callable[[ContainerState], object]
+    ) -> ContainerState:
+        with trio.move_on_after(SETTLE_DEADLINE_S):
+            return await self._context.pump.until(CONTAINER, container_id, predicate)
+        raise DriverError("network", f"container {container_id}: the kernel has not followed")

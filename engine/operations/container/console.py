@@ -1,0 +1,128 @@
+"""What clients do with the process of a container: attach to its stdio, resize its terminal, list its processes.
+
+The copier takes over an attached client's socket, so no output passes through the engine. Source: moby
+daemon/attach.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+import trio
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause
+from engine.errors import Reason, Rejected
+from engine.operations.container.notes import note
+from engine.operations.context import EngineContext
+
+
+class AttachOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The streams that a client wants, and their format.
+
+    Attributes:
+        multiplexed: Send the output in Docker's frames.
+        detach_keys: The input that detaches the client; b"" for none.
+    """
+
+    stdin: bool
+    stdout: bool
+    stderr: bool
+    multiplexed: bool
+    detach_keys: bytes
+
+
+class ContainerConsole:
+    """Attaches clients to containers. Methods raise Rejected and DriverError."""
+
+    def __init__(self, context: EngineContext) -> None:
+        self._context = context
+
+    def find_attachable(self, name: str) -> ContainerState:
+        state = self._context.views.containers.find(name)
+        if state.status is Status.PAUSED:
+            raise Rejected(Reason.CONFLICT, f"container {name} is paused, unpause the container before attach")
+        if state.status is Status.RESTARTING:
+            raise Rejected(Reason.CONFLICT, f"container {name} is restarting, wait until the container is running")
+        return state
+
+    async def record_attach(self, state: ContainerState, cause: Cause) -> None:
+        await note(self._context, state.container_id, cause, "attach")
+
+    async def attach(
+        self, state: ContainerState, options: AttachOptions, fd: int, cause: Cause, early_input: bytes = b""
+    ) -> None:
+        """Attach a socket until the client disconnects, or until the exit of the process is in the log.
+
+        Only then may the client see the end of its stream, so that later requests (`inspect`, `network rm`) agree with
+        it.
+
+        Args:
+            early_input: What has been read from the socket already.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._cancel_without_process, state, nursery.cancel_scope)
+            await self._copy(state, options, fd, cause, early_input)
+            nursery.cancel_scope.cancel()
+
+    async def _copy(
+        self, state: ContainerState, options: AttachOptions, fd: int, cause: Cause, early_input: bytes
+    ) -> None:
+        context, container_id = self._context, state.container_id
+        current_run = state.run if state.alive else 0
+        end = await context.drivers.streams.attach(
+            container_id,
+            fd,
+            stdin=options.stdin,
+            stdout=options.stdout,
+            stderr=options.stderr,
+            multiplexed=options.multiplexed,
+            detach_keys=options.detach_keys,
+            early_input=early_input,
+            run=current_run,
+        )
+        if end.reason == "detached":
+            await note(context, container_id, cause, "detach")
+        if end.reason in ("eof", "aborted"):
+            run = end.run or current_run or context.newest(container_id).run
+            await context.pump.until(
+                CONTAINER, container_id, lambda now: now.run > run or (now.settled_runs >= run and not now.alive)
+            )
+
+    async def _cancel_without_process(self, state: ContainerState, scope: trio.CancelScope) -> None:
+        """End the attachment if the next start fails, or if the container is removed before it.
+
+        The copier learns of neither.
+        """
+
+        def gets_no_process(now: ContainerState) -> bool:
+            is_removed = now.status is Status.REMOVED and now.settled_runs == state.settled_runs and not state.alive
+            return is_removed or now.failed_run == state.settled_runs + 1
+
+        if gets_no_process(await self._context.pump.until(CONTAINER, state.container_id, gets_no_process)):
+            scope.cancel()
+
+    async def resize(self, state: ContainerState, height: int, width: int, cause: Cause) -> None:
+        _check_running(state)
+        await self._context.drivers.streams.resize(state.container_id, height, width)
+        await note(self._context, state.container_id, cause, "resize", height=str(height), width=str(width))
+
+    async def top(self, state: ContainerState, ps_arguments: str, cause: Cause) -> Mapping[str, object]:
+        """Return the rows of `ps` for the container's processes."""
+        if state.status is Status.RESTARTING:
+            message = f"Container {state.container_id} is restarting, wait until the container is running"
+            raise Rejected(Reason.CONFLICT, message)
+        _check_running(state)
+        drivers = self._context.drivers
+        pids = await drivers.meter.processes(state.container_id)
+        processes = await drivers.process_table.rows(ps_arguments, pids)
+        await note(self._context, state.container_id, cause, "top")
+        return processes
+
+
+def _check_running(state: ContainerState) -> None:
+    if not state.alive:
+        raise Rejected(Reason.CONFLICT, f"container {state.container_id} is not running")

@@ -1,0 +1,221 @@
+"""Execs: additional processes in running containers. Source: moby daemon/exec.go."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
+from typing import Protocol
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import EXEC
+from engine.aggregates.container.commands import RequireRunning
+from engine.aggregates.container.exec import CreateExec, ExecSpec, ExecState, ExecStatus, StartExec
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.rules import check_environment
+from engine.aggregates.decider import Cause
+from engine.aggregates.values.container import console
+from engine.aggregates.values.ids import ExecID
+from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.errors import Reason, Rejected
+from engine.operations.container.notes import note
+from engine.operations.context import EngineContext
+from engine.planning.container.detach_keys import parse_detach_keys
+
+RESIZE_WAIT_S = 10.0
+"""How long a resize waits until the process exists. Source: moby daemon/resize.go."""
+
+
+class ExecPreparation(Protocol):
+    """Prepares an exec while its start is being recorded (reactors/container/exec.py)."""
+
+    def prepared(self, state: ExecState) -> AbstractAsyncContextManager[None]:
+        """Wrap the start of an attached exec, given its state after that request."""
+        ...
+
+
+class ExecClient(Protocol):
+    """The connection of a client that is attached to an exec."""
+
+    early_input: bytes
+
+    @property
+    def fd(self) -> int: ...
+
+    def finish(self) -> None:
+        """Show the client the end of the output."""
+        ...
+
+
+class ExecOperations:
+    """Creates, starts and inspects execs. Methods raise Rejected and DriverError."""
+
+    def __init__(self, context: EngineContext, preparation: ExecPreparation) -> None:
+        self._context = context
+        self._preparation = preparation
+        self._accepted: set[ExecID] = set()
+        """Execs with a request to start them in progress. Its client may have the 101 before the log has the start."""
+        self._ending: set[ExecID] = set()
+        """Execs whose output has ended, while their exit may not be in the log yet."""
+
+    async def create(
+        self, container: str, spec: ExecSpec, cmd: Sequence[str], env: Sequence[str], cause: Cause
+    ) -> ExecID:
+        """Create an exec. An empty user or working directory in the spec means the container's.
+
+        Raises:
+            Rejected: INVALID without a command, CONFLICT if the container is not running.
+            DriverError: The user is unknown in the container.
+        """
+        context = self._context
+        state = context.views.containers.find(container)
+        if not cmd:
+            raise Rejected(Reason.INVALID, "No exec command specified")
+        check_environment(env)
+        require_running = RequireRunning(container_id=state.container_id, called=container)
+        # Checked before encrypting, which would create a new key for a removed container, and again with the exec.
+        await context.application.execute(require_running, cause=cause)
+        parse_detach_keys(spec.detach_keys, "escape")
+        if spec.user:
+            no_rootfs = RootFilesystem(lowers=(), upper="", work="")
+            await context.drivers.identities.resolve(spec.user, (), no_rootfs, pid=state.pid)
+        console.check_size((spec.height, spec.width))
+        user = spec.user or state.config.user
+        working_dir = spec.working_dir or state.config.working_dir
+        secret = msgspec.json.encode({"cmd": cmd, "env": env})
+        command = CreateExec(
+            exec_id=ExecID(context.entropy.hex_id()),
+            at=context.clock.now_ns(),
+            container_id=state.container_id,
+            spec=replace(spec, user=user, working_dir=working_dir),
+            secret=await context.vault.encrypt(f"container:{state.container_id}", secret),
+            entrypoint=cmd[0],
+        )
+        await context.application.execute(require_running, command, cause=cause)
+        return command.exec_id
+
+    @contextmanager
+    def starting(self, exec_id: str) -> Iterator[ExecState]:
+        """Check that an exec can be started, and keep others from starting it during the block."""
+        state = self._context.views.execs.find(exec_id)
+        self._check_startable(state)
+        self._accepted.add(state.exec_id)
+        try:
+            yield state
+        finally:
+            self._accepted.discard(state.exec_id)
+
+    def _check_startable(self, state: ExecState) -> None:
+        if state.status is ExecStatus.EXITED:
+            raise Rejected(Reason.CONFLICT, f"exec command {state.exec_id} has already run")
+        if self.is_running(state):
+            raise Rejected(Reason.CONFLICT, f"exec command {state.exec_id} is already running")
+        container = self._context.views.containers.get(state.container_id)
+        if container is None:
+            raise Rejected(Reason.NOT_FOUND, f"No such container: {state.exec_id}")
+        if not container.alive:
+            raise Rejected(Reason.CONFLICT, f"container {state.container_id} is not running")
+        if container.status is Status.PAUSED:
+            message = f"Container {state.container_id} is paused, unpause the container before exec"
+            raise Rejected(Reason.CONFLICT, message)
+
+    async def start_detached(self, command: StartExec, cause: Cause) -> None:
+        """Start an exec, and wait until it runs."""
+        after = await self._start(command, cause)
+        if after.error:
+            raise Rejected(Reason.INVALID if after.exit_code in (126, 127) else Reason.SYSTEM, after.error)
+
+    async def run_attached(
+        self,
+        state: ExecState,
+        command: StartExec,
+        client: ExecClient,
+        send_error: Callable[[str], Awaitable[None]],
+        cause: Cause,
+    ) -> None:
+        """Attach the client, start the exec, and return when the client has left or the exit is in the log.
+
+        Args:
+            command: Its `tty` decides whether the client gets frames, whatever the process has. A client without
+                frames has one output, and so no standard error (moby daemon/server/router/container/exec.go).
+            send_error: Tells the client why the start has failed.
+        """
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._attach, state, command.tty, client, cause, name="exec attach")
+            async with self._preparation.prepared(state.attached(command.height, command.width)):
+                after = await self._start(command, cause)
+                if after.error:
+                    nursery.cancel_scope.cancel()
+                    with trio.CancelScope(shield=True):
+                        await send_error(after.error)
+
+    async def _start(self, command: StartExec, cause: Cause) -> ExecState:
+        await self._context.application.execute(command, cause=cause)
+        return await self._wait_for_start(command.exec_id)
+
+    async def _attach(
+        self, state: ExecState, is_raw: bool, client: ExecClient, cause: Cause, task_status: trio.TaskStatus[None]
+    ) -> None:
+        spec = state.spec
+        end = await self._context.drivers.streams.attach(
+            state.container_id,
+            client.fd,
+            exec_id=state.exec_id,
+            stdin=spec.attach_stdin,
+            stdout=spec.attach_stdout,
+            stderr=spec.attach_stderr and not is_raw,
+            multiplexed=not is_raw,
+            detach_keys=parse_detach_keys(spec.detach_keys) if spec.tty else b"",
+            early_input=client.early_input,
+            registered=task_status.started,
+        )
+        if end.reason == "detached":
+            await self._wait_for_start(state.exec_id)  # so that `/events` shows the start first
+            await note(self._context, state.container_id, cause, "exec_detach", execID=state.exec_id)
+        if end.reason == "eof":
+            self._ending.add(state.exec_id)
+            try:
+                client.finish()
+                await self._wait_for_exit(state.exec_id)
+            finally:
+                self._ending.discard(state.exec_id)
+
+    async def resize(self, exec_id: str, height: int, width: int) -> None:
+        state = self._context.views.execs.find(exec_id)
+        if state.status is ExecStatus.CREATED and state.exec_id not in self._accepted:
+            raise Rejected(Reason.INVALID, f"exec {exec_id} is not running")
+        with trio.move_on_after(RESIZE_WAIT_S):
+            state = await self._wait_for_start(state.exec_id)
+        if state.status is not ExecStatus.RUNNING:
+            raise Rejected(Reason.CONFLICT, f"exec {exec_id} is not running")
+        await self._context.drivers.streams.resize(state.container_id, height, width, exec_id=state.exec_id)
+
+    async def inspect(self, exec_id: str) -> ExecState:
+        """Return an exec. If its client has seen the end of the output, the state has the exit code."""
+        views = self._context.views
+        state = views.execs.find(exec_id)
+        if state.exec_id in self._ending:
+            await self._wait_for_exit(state.exec_id)
+            state = views.execs.find(exec_id)
+        if views.containers.get(state.container_id) is None:
+            raise Rejected(Reason.NOT_FOUND, f"No such exec instance: {state.exec_id}")
+        return state
+
+    def is_running(self, state: ExecState) -> bool:
+        """Return True from the request on, as moby does: output may reach a client before the start is in the log."""
+        if state.status in (ExecStatus.STARTING, ExecStatus.RUNNING):
+            return True
+        return state.exec_id in self._accepted and state.status is not ExecStatus.EXITED
+
+    def command_line(self, state: ExecState) -> list[str]:
+        if state.secret is None:
+            return [state.entrypoint]
+        return list(msgspec.json.decode(self._context.vault.decrypt(state.secret))["cmd"])
+
+    async def _wait_for_start(self, exec_id: ExecID) -> ExecState:
+        return await self._context.pump.until(EXEC, exec_id, lambda now: now.settled)
+
+    async def _wait_for_exit(self, exec_id: ExecID) -> None:
+        await self._context.pump.until(EXEC, exec_id, lambda now: now.status is ExecStatus.EXITED)

@@ -1,0 +1,399 @@
+"""What clients and the swarm's agent do with a container: create, start, stop, pause, update, remove.
+
+An operation appends its request to the log, then waits for the outcome. A caller that is cancelled ends only the wait,
+not the operation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import trio
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container import commands as c
+from engine.aggregates.container import events as e
+from engine.aggregates.container.lifecycle import STARTABLE, Status
+from engine.aggregates.container.shared_namespaces import check_namespace_owner, namespace_owners
+from engine.aggregates.container.state import ContainerState, stop_deadline
+from engine.aggregates.decider import Cause
+from engine.aggregates.values.container.config import Resources, RestartPolicy
+from engine.aggregates.values.container.signals import SIGKILL
+from engine.aggregates.values.ids import ContainerID
+from engine.errors import DriverError, Reason, Rejected, UpdateInProgressError
+from engine.operations.container.create import ContainerCreator, CreatedContainer, CreateOptions
+from engine.operations.container.removal_delay import RemovalDelay
+from engine.operations.container.start_stop import (
+    StopOptions,
+    record_refused_start,
+    request_start,
+    request_stop,
+    stop_signal,
+    stop_timeout_s,
+    wait_until_settled,
+)
+from engine.operations.context import EngineContext
+from engine.operations.disk_usage import Sizes
+from engine.operations.filters import Filters
+from engine.operations.prune import PRUNE_FILTERS, PruneFilter, record_prune, single_prune
+from engine.operations.settings import LiveSettings
+from engine.operations.swarm.attachments import with_swarm_networks
+from engine.operations.swarm.interfaces import SwarmAttachments
+from engine.planning import transactions
+from engine.planning.container.create import Request, checked_name
+from engine.planning.container.status import is_stopped
+
+AUTO_REMOVAL_WAIT_S = 10.0
+"""How long a failed start waits for the removal of a container with `--rm`."""
+WAITERS_HEAD_START_S = 0.01
+"""How long it then leaves to the clients that wait for that removal."""
+
+
+class ContainerOperations:
+    """The life cycle of containers. Methods raise Rejected, and DriverError if the log cannot be written."""
+
+    def __init__(
+        self,
+        context: EngineContext,
+        settings: LiveSettings,
+        creator: ContainerCreator,
+        removal_delay: RemovalDelay,
+        sizes: Sizes,
+        attachments: Callable[[], SwarmAttachments | None],
+    ) -> None:
+        self._context = context
+        self._settings = settings
+        self._creator = creator
+        self._removal_delay = removal_delay
+        self._sizes = sizes
+        self._attachments = attachments
+        self._prune_lock = trio.Lock()
+
+    def find(self, reference: str) -> ContainerState:
+        """Find a container by its id, its name, or a unique prefix of its id."""
+        return self._context.views.containers.find(reference)
+
+    # -- create --------------------------------------------------------------------------------------------------------
+
+    async def create(self, name: str, request: Request, options: CreateOptions, cause: Cause) -> CreatedContainer:
+        """Create a client's container, and get it addresses on the swarm's networks that it names.
+
+        Args:
+            name: A valid name, or "" for a random one.
+        """
+        context = self._context
+        container_id = await context.vault.new_container_id()
+        async with self._key_erased_on_failure(container_id), AsyncExitStack() as stack:
+            request = await with_swarm_networks(context.views, self._attachments(), stack, container_id, request)
+            return await self._creator.create(container_id, name, request, options, cause)
+
+    async def create_for_task(self, container_id: ContainerID, name: str, request: Request, cause: Cause) -> None:
+        """Create the container of a task, whose id and addresses the swarm has chosen."""
+        async with self._key_erased_on_failure(container_id):
+            await self._creator.create(container_id, name, request, CreateOptions(), cause)
+
+    @asynccontextmanager
+    async def _key_erased_on_failure(self, container_id: ContainerID) -> AsyncIterator[None]:
+        try:
+            yield
+        except (Rejected, DriverError):
+            await self._context.vault.erase(f"container:{container_id}")
+            raise
+
+    # -- start ---------------------------------------------------------------------------------------------------------
+
+    async def start(self, state: ContainerState, cause: Cause, checkpoint: str = "") -> None:
+        """Start a container, and wait for the outcome.
+
+        Raises:
+            Rejected: INVALID if its command cannot be executed, NOT_MODIFIED if it is running already.
+        """
+        context, container_id = self._context, state.container_id
+        if state.filling:
+            await wait_until_settled(context, container_id)
+        command = c.StartContainer(container_id=container_id, at=context.clock.now_ns(), checkpoint=checkpoint)
+        state = context.newest(container_id)
+        if state.status is Status.RESTARTING:
+            # As in moby, a container that waits for its restart counts as running. The policy continues with its delay
+            # and count.
+            raise Rejected(Reason.NOT_MODIFIED, "")
+        try:
+            if state.status in STARTABLE:
+                await self._request_start(state, command, cause)
+            else:
+                await context.application.execute(command, cause=cause)
+            await self._wait_for_start(container_id)
+        except Rejected:
+            await self._wait_for_auto_removal(container_id)
+            raise
+
+    async def _request_start(
+        self, state: ContainerState, command: c.StartContainer | c.RestartContainer, cause: Cause
+    ) -> None:
+        try:
+            self._check_namespace_owners(state)
+            await request_start(self._context, state, cause, command)
+        except Rejected as error:
+            await record_refused_start(self._context, state.container_id, error.message, cause)
+            raise
+
+    def _check_namespace_owners(self, state: ContainerState) -> None:
+        """Check that the containers whose namespaces it shares are running.
+
+        The reactor checks again, but cannot choose a status code.
+        """
+        for kind, reference in namespace_owners(state.host).items():
+            try:
+                owner = self.find(reference)
+            except Rejected as error:
+                # Not 404, which would mean the requested container itself (moby daemon/container_operations.go).
+                message = f"joining {kind.value} namespace of container: {error.message}"
+                raise Rejected(Reason.SYSTEM, message) from error
+            check_namespace_owner(state, owner, kind)
+
+    async def _wait_for_start(self, container_id: ContainerID) -> None:
+        run = self._context.newest(container_id).run
+        state = await self._until(container_id, lambda state: state.settled_runs >= run or state.run > run)
+        if state.failed_run == run:
+            raise Rejected(Reason.INVALID if state.exit_code in (126, 127) else Reason.SYSTEM, state.error)
+
+    async def _wait_for_auto_removal(self, container_id: ContainerID) -> None:
+        """After a failed start with `--rm`, wait until the container is removed and its waiters know it.
+
+        On an error the CLI cancels its own wait for the removal, and reports a second error if that has not ended.
+        """
+        state = self._context.newest(container_id)
+        if state.host.auto_remove and state.status is Status.REMOVING:
+            with trio.move_on_after(AUTO_REMOVAL_WAIT_S):
+                await self._wait_for_removal(container_id)
+                await trio.sleep(WAITERS_HEAD_START_S)
+
+    # -- stop, restart, kill -------------------------------------------------------------------------------------------
+
+    async def stop(self, state: ContainerState, options: StopOptions, cause: Cause) -> ContainerState:
+        """Request a stop.
+
+        Returns:
+            The state of the run that is being stopped, for `wait_for_stop`.
+        """
+
+        async def request(settled: ContainerState) -> None:
+            default_s = self._settings.config.default_stop_timeout_s
+            await request_stop(self._context, settled, cause, default_timeout_s=default_s, options=options)
+
+        return await self._when_settled(state.container_id, request)
+
+    async def wait_for_stop(self, state: ContainerState) -> None:
+        await self._wait_for_exit(state, f"cannot stop container: {state.name}: ")
+
+    async def restart(self, state: ContainerState, options: StopOptions, cause: Cause) -> None:
+        """Stop a container if it is running, start it, and wait for the outcome."""
+        state = await wait_until_settled(self._context, state.container_id)
+        now_ns = self._context.clock.now_ns()
+        timeout_s = stop_timeout_s(state, self._settings.config.default_stop_timeout_s, options)
+        command = c.RestartContainer(
+            container_id=state.container_id,
+            at=now_ns,
+            signal=stop_signal(state, options),
+            deadline=stop_deadline(now_ns, timeout_s),
+        )
+        if state.status in STARTABLE:
+            await self._request_start(state, command, cause)
+        else:
+            await self._context.application.execute(command, cause=cause)
+            await self._wait_for_exit(state, "")
+            await self._ensure_next_run(command, state.run, cause)
+        await self._wait_for_start(state.container_id)
+
+    async def _ensure_next_run(self, command: c.RestartContainer, stopped_run: int, cause: Cause) -> None:
+        """Wait for the start of a restart, or request it if a later stop has turned the restart into a stop.
+
+        A restart is a stop and a start, and whoever asks last does not undo the other's half (moby daemon/restart.go).
+        """
+        container_id = command.container_id
+        while True:
+            await self._until(container_id, lambda state: state.run > stopped_run or not state.alive)
+            newest = self._context.newest(container_id)
+            if newest.run > stopped_run:
+                return
+            if newest.status is Status.RESTARTING:
+                await self._until(container_id, lambda state: state.status is not Status.RESTARTING)
+            elif not newest.alive:
+                await self._request_start(newest, command, cause)
+                return
+
+    async def kill(self, state: ContainerState, signal: int, cause: Cause) -> None:
+        """Send a signal. After SIGKILL, wait for the exit."""
+
+        async def request(settled: ContainerState) -> None:
+            command = c.KillContainer(container_id=settled.container_id, at=self._context.clock.now_ns(), signal=signal)
+            await self._context.application.execute(command, cause=cause)
+
+        state = await self._when_settled(state.container_id, request)
+        if signal == SIGKILL:
+            await self._wait_for_exit(state, f"cannot kill container: {state.name}: ")
+
+    async def _wait_for_exit(self, state: ContainerState, error_prefix: str) -> None:
+        """Wait for the end of the state's run. Raises Rejected if its process outlives SIGKILL."""
+        run = state.run
+        after = await self._until(state.container_id, lambda now: now.run != run or not now.alive or now.unkillable)
+        if after.run == run and after.unkillable:
+            reason = f"tried to kill container, but did not receive an exit event: {after.unkillable}"
+            raise Rejected(Reason.SYSTEM, f"{error_prefix}{reason}")
+
+    async def wait(self, state: ContainerState, condition: str) -> int:
+        """Wait as `docker wait` does, and return the exit code.
+
+        Args:
+            state: Exits count from this state on, so that none is missed.
+            condition: "next-exit", "removed", or anything else for "not-running".
+        """
+        match condition:
+            case "next-exit":
+                after = await self._until(state.container_id, lambda now: now.exits > state.exits)
+            case "removed":
+                after = await self._wait_for_removal(state.container_id)
+            case _:
+                after = await self._until(state.container_id, is_stopped)
+        return after.exit_code
+
+    # -- pause, rename, update -----------------------------------------------------------------------------------------
+
+    async def pause(self, state: ContainerState, cause: Cause) -> None:
+        await self._change_freezer(c.PauseContainer, state, cause, "cannot pause")
+
+    async def unpause(self, state: ContainerState, cause: Cause) -> None:
+        await self._change_freezer(c.UnpauseContainer, state, cause, "Cannot unpause")
+
+    async def _change_freezer(
+        self,
+        command_type: type[c.PauseContainer | c.UnpauseContainer],
+        state: ContainerState,
+        cause: Cause,
+        error_prefix: str,
+    ) -> None:
+        context, container_id = self._context, state.container_id
+        if context.config.cgroup_driver == "none":
+            raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine without cgroups cannot pause containers")
+        before = await wait_until_settled(context, container_id, pauses=True)
+        command = command_type(container_id=container_id, at=context.clock.now_ns())
+        await context.application.execute(command, cause=cause)
+        after = await self._until(container_id, lambda now: now.status not in (Status.PAUSING, Status.UNPAUSING))
+        if after.freeze_failures > before.freeze_failures:
+            raise Rejected(Reason.SYSTEM, f"{error_prefix} container {container_id}: {after.freeze_error}")
+
+    async def rename(self, state: ContainerState, name: str, cause: Cause) -> None:
+        if not name:
+            raise Rejected(Reason.INVALID, "Neither old nor new names may be empty")
+        name = checked_name(name)
+        await self._removal_delay.release_name(name)
+        commands = transactions.rename(self._context.newest(state.container_id), name)
+        await self._context.application.execute(*commands, cause=cause)
+
+    async def update(
+        self, state: ContainerState, resources: Resources | None, policy: RestartPolicy | None, cause: Cause
+    ) -> None:
+        """Change the limits and the restart policy, and wait until the kernel has applied the limits.
+
+        Updates come one after the other, as behind moby's lock. If the kernel refuses, nothing has changed.
+        """
+        container_id = state.container_id
+        while True:
+            await self._until(container_id, lambda now: now.updating is None and not now.starting)
+            command = c.UpdateContainer(
+                container_id=container_id, at=self._context.clock.now_ns(), resources=resources, restart_policy=policy
+            )
+            try:
+                committed = await self._context.application.execute(command, cause=cause)
+            except UpdateInProgressError:
+                continue
+            for recorded in committed.recorded:
+                if isinstance(recorded.event, e.ContainerUpdateRequested):
+                    await self._wait_for_update(container_id, recorded.event.number)
+            return
+
+    async def _wait_for_update(self, container_id: ContainerID, number: int) -> None:
+        after = await self._until(container_id, lambda now: now.updating is None or now.updates > number)
+        if after.failed_update == number:
+            raise Rejected(Reason.SYSTEM, f"Cannot update container {container_id}: {after.update_error}")
+
+    # -- remove --------------------------------------------------------------------------------------------------------
+
+    async def remove(self, state: ContainerState, cause: Cause, *, force: bool, volumes: bool) -> None:
+        """Remove a container, and wait until that is done.
+
+        Args:
+            force: Kill it if it is running.
+            volumes: Remove its anonymous volumes too.
+        """
+        context, container_id = self._context, state.container_id
+
+        async def request(_settled: ContainerState) -> None:
+            now_ns = context.clock.now_ns()
+            command = c.RemoveContainer(container_id=container_id, at=now_ns, force=force, volumes=volumes)
+            await context.application.execute(command, cause=cause)
+
+        if not context.newest(container_id).removes_itself:
+            await self._when_settled(container_id, request, pauses=True)
+        error_prefix = f'cannot remove container "{state.name}": could not kill container: '
+        await self._wait_for_exit(context.newest(container_id), error_prefix)
+        await self._wait_for_removal(container_id)
+
+    async def _wait_for_removal(self, container_id: ContainerID) -> ContainerState:
+        self._removal_delay.skip(container_id)
+        return await self._until(container_id, lambda state: state.status in (Status.REMOVED, Status.ABSENT))
+
+    async def unlink(self, name: str, cause: Cause) -> None:
+        """Remove a link's name (`docker rm --link web/db`). Both containers stay."""
+        owner_name, _, alias = name.strip("/").partition("/")
+        if not alias:
+            raise Rejected(Reason.CONFLICT, "Conflict, cannot remove the default link name of the container")
+        command = c.UnlinkContainer(container_id=self.find(owner_name).container_id, alias=alias)
+        await self._context.application.execute(command, cause=cause)
+
+    async def prune(self, filters: Filters, cause: Cause) -> tuple[list[str], int]:
+        """Remove all stopped containers that match the filters.
+
+        Returns:
+            Their ids, and the bytes in their read-write layers.
+        """
+        with single_prune(self._prune_lock):
+            selection = PruneFilter(filters.validate(PRUNE_FILTERS), self._context.clock.now_ns())
+            removed: list[str] = []
+            reclaimed_bytes = 0
+            for state in self._context.views.containers.newest_first():
+                is_idle = state.status in (Status.CREATED, Status.EXITED)
+                if not (is_idle and selection.matches(state.created_at, state.config.labels)):
+                    continue
+                size = await self._sizes.writable_layer(state)
+                try:
+                    await self.remove(state, cause, force=False, volumes=False)
+                except Rejected:
+                    continue  # it was started or removed meanwhile
+                removed.append(state.container_id)
+                reclaimed_bytes += size
+            await record_prune(self._context, "container", reclaimed_bytes, cause)
+            return removed, reclaimed_bytes
+
+    # -- waiting -------------------------------------------------------------------------------------------------------
+
+    async def _when_settled(
+        self, container_id: ContainerID, request: Callable[[ContainerState], Awaitable[None]], *, pauses: bool = False
+    ) -> ContainerState:
+        """Make a request when no start is in progress, and return the state on which it was decided.
+
+        It is repeated if the restart policy has just started the container, which is frequent in a crash loop.
+        """
+        while True:
+            state = await wait_until_settled(self._context, container_id, pauses=pauses)
+            try:
+                await request(state)
+            except Rejected:
+                if self._context.newest(container_id).run == state.run:
+                    raise
+            else:
+                return state
+
+    async def _until(self, container_id: ContainerID, predicate: Callable[[ContainerState], object]) -> ContainerState:
+        return await self._context.pump.until(CONTAINER, container_id, predicate)

@@ -1,0 +1,137 @@
+"""The commands that start and stop a container, for clients, tasks, the restart policy and the shutdown alike.
+
+These functions only record a request. The container reactor carries it out.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container import commands as c
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.reports import UNEXECUTABLE
+from engine.aggregates.container.state import ContainerState, stop_deadline
+from engine.aggregates.decider import Cause
+from engine.aggregates.values.container.signals import SIGTERM, parse_signal
+from engine.aggregates.values.ids import ContainerID
+from engine.errors import Rejected
+from engine.operations.context import EngineContext
+from engine.planning import transactions
+
+
+class StopOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """What overrides the container's own settings for one stop.
+
+    Attributes:
+        signal: A name or a number; "" for the container's stop signal.
+        timeout_s: The time until SIGKILL; negative for never, None for the container's stop timeout.
+    """
+
+    signal: str = ""
+    timeout_s: int | None = None
+
+
+_NO_OPTIONS = StopOptions()
+
+
+async def request_start(
+    context: EngineContext,
+    state: ContainerState,
+    cause: Cause,
+    command: c.StartContainer | c.RestartContainer | None = None,
+) -> None:
+    """Record a start, together with the addresses and ports that it takes.
+
+    Args:
+        state: The container's newest state (`EngineContext.newest`).
+        command: By default a plain start.
+
+    Raises:
+        Rejected: The container cannot be started now, or a network, an address or a port is not available.
+    """
+    commands = transactions.start(
+        state,
+        command or c.StartContainer(container_id=state.container_id, at=context.clock.now_ns()),
+        find_network=context.views.networks.lookup,
+        endpoint_ids=context.entropy.hex_id,
+        seed=context.entropy.token,
+        ephemeral=context.host_profile.ephemeral,
+    )
+    await context.application.execute(*commands, cause=cause)
+
+
+async def record_refused_start(context: EngineContext, container_id: ContainerID, error: str, cause: Cause) -> None:
+    """Record a start that was refused as a failed one: its error is kept, and a container with `--rm` is removed."""
+    now_ns = context.clock.now_ns()
+    run = context.newest(container_id).run + 1
+    start = c.StartContainer(container_id=container_id, at=now_ns)
+    failure = c.ReportStartFailed(container_id=container_id, run=run, at=now_ns, error=error, exit_code=UNEXECUTABLE)
+    with suppress(Rejected):  # another start or a removal was decided first, and its outcome counts
+        await context.application.execute(start, failure, cause=cause)
+
+
+async def request_stop(
+    context: EngineContext,
+    state: ContainerState,
+    cause: Cause,
+    *,
+    default_timeout_s: int,
+    options: StopOptions = _NO_OPTIONS,
+    shutdown: bool = False,
+) -> None:
+    """Record a stop.
+
+    Args:
+        default_timeout_s: For a container without a stop timeout.
+        shutdown: The engine stops the container for its own end, so the restart policy still applies.
+
+    Raises:
+        Rejected: The container is not running, or the signal is invalid.
+    """
+    now_ns = context.clock.now_ns()
+    command = c.StopContainer(
+        container_id=state.container_id,
+        at=now_ns,
+        signal=stop_signal(state, options),
+        deadline=stop_deadline(now_ns, stop_timeout_s(state, default_timeout_s, options)),
+        shutdown=shutdown,
+    )
+    await context.application.execute(command, cause=cause)
+
+
+def stop_signal(state: ContainerState, options: StopOptions) -> int:
+    name = options.signal or state.config.stop_signal
+    return parse_signal(name) if name else SIGTERM
+
+
+def stop_timeout_s(state: ContainerState, default_s: int, options: StopOptions = _NO_OPTIONS) -> int:
+    if options.timeout_s is not None:
+        return options.timeout_s
+    return state.config.stop_timeout if state.config.stop_timeout is not None else default_s
+
+
+async def wait_until_settled(
+    context: EngineContext, container_id: ContainerID, *, pauses: bool = False
+) -> ContainerState:
+    """Return the container when no start is in progress, as moby's container lock does.
+
+    Otherwise a stop during a restart by the policy would be answered with "not running" although the container then
+    runs, and a network that is disconnected during a start would keep the container's address. A command that is
+    executed right after the return, without an `await` before it, is decided before any other.
+
+    Args:
+        pauses: Also wait for a pause or an unpause in progress.
+    """
+
+    def is_settled(state: ContainerState) -> bool:
+        is_pausing = state.status in (Status.PAUSING, Status.UNPAUSING)
+        return not (state.starting or state.filling) and not (pauses and is_pausing)
+
+    while True:
+        await context.pump.until(CONTAINER, container_id, is_settled)
+        state = context.newest(container_id)
+        if is_settled(state) or state.status is Status.REMOVED:
+            return state

@@ -1,0 +1,131 @@
+"""`?filters=`: the JSON map of list and prune requests, and its matching rules.
+
+Two forms are accepted: `{"label":["a=b"]}` and `{"label":{"a=b":true}}`, which the CLI sends. Source of the rules: moby
+daemon/internal/filters (ExactMatch, Match, FuzzyMatch, MatchKVList, GetBoolOrDefault).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import msgspec
+
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp, regexp_limits
+
+VALUES_MAX = 1024
+"""Of one request. Each value is compared with each object, on the event loop."""
+_PLAIN = regexp.compile(r"[\w/-]*")
+_TRUE = frozenset({"1", "true", "True", "TRUE", "t", "T"})
+_FALSE = frozenset({"0", "false", "False", "FALSE", "f", "F"})
+
+
+class NameMatcher:
+    """The values of one request's filter `name`: words and regular expressions.
+
+    Raises:
+        Rejected: The expressions are too large, or their searches together take too long.
+    """
+
+    def __init__(self, values: Sequence[str]) -> None:
+        self._words = [value for value in values if _PLAIN.fullmatch(value)]
+        sources = [value for value in values if not _PLAIN.fullmatch(value)]
+        self._budget = regexp_limits.SearchBudget()
+        with _as_invalid_name():
+            # Invalid expressions match nothing, as in moby.
+            self._patterns = regexp_limits.all_compiled(sources, skip_invalid=True).values()
+
+    def matches(self, name: str) -> bool:
+        """Return whether any of the values matches a part of the name."""
+        if any(map(name.__contains__, self._words)):
+            return True
+        with _as_invalid_name():
+            return any(self._budget.matches(pattern, name) for pattern in self._patterns)
+
+
+class Filters(msgspec.Struct, frozen=True):
+    """The values of each key, in the client's order. A missing key matches everything."""
+
+    values: Mapping[str, tuple[str, ...]] = {}
+    names: NameMatcher | None = None
+
+    def get(self, key: str) -> tuple[str, ...]:
+        return self.values.get(key, ())
+
+    def __contains__(self, key: str) -> bool:
+        return key in self.values
+
+    def validate(self, accepted: Collection[str]) -> Filters:
+        """Check that all keys are accepted, and return the filters. Raises Rejected(INVALID) `invalid filter 'x'`."""
+        for key in self.values:
+            if key not in accepted:
+                raise Rejected(Reason.INVALID, f"invalid filter '{key}'")
+        return self
+
+    def exact(self, key: str, candidate: str) -> bool:
+        wanted = self.get(key)
+        return not wanted or candidate in wanted
+
+    def match_name(self, name: str) -> bool:
+        """Whether a value of `name` equals the name, or matches a part of it. Raises as NameMatcher."""
+        return self.exact("name", name) or (self.names is not None and self.names.matches(name))
+
+    def prefix(self, key: str, candidate: str) -> bool:
+        """Whether the candidate starts with one of the values (for ids, and `event=health_status`)."""
+        wanted = self.get(key)
+        return not wanted or any(candidate.startswith(value) for value in wanted)
+
+    def labels(self, key: str, labels: Mapping[str, str] | None) -> bool:
+        """Whether the labels have all values, each `name` or `name=value`."""
+        return all(_has_label(wanted, labels or {}) for wanted in self.get(key))
+
+    def swarm_labels(self, key: str, labels: Mapping[str, str]) -> bool:
+        """Like `labels`, by swarmkit's rule: `name=` matches any value."""
+        pairs = [value.partition("=") for value in self.get(key)]
+        return all(name in labels and (not value or labels[name] == value) for name, _, value in pairs)
+
+    def boolean(self, key: str, *, default: bool) -> bool:
+        """Return a boolean value. Raises Rejected(INVALID) `invalid filter 'dangling=[x]'`."""
+        wanted = self.get(key)
+        if not wanted:
+            return default
+        truth = any(value in _TRUE for value in wanted)
+        falsehood = any(value in _FALSE for value in wanted)
+        if len(wanted) != 1 or truth == falsehood:
+            raise self.invalid(key)
+        return truth
+
+    def invalid(self, key: str) -> Rejected:
+        """Return the error for a key's values, for routes with their own rules."""
+        return Rejected(Reason.INVALID, f"invalid filter '{key}=[{' '.join(self.get(key))}]'")
+
+
+NO_FILTERS = Filters()
+
+
+def parse(text: str) -> Filters:
+    """Parse either form; "" means no filter. Raises Rejected(INVALID) `invalid filter`, also for too many values."""
+    if not text:
+        return NO_FILTERS
+    try:
+        raw = msgspec.json.decode(text, type=dict[str, dict[str, bool] | list[str] | None] | None)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise Rejected(Reason.INVALID, "invalid filter") from error
+    filters = Filters({key: tuple(values or ()) for key, values in (raw or {}).items()})
+    if sum(map(len, filters.values.values())) > VALUES_MAX:
+        raise Rejected(Reason.INVALID, f"invalid filter: more than {VALUES_MAX} values")
+    return Filters(filters.values, NameMatcher(filters.get("name"))) if filters.get("name") else filters
+
+
+@contextmanager
+def _as_invalid_name() -> Iterator[None]:
+    try:
+        yield
+    except regexp.PatternTooLargeError as error:
+        raise Rejected(Reason.INVALID, f"invalid filter 'name': {error}") from error
+
+
+def _has_label(wanted: str, labels: Mapping[str, str]) -> bool:
+    name, has_value, value = wanted.partition("=")
+    return name in labels and (not has_value or labels[name] == value)

@@ -1,0 +1,143 @@
+"""`docker rmi` (IMG-12): executes the plan of planning/image/removal.py, and waits for the outcome.
+
+The images reactor discards the content. Source: moby daemon/images/image_delete.go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import aclosing
+from typing import Any, cast
+
+import trio
+
+from engine.aggregates.catalog import IMAGE
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.image import ImageRemoved, ImageState, ImageStatus
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import parse
+from engine.errors import Reason, Rejected
+from engine.operations.context import EngineContext
+from engine.operations.filters import Filters
+from engine.operations.image.manager import ImageManager
+from engine.operations.prune import PRUNE_FILTERS, PruneFilter, record_prune, single_prune
+from engine.planning.image.removal import Removal, RemovalPlans, names_of
+
+Record = dict[str, str]
+"""`{"Untagged": name}` or `{"Deleted": id}`."""
+
+
+class ImageRemovals:
+    def __init__(self, context: EngineContext, images: ImageManager) -> None:
+        self._context = context
+        self._images = images
+        self._prune_lock = trio.Lock()
+        self._plans = RemovalPlans(context.views.images, context.views.containers)
+        self._lock = trio.Lock()
+        """A plan is valid only until another removal changes the names."""
+
+    async def remove(self, text: str, *, force: bool, prune: bool, cause: Cause) -> list[Record]:
+        """Raises Rejected: NOT_FOUND, CONFLICT. Returns when the removed layers are no longer in the store."""
+        async with self._lock:
+            state, removal = self._plans.of(text, force=force)
+            return await self._perform(state, removal, prune=prune, cause=cause)
+
+    async def remove_platforms(
+        self, text: str, platforms: Sequence[Platform], *, force: bool, cause: Cause
+    ) -> list[Record]:
+        """Remove single images of an index. Its names move to the remaining local images of the index. Raises as
+        `remove`. Source: moby daemon/containerd/image_delete.go."""
+        if not force:
+            words = "Content will be removed from all images referencing this variant. Use —-force to force delete."
+            raise Rejected(Reason.INVALID, words)
+        images = self._context.views.images
+        records: list[Record] = []
+        for wanted in platforms:
+            state = images.for_platform(text, wanted)
+            if state.platform is None or state.platform.normalized != wanted:
+                raise Rejected(Reason.NOT_FOUND, f"no image of {text} is for {wanted}, only for {state.platform}")
+            conflict = self._plans.conflict(state, references=(), force=True)
+            if conflict is not None:
+                raise conflict.refusal()
+            for index in state.indexes:
+                await self._images.hand_over(state.image_id, index, cause)
+            state = self._context.application.state(IMAGE, state.image_id)
+            whole = Removal(names=names_of(state), delete=True)
+            records += await self._perform(state, whole, prune=False, cause=cause)
+        return records
+
+    async def prune(self, filters: Filters, cause: Cause) -> tuple[list[Record], int]:
+        """Remove the images without a tag, or with `dangling=false` all images that no container uses.
+
+        Returns:
+            What was untagged and deleted, and the bytes in the deleted layers.
+        """
+        filters.validate(PRUNE_FILTERS | {"dangling"})
+        with single_prune(self._prune_lock):
+            only_dangling = filters.boolean("dangling", default=True)
+            selection = PruneFilter(filters, self._context.clock.now_ns())
+            images = self._context.views.images
+            all_records: list[Record] = []
+            reclaimed_bytes = 0
+            for state in images:
+                is_named = state.references or images.is_part(state)
+                if state.status is not ImageStatus.READY or (only_dangling and is_named):
+                    continue
+                if not selection.matches(state.created_at, state.labels):
+                    continue
+                sizes = {str(layer.chain_id): layer.size for layer in state.layers}
+                try:
+                    records = await self._remove_unused(state, cause)
+                    if not only_dangling and not records:
+                        records = await self._remove_unused_tags(state, cause)
+                except Rejected:
+                    continue  # another request removed or used it meanwhile
+                all_records += records
+                reclaimed_bytes += sum(sizes.get(record.get("Deleted", ""), 0) for record in records)
+            await self._images.collect()  # also remove what failed pulls left, which belongs to no image
+            await record_prune(self._context, "image", reclaimed_bytes, cause)
+            return all_records, reclaimed_bytes
+
+    async def _remove_unused(self, state: ImageState, cause: Cause) -> list[Record]:
+        """Remove an image with all its names, for a prune. Does nothing if the image has come into use meanwhile."""
+        if self._plans.conflict(state, references=()) is not None:
+            return []
+        return await self._perform(state, Removal(names=names_of(state), delete=True), prune=True, cause=cause)
+
+    async def _remove_unused_tags(self, state: ImageState, cause: Cause) -> list[Record]:
+        """For a prune of all images: remove the tags by which no container names an image that is in use."""
+        records: list[Record] = []
+        for tag in self._plans.unused_tags(state):
+            records += await self.remove(tag, force=False, prune=False, cause=cause)
+        return records
+
+    # -- execution -----------------------------------------------------------------------------------------------------
+
+    async def _perform(self, state: ImageState, removal: Removal, *, prune: bool, cause: Cause) -> list[Record]:
+        commands = removal.commands(state, self._context.clock.now_ns())
+        committed = await self._context.application.execute(*commands, cause=cause)
+        records = [{"Untagged": parse(name).familiar} for name in removal.names]
+        if removal.delete:
+            records += await self._deleted(state, committed.position, prune=prune, cause=cause)
+        for part in self._plans.parts_left(state, removal.names):
+            records += await self._perform(part, Removal(names=(), delete=True), prune=prune, cause=cause)
+        return records
+
+    async def _deleted(self, state: ImageState, after: int, *, prune: bool, cause: Cause) -> list[Record]:
+        """Return what was deleted with an image: its layers, and parents without a name."""
+        records: list[Record] = []
+        records.append({"Deleted": state.image_id})
+        records += [{"Deleted": chain_id} for chain_id in await self._removed_layers(state.image_id, after)]
+        parent = self._plans.parent_left(state) if prune else None
+        if parent is not None:
+            records += await self._perform(parent, Removal(names=(), delete=True), prune=True, cause=cause)
+        return records
+
+    async def _removed_layers(self, image_id: str, after: int) -> tuple[str, ...]:
+        """Wait until the reactor has removed the image. No deadline, because it only renames files, and a disconnect
+        cancels the wait."""
+        async with aclosing(cast(Any, self._context.pump.subscribe(after, "image"))) as events:
+            async for recorded in events:
+                if recorded.stream == f"image:{image_id}" and isinstance(recorded.event, ImageRemoved):
+                    return recorded.event.layers
+        raise AssertionError("the log does not end")

@@ -1,0 +1,117 @@
+"""`docker images`: selects images by filters. Source: moby daemon/images/images.go."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from engine.aggregates.image.image import ImageState, ImageStatus
+from engine.aggregates.values.image.reference import parse
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp, regexp_limits
+from engine.gocompat.timestamps import timestamp_ns
+from engine.operations.filters import Filters
+from engine.operations.prune import matches_label_filters
+from engine.projections.images import Images
+
+LIST_FILTERS = frozenset({"dangling", "label", "label!", "before", "since", "reference", "until"})
+_WILDCARDS = frozenset("*?[\\")
+_GLOB_PART = regexp.compile(r"(?s)\\.|\[[^\]]*\]?|.")
+
+
+def select_images(images: Images, filters: Filters, now_ns: int, *, include_all: bool) -> list[ImageState]:
+    """Return the images that match the filters, newest first.
+
+    Args:
+        include_all: Also return intermediate images, and the unnamed images of an index.
+
+    Raises:
+        Rejected: A filter is invalid, or names an image that does not exist.
+    """
+    filters.validate(LIST_FILTERS)
+    dangling = filters.boolean("dangling", default=False) if "dangling" in filters else None
+    # An image must meet all values of `before` and `since`, as in moby.
+    upper_bounds = [images.find(name).created_at for name in filters.get("before")]
+    upper_bounds += [timestamp_ns(text, now_ns=now_ns) for text in filters.get("until")]
+    before = min(upper_bounds, default=None)
+    since = max((images.find(name).created_at for name in filters.get("since")), default=None)
+    parents = {state.parent for state in images}
+    selected = [
+        state
+        for state in images
+        if state.status is ImageStatus.READY
+        and (before is None or state.created_at < before)
+        and (since is None or state.created_at > since)
+        and matches_label_filters(filters, state.labels)
+        and (dangling is None or dangling == (not state.references and not images.is_part(state)))
+        and (include_all or _named(state) or not (state.image_id in parents or images.is_part(state)))
+        and (include_all or dangling or _named(state) or not state.bases)
+    ]
+    if "reference" in filters:
+        matches = _reference_matcher(filters.get("reference"))
+        selected = list(filter(_named, (_narrowed(state, matches) for state in selected)))
+    return sorted(selected, key=lambda state: (state.created_at, state.added_at), reverse=True)
+
+
+def _named(state: ImageState) -> bool:
+    return bool(state.references or state.repository_digests)
+
+
+def _reference_matcher(globs: Sequence[str]) -> Callable[[str], bool]:
+    """Return whether a name matches one of the patterns, as `name` or `name:tag`, in short or full form.
+
+    `*` does not match a slash. Source: moby daemon/containerd/image_list.go.
+
+    Raises:
+        Rejected: A pattern is invalid, or they are too large.
+    """
+    literals = {glob for glob in globs if _WILDCARDS.isdisjoint(glob)}
+    wild = [glob for glob in globs if glob not in literals]
+    too_large = Rejected(Reason.INVALID, "invalid filter 'reference': too many or too large patterns")
+    if sum(map(len, wild)) > regexp_limits.PATTERNS_LENGTH_MAX:
+        raise too_large
+    try:
+        expressions = regexp_limits.all_compiled([_expression_of(glob) for glob in wild]).values()
+    except regexp.PatternTooLargeError as error:
+        raise too_large from error
+    except regexp.PatternError as error:
+        raise Rejected(Reason.INVALID, "syntax error in pattern") from error
+
+    budget = regexp_limits.SearchBudget()
+
+    def matches(name: str) -> bool:
+        reference = parse(name)
+        forms = {reference.familiar, reference.familiar_name, str(reference), reference.repository}
+        if not literals.isdisjoint(forms):
+            return True
+        try:
+            return any(budget.matches(expression, form) for expression in expressions for form in forms)
+        except regexp.PatternTooLargeError as error:
+            raise too_large from error
+
+    return matches
+
+
+def _narrowed(state: ImageState, matches: Callable[[str], bool]) -> ImageState:
+    """Return the image with only the names that match."""
+    return replace(
+        state,
+        references=frozenset(filter(matches, state.references)),
+        repository_digests=frozenset(filter(matches, state.repository_digests)),
+    )
+
+
+def _expression_of(glob: str) -> str:
+    """Convert a pattern of Go's path.Match to a regular expression, which is invalid if a bracket is not closed."""
+    translated = ""
+    for part in _GLOB_PART.findall(glob):
+        if part == "*":
+            translated += "[^/]*"
+        elif part == "?":
+            translated += "[^/]"
+        elif part.startswith("["):
+            translated += part
+        else:
+            translated += regexp.escape(part[-1])
+    return f"^{translated}$"

@@ -1,0 +1,222 @@
+"""Creates, finds, lists and removes networks: those of this node, and on a manager those of the swarm.
+
+Subnets are chosen here under one lock. That no networks overlap is a rule over all of them, which a single stream
+cannot check; so choosing and appending must be one step. The same applies to the rule that a configuration network is
+unused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from typing import TYPE_CHECKING
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import NETWORK
+from engine.aggregates.decider import Cause
+from engine.aggregates.network.network import CreateNetwork, NetworkState, NetworkStatus, RemoveNetwork
+from engine.aggregates.system.names import NameKind, ReserveName
+from engine.aggregates.values.ids import NetworkID
+from engine.drivers.interfaces.drivers import network_drivers
+from engine.errors import AmbiguousPrefixError, DriverError, ErrorKind, Reason, Rejected
+from engine.eventlog.network_secrets import encrypt_settings
+from engine.operations.context import EngineContext
+from engine.operations.filters import Filters
+from engine.operations.prune import PRUNE_FILTERS, PruneFilter, record_prune, single_prune
+from engine.operations.swarm.access import SwarmAccess
+from engine.planning.network.create import NetworkPlanner, is_for_swarm
+from engine.planning.network.requests import CreateNetworkBody
+
+if TYPE_CHECKING:
+    from engine.operations.swarm.networks import SwarmNetworks
+
+LIST_FILTERS = frozenset({"dangling", "driver", "id", "label", "name", "scope", "type"})
+SETTLE_DEADLINE_S = 60.0
+"""A bridge is created in milliseconds. If it takes longer than this, the request fails."""
+
+
+class NetworkOperations:
+    """The life cycle of networks. Methods raise Rejected and DriverError.
+
+    Args:
+        routes_at_start: Returns the destinations of the host's routes when the engine started. New networks overlap
+            neither these nor the current ones.
+    """
+
+    def __init__(
+        self, context: EngineContext, swarm: SwarmAccess, routes_at_start: Callable[[], Sequence[str]]
+    ) -> None:
+        self._context = context
+        self._swarm = swarm
+        self._routes_at_start = routes_at_start
+        self._subnet_lock = trio.Lock()
+        self._prune_lock = trio.Lock()
+
+    async def swarm_networks(self) -> SwarmNetworks | None:
+        """Return the swarm's networks if this node is a manager."""
+        return await self._swarm.networks() if self._swarm.status.manages else None
+
+    # -- create --------------------------------------------------------------------------------------------------------
+
+    async def create(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
+        """Create a network, and return its id when it can be used."""
+        available = await network_drivers(self._context.drivers, body.driver, "", body.options or {})
+        driver = available.drivers.get(body.driver)
+        spans_nodes = driver is not None and driver.spans_nodes and not body.config_only
+        if spans_nodes or is_for_swarm(body):
+            return await (await self._swarm.networks()).create(body, cause)
+        return await self._create_local(body, cause)
+
+    async def _create_local(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
+        context = self._context
+        planner = NetworkPlanner(
+            context.views.networks,
+            context.config,
+            host_routes=(*self._routes_at_start(), *await context.drivers.networks.host_subnets()),
+            host_id=context.engine_id,
+            decrypt=context.vault.decrypt,
+        )
+        planner.check(body)
+        merged = planner.configured(body)
+        available = await network_drivers(context.drivers, merged.driver, merged.ipam_driver, merged.options or {})
+        network_id = NetworkID(context.entropy.hex_id())
+        async with self._subnet_lock:
+            settings = await encrypt_settings(context.vault, context.entropy, planner.settings(body, available))
+            # The next choice must see this network, even if its client has disconnected.
+            with trio.CancelScope(shield=True):
+                await context.application.execute(
+                    ReserveName(kind=NameKind.NETWORK, name=settings.name, owner=network_id),
+                    CreateNetwork(network_id=network_id, at=context.clock.now_ns(), settings=settings),
+                    cause=cause,
+                )
+        state = await self._wait_for(network_id, lambda state: state.settled, f"network {settings.name}")
+        if state.status is NetworkStatus.FAILED:
+            kind = ErrorKind(state.fault) if state.fault else ErrorKind.SYSTEM
+            raise DriverError("create network", state.error, kind=kind)
+        return network_id
+
+    async def _wait_for(
+        self, network_id: NetworkID, predicate: Callable[[NetworkState], object], error_prefix: str
+    ) -> NetworkState:
+        with trio.move_on_after(SETTLE_DEADLINE_S):
+            return await self._context.pump.until(NETWORK, network_id, predicate)
+        raise DriverError("network", f"{error_prefix}: the kernel has not followed within {SETTLE_DEADLINE_S:.0f} s")
+
+    # -- find, list ----------------------------------------------------------------------------------------------------
+
+    def find_local(self, reference: str) -> NetworkState:
+        """Find a network of this node by its id, its name, or a unique prefix of its id."""
+        networks = self._context.views.networks
+        try:
+            return networks.find(reference)
+        except AmbiguousPrefixError as error:
+            count = sum(state.network_id.startswith(reference) for state in networks)
+            message = f"network {reference} is ambiguous ({count} matches found based on ID prefix)"
+            raise AmbiguousPrefixError(Reason.INVALID, message) from error
+
+    async def find(self, reference: str, scope: str = "") -> NetworkState:
+        """Find a network. A manager tries the swarm's after the names of local ones, and before prefixes of ids.
+
+        Args:
+            scope: "local", "swarm", or "" for any.
+        """
+        networks = self._context.views.networks
+        local = networks.get(reference) or networks.named(reference)
+        is_local = scope == "local" or (scope != "swarm" and local is not None and not local.settings.of_swarm)
+        swarm = None if is_local else await self.swarm_networks()
+        if swarm is not None:
+            try:
+                return swarm.find(reference)
+            except Rejected as error:
+                if error.reason is not Reason.NOT_FOUND or local is not None:
+                    raise
+        state = self.find_local(reference)
+        if scope not in ("", state.settings.scope):
+            raise Rejected(Reason.NOT_FOUND, f"network {reference} not found")
+        return state
+
+    async def select(self, filters: Filters) -> list[NetworkState]:
+        """Return the networks that match the filters: names as regular expressions, ids by prefix."""
+        filters.validate(LIST_FILTERS)
+        for kind in filters.get("type"):
+            if kind not in ("custom", "builtin"):
+                raise Rejected(Reason.INVALID, f"invalid filter: 'type'='{kind}'")
+        dangling = filters.boolean("dangling", default=False) if "dangling" in filters else None
+        swarm = await self.swarm_networks()
+        return [
+            state
+            for state in self._all(swarm)
+            if state.status in (NetworkStatus.READY, NetworkStatus.REMOVING)
+            and filters.exact("driver", state.settings.driver)
+            and filters.prefix("id", state.network_id)
+            and filters.match_name(state.settings.name)
+            and filters.exact("scope", state.settings.scope)
+            and filters.exact("type", "builtin" if state.predefined else "custom")
+            and filters.labels("label", state.settings.labels)
+            and (dangling is None or dangling == self._is_dangling(state, swarm))
+        ]
+
+    def decrypted(self, state: NetworkState) -> NetworkState:
+        """Return the network with its secret options, unless their key is lost."""
+        return replace(state, settings=state.settings.opened(self._context.vault.decrypt_if_possible))
+
+    def _all(self, swarm: SwarmNetworks | None) -> list[NetworkState]:
+        networks = self._context.views.networks
+        if swarm is None:
+            return list(networks)
+        return [*(state for state in networks if not state.settings.of_swarm), *swarm.all()]
+
+    def _is_dangling(self, state: NetworkState, swarm: SwarmNetworks | None) -> bool:
+        """Return whether a user created the network, and no container is connected to it or names it."""
+        if state.settings.of_swarm:
+            return swarm is not None and swarm.is_unused(state.network_id)
+        references = {
+            attachment.network_id or attachment.name  # only the name, if the container has never joined
+            for container in self._context.views.containers
+            for attachment in (*container.networks, *container.connecting)
+        }
+        is_referenced = state.network_id in references or state.settings.name in references
+        return not (state.predefined or state.endpoints or is_referenced)
+
+    # -- remove --------------------------------------------------------------------------------------------------------
+
+    async def remove(self, state: NetworkState, cause: Cause) -> None:
+        """Remove a network, and wait until its bridge is deleted."""
+        if state.settings.of_swarm:
+            await (await self._swarm.networks()).remove(state.network_id, cause)
+            return
+        name = state.settings.name
+        async with self._subnet_lock if state.settings.config_only else nullcontext():
+            networks = self._context.views.networks
+            if state.settings.config_only and any(other.settings.config_from == name for other in networks):
+                message = f'error while removing network: configuration network "{name}" is in use'
+                raise Rejected(Reason.FORBIDDEN, message)
+            command = RemoveNetwork(network_id=state.network_id, at=self._context.clock.now_ns())
+            await self._context.application.execute(command, cause=cause)
+        await self._wait_for(
+            state.network_id,
+            lambda now: now.status is not NetworkStatus.REMOVING,
+            f"error while removing network: network {name}",
+        )
+
+    async def prune(self, filters: Filters, cause: Cause) -> list[str]:
+        """Remove the unused networks that match the filters, and return their names."""
+        filters.validate(PRUNE_FILTERS)
+        with single_prune(self._prune_lock):
+            selection = PruneFilter(filters, self._context.clock.now_ns())
+            swarm = await self.swarm_networks()
+            removed = []
+            for state in self._all(swarm):
+                if state.status is not NetworkStatus.READY or state.settings.config_only:
+                    continue
+                if not (self._is_dangling(state, swarm) and selection.matches(state.created_at, state.settings.labels)):
+                    continue
+                try:
+                    await self.remove(state, cause)
+                except Rejected:
+                    continue  # another request used or removed it meanwhile
+                removed.append(state.settings.name)
+            await record_prune(self._context, "network", 0, cause)
+            return removed

@@ -1,0 +1,68 @@
+"""What all prune operations share: the filters `until`, `label` and `label!`, a lock, and the event.
+
+Source: moby daemon/prune.go (getUntilFromPruneFilters, matchLabels, errPruneRunning).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+import trio
+
+from engine.aggregates.decider import Cause
+from engine.aggregates.system.prune import ReportPruned
+from engine.errors import Reason, Rejected
+from engine.gocompat import timestamps
+from engine.operations.context import EngineContext
+from engine.operations.filters import Filters
+
+PRUNE_FILTERS = frozenset({"until", "label", "label!"})
+
+
+class PruneFilter:
+    """Selects objects by their age and their labels.
+
+    Raises:
+        Rejected: `until` is invalid, or has several values.
+    """
+
+    def __init__(self, filters: Filters, now_ns: int) -> None:
+        until = filters.get("until")
+        if len(until) > 1:
+            raise Rejected(Reason.INVALID, "more than one until filter specified")
+        self._filters = filters
+        self._until_ns = timestamps.timestamp_ns(until[0], now_ns=now_ns) if until else None
+
+    def matches(self, created_at: int, labels: Mapping[str, str] | None) -> bool:
+        is_old_enough = self._until_ns is None or created_at <= self._until_ns
+        return is_old_enough and matches_label_filters(self._filters, labels)
+
+
+def matches_label_filters(filters: Filters, labels: Mapping[str, str] | None) -> bool:
+    """Return whether the labels match all of `label`, and not all of `label!`."""
+    if not filters.labels("label", labels):
+        return False
+    return "label!" not in filters or not filters.labels("label!", labels)
+
+
+@contextmanager
+def single_prune(lock: trio.Lock) -> Iterator[None]:
+    """Hold the lock of a prune.
+
+    Raises:
+        Rejected: Another prune has it.
+    """
+    try:
+        lock.acquire_nowait()
+    except trio.WouldBlock:
+        raise Rejected(Reason.CONFLICT, "a prune operation is already running") from None
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+async def record_prune(context: EngineContext, kind: str, reclaimed_bytes: int, cause: Cause) -> None:
+    """Record the event `prune`, even if nothing was removed, as in moby."""
+    await context.application.execute(ReportPruned(kind=kind, reclaimed_bytes=reclaimed_bytes), cause=cause)

@@ -1,0 +1,1 @@
+"""What clients do with a swarm and its objects."""

@@ -1,0 +1,85 @@
+"""How operations reach the swarm: this node's membership, and on a manager the swarm's objects.
+
+The modules for those objects are imported at their first use, so that an engine outside a swarm does not load its
+aggregates and planners.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from engine.errors import Reason, Rejected
+from engine.operations.context import EngineContext
+from engine.operations.swarm.interfaces import Swarm, SwarmAttachments, SwarmManager
+from engine.planning.swarm.membership import PREPARING, SwarmStatus
+
+if TYPE_CHECKING:
+    from engine.operations.swarm.networks import SwarmNetworks
+    from engine.operations.swarm.services import ServiceOperations
+    from engine.operations.swarm.volumes import ClusterVolumes
+
+
+class SwarmAccess:
+    """The swarm as a client of this node sees it.
+
+    Args:
+        membership: None in a read-only engine, and for the past.
+        on_stale: Called when a caller gets views that no majority of the managers has confirmed.
+    """
+
+    def __init__(self, context: EngineContext, membership: Swarm | None, on_stale: Callable[[], None]) -> None:
+        self._context = context
+        self._membership = membership
+        self._on_stale = on_stale
+
+    @property
+    def status(self) -> SwarmStatus:
+        return self._membership.status if self._membership is not None else SwarmStatus()
+
+    @property
+    def attachments(self) -> SwarmAttachments | None:
+        return self._membership.guests if self._membership is not None else None
+
+    @property
+    def membership(self) -> Swarm:
+        """This node's part in a swarm. Raises Rejected if the engine is read-only."""
+        if self._membership is None:
+            raise Rejected(Reason.UNAVAILABLE, "this engine only reads: it takes no part in a swarm")
+        return self._membership
+
+    async def manager(self) -> SwarmManager:
+        """Return this node's manager, with views that are up to date if a majority answers.
+
+        Raises:
+            Rejected: This node is not a manager, or the swarm goes on without it.
+        """
+        manager = self.membership.manager
+        if not await manager.refresh_for_client():
+            if manager.views.nodes.get(manager.node_id) is None:  # empty lists would be wrong, and not only old
+                raise Rejected(Reason.UNAVAILABLE, PREPARING)
+            if manager.exclusion:
+                raise Rejected(Reason.UNAVAILABLE, manager.exclusion)
+            self._on_stale()
+        return manager
+
+    async def networks(self) -> SwarmNetworks:
+        """Return the operations on the swarm's networks. Raises as `manager`."""
+        manager = await self.manager()
+        from engine.operations.swarm.networks import SwarmNetworks  # noqa: PLC0415 - only a manager loads the swarm
+
+        return SwarmNetworks(self._context, manager)
+
+    async def volumes(self) -> ClusterVolumes:
+        """Return the operations on cluster volumes. Raises as `manager`."""
+        manager = await self.manager()
+        from engine.operations.swarm.volumes import ClusterVolumes  # noqa: PLC0415 - only a manager loads the swarm
+
+        return ClusterVolumes(self._context, manager)
+
+    async def services(self) -> ServiceOperations:
+        """Return the operations on services and tasks. Raises as `manager`."""
+        manager = await self.manager()
+        from engine.operations.swarm.services import ServiceOperations  # noqa: PLC0415 - only a manager loads the swarm
+
+        return ServiceOperations(self._context, manager)

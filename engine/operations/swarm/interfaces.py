@@ -1,0 +1,117 @@
+"""What operations need of this node's part in a swarm. The reactors, one layer above, implement it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+import trio
+
+from engine.aggregates.decider import Cause, Command, Decider
+from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.node import NodeState
+from engine.aggregates.values.container.config import EndpointConfig
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.swarm.cluster import ClusterSpec, NodeID, NodeSpec
+from engine.drivers.interfaces.logs import LogEntry, LogQuery
+from engine.planning.swarm.membership import InitSwarm, JoinSwarm, Rotations, SigningRoot, SwarmStatus
+
+if TYPE_CHECKING:  # loaded only by a manager
+    from engine.projections.swarm.views import ClusterViews
+
+S = TypeVar("S")
+
+
+class SwarmManager(Protocol):
+    """A manager's side of its cluster (engine/reactors/swarm/manager/manager.py)."""
+
+    node_id: NodeID
+    views: ClusterViews
+
+    @property
+    def cluster(self) -> ClusterState:
+        """Raises Rejected while there is no log yet."""
+        ...
+
+    async def execute(self, *commands: Command, cause: Cause) -> Any: ...
+
+    async def refresh(self) -> bool:
+        """Bring the views to what is committed anywhere. Return False if no majority answers."""
+        ...
+
+    async def refresh_for_client(self) -> bool:
+        """Like `refresh`, but a manager that has just started first learns whether it was removed."""
+        ...
+
+    async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S: ...
+
+    def read_logs(
+        self, service_id: str, task_id: str, query: LogQuery, nursery: trio.Nursery
+    ) -> AsyncGenerator[list[LogEntry]]:
+        """Yield the lines of a service's tasks, or of one, from all nodes. Raises DriverError if some are missing."""
+        ...
+
+    def seal(self, value: bytes) -> EncryptedValue: ...
+
+    def open(self, sealed: EncryptedValue) -> bytes: ...
+
+    def is_leader(self, node: NodeState) -> bool: ...
+
+    def is_reachable(self, node: NodeState) -> bool: ...
+
+    @property
+    def exclusion(self) -> str:
+        """Why the swarm is known to go on without this manager; "" if it is not."""
+        ...
+
+    @property
+    def settings(self) -> SwarmSettings: ...
+
+
+class SwarmSettings(Protocol):
+    """What users change of a cluster (engine/reactors/swarm/manager/settings.py). Verbs raise Rejected."""
+
+    def unlock_key(self) -> str:
+        """`SWMKEY-1-...`; "" while managers are not locked."""
+        ...
+
+    async def update(
+        self, version: int, spec: ClusterSpec, signing_root: SigningRoot, rotations: Rotations, cause: Cause
+    ) -> None:
+        """Change the spec, and replace tokens, keys and the root certificate if requested."""
+        ...
+
+    async def update_node(self, node: NodeState, version: int, spec: NodeSpec, cause: Cause) -> None: ...
+
+
+class SwarmAttachments(Protocol):
+    """Plain containers on the cluster's networks (engine/reactors/swarm/agent/attachments.py)."""
+
+    def attaching(
+        self, container_id: str, network: str, config: EndpointConfig
+    ) -> AbstractAsyncContextManager[dict[str, EndpointConfig]]: ...
+
+
+class Swarm(Protocol):
+    """This node's part in a cluster (engine/reactors/swarm/node/membership.py). Verbs raise Rejected in Docker's
+    words."""
+
+    @property
+    def status(self) -> SwarmStatus: ...
+
+    @property
+    def manager(self) -> SwarmManager:
+        """Raises Rejected UNAVAILABLE where this node is none."""
+        ...
+
+    @property
+    def guests(self) -> SwarmAttachments | None: ...
+
+    async def init(self, request: InitSwarm, cause: Cause) -> NodeID: ...
+
+    async def join(self, request: JoinSwarm, cause: Cause) -> None: ...
+
+    async def leave(self, *, force: bool, cause: Cause) -> None: ...
+
+    async def unlock(self, key: str) -> None: ...

@@ -1,0 +1,138 @@
+"""Creates, lists, updates and removes secrets and configs, on a manager."""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+import msgspec
+
+from engine.aggregates.decider import Cause
+from engine.aggregates.swarm import config, secret
+from engine.aggregates.swarm.task_file import FileKind, FileState, Value
+from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.swarm.cluster import ID_BYTES, Driver, check_name, new_id, refused
+from engine.clock import Clock
+from engine.entropy import Entropy
+from engine.operations.filters import Filters
+from engine.operations.swarm.access import SwarmAccess
+
+if TYPE_CHECKING:  # loaded only by a manager
+    from engine.projections.swarm.views import ClusterViews, Named
+
+S = TypeVar("S", bound=FileState)
+
+
+class FileResource(msgspec.Struct, Generic[S], frozen=True):
+    """What differs between secrets and configs."""
+
+    kind: FileKind[S]
+    name_kind: NameKind
+    view: Callable[[ClusterViews], Named[S]]
+    filters: frozenset[str]
+    encrypted: bool
+
+
+_FILTERS = frozenset({"name", "id", "label"})
+SECRETS = FileResource(secret.KIND, NameKind.SECRET, lambda views: views.secrets, _FILTERS | {"names"}, encrypted=True)
+CONFIGS = FileResource(config.KIND, NameKind.CONFIG, lambda views: views.configs, _FILTERS, encrypted=False)
+
+
+class FileOperations(Generic[S]):
+    """The secrets, or the configs, of a swarm. Methods raise Rejected and DriverError."""
+
+    def __init__(self, resource: FileResource[S], swarm: SwarmAccess, clock: Clock, entropy: Entropy) -> None:
+        self._resource = resource
+        self._swarm = swarm
+        self._clock = clock
+        self._entropy = entropy
+
+    async def select(self, filters: Filters) -> list[S]:
+        filters.validate(self._resource.filters)
+        manager = await self._swarm.manager()
+        return [state for state in self._resource.view(manager.views) if _matches(state, filters)]
+
+    async def find(self, reference: str) -> S:
+        manager = await self._swarm.manager()
+        return self._resource.view(manager.views).find(reference)
+
+    async def create(
+        self,
+        name: str,
+        labels: Mapping[str, str],
+        value: bytes,
+        cause: Cause,
+        *,
+        driver: Driver | None,
+        templating: Driver | None,
+    ) -> str:
+        """Return the new id. No view is read, so this does not wait for a read index.
+
+        Args:
+            driver: The plugin that provides a secret's value instead. A config ignores it.
+        """
+        resource = self._resource
+        manager = self._swarm.membership.manager
+        driver = driver if resource.encrypted else None
+        check_name(name)
+        stored: Value | None = None
+        if driver is None:
+            resource.kind.check_size(len(value))
+            stored = manager.seal(value) if resource.encrypted else value
+        elif not driver.name:
+            raise refused("InvalidArgument", "secret driver must have a name")
+        elif value:
+            raise refused("InvalidArgument", "when using secret driver secret data must be empty")
+        create = resource.kind.create(
+            id=new_id(self._entropy.token(ID_BYTES)),
+            at=self._clock.now_ns(),
+            name=name,
+            labels=dict(labels),
+            value=stored,
+            driver=driver,
+            templating=templating,
+        )
+        await manager.execute(ReserveName(kind=resource.name_kind, name=name, owner=create.id), create, cause=cause)
+        return create.id
+
+    async def update(
+        self, reference: str, version: int, name: str, labels: Mapping[str, str], value: bytes | None, cause: Cause
+    ) -> None:
+        """Change the labels. The name, and the value if it is given, must be the current ones."""
+        manager = await self._swarm.manager()
+        state = self._resource.view(manager.views).find(reference)
+        stored = manager.open(state.value) if isinstance(state.value, EncryptedValue) else state.value or b""
+        command = self._resource.kind.update(
+            id=state.id,
+            at=self._clock.now_ns(),
+            version=version,
+            name=name,
+            labels=dict(labels),
+            other_value=value is not None and not hmac.compare_digest(value, stored),
+        )
+        await manager.execute(command, cause=cause)
+
+    async def remove(self, reference: str, cause: Cause) -> None:
+        resource = self._resource
+        manager = await self._swarm.manager()
+        state = resource.view(manager.views).find(reference)
+        manager.views.check_unreferenced(resource.name_kind.value, state.id, state.name)
+        await manager.execute(
+            resource.kind.remove(id=state.id, at=self._clock.now_ns()),
+            ReleaseName(kind=resource.name_kind, name=state.name, owner=state.id),
+            cause=cause,
+        )
+
+
+def _matches(state: FileState, filters: Filters) -> bool:
+    """Return whether the object matches one of the names, name prefixes or id prefixes, and all labels."""
+    if not filters.swarm_labels("label", state.labels):
+        return False
+    names = filters.get("names")
+    name_prefixes = filters.get("name")
+    id_prefixes = filters.get("id")
+    if not (names or name_prefixes or id_prefixes):
+        return True
+    return state.name in names or state.name.startswith(name_prefixes) or state.id.startswith(id_prefixes)

@@ -1,0 +1,1 @@
+"""What clients do with the volumes of this node."""

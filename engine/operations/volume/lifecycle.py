@@ -1,0 +1,166 @@
+"""Creates, finds, lists and removes the volumes of this node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+
+import trio
+
+from engine.aggregates.catalog import VOLUME
+from engine.aggregates.decider import Cause
+from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume.drivers import LOCAL, PLUGIN
+from engine.aggregates.volume import CreateVolume, RemoveVolume, ReportVolumeRemoved, VolumeState, VolumeStatus
+from engine.errors import DriverError, Reason, Rejected
+from engine.operations.context import EngineContext
+from engine.operations.disk_usage import Sizes
+from engine.operations.filters import Filters
+from engine.operations.prune import matches_label_filters, record_prune, single_prune
+from engine.operations.settings import LiveSettings
+from engine.operations.volume import plugin_volumes
+from engine.operations.volume.secrets import with_encrypted_options
+from engine.planning.volume import check_driver, check_name, mount_options
+
+ANONYMOUS_LABEL = "com.docker.volume.anonymous"
+LIST_FILTERS = frozenset({"dangling", "name", "driver", "label"})
+REMOVE_DEADLINE_S = 120.0
+"""Removing a volume renames and unmounts. An unreachable NFS server can delay that; then the request fails after this
+time."""
+
+
+class VolumeOperations:
+    """The life cycle of local volumes and those of volume plugins. Methods raise Rejected and DriverError."""
+
+    def __init__(self, context: EngineContext, settings: LiveSettings, sizes: Sizes) -> None:
+        self._context = context
+        self._settings = settings
+        self._sizes = sizes
+        self._prune_lock = trio.Lock()
+
+    def exists(self, name: str) -> bool:
+        return self._context.views.volumes.get(name) is not None
+
+    def find(self, name: str) -> VolumeState:
+        return self._context.views.volumes.find(name)
+
+    async def find_in_plugins(self, name: str) -> VolumeState | None:
+        """Return a volume that a plugin has and the log has not."""
+        return await plugin_volumes.find(self._context, name)
+
+    async def list_in_plugins(self) -> tuple[list[VolumeState], list[str]]:
+        """Return all volumes that only plugins have, and a warning for each plugin that failed."""
+        return await plugin_volumes.list_all(self._context)
+
+    async def adopt(self, name: str, cause: Cause) -> None:
+        """Record a volume that only a plugin has, if there is one of this name."""
+        await plugin_volumes.adopt(self._context, name, cause)
+
+    async def plugin_details(self, state: VolumeState) -> dict[str, object]:
+        return await plugin_volumes.details(self._context, state)
+
+    def select(self, filters: Filters, of_plugins: Iterable[VolumeState]) -> list[VolumeState]:
+        """Return the volumes that match the filters, among those in the log and the given ones."""
+        filters.validate(LIST_FILTERS)
+        dangling = filters.boolean("dangling", default=False) if "dangling" in filters else None
+        return [
+            state
+            for state in (*self._context.views.volumes, *of_plugins)
+            if state.status is VolumeStatus.READY
+            and filters.match_name(state.name)
+            and filters.exact("driver", state.driver)
+            and filters.labels("label", state.labels)
+            and (dangling is None or dangling == (not state.references))
+        ]
+
+    def decrypted(self, state: VolumeState) -> VolumeState:
+        """Return the volume with its secret options, unless their key is lost."""
+        return state.opened(self._context.vault.decrypt_if_possible)
+
+    async def create(
+        self, name: str, driver: str, options: Mapping[str, str], labels: Mapping[str, str], cause: Cause
+    ) -> VolumeState:
+        """Return the new volume, or the existing one with this name.
+
+        Args:
+            name: "" for an anonymous volume.
+            driver: "" for the local driver.
+        """
+        context = self._context
+        if not name:
+            name = context.entropy.hex_id()
+            labels = {**labels, ANONYMOUS_LABEL: ""}
+        check_name(name)
+        driver = driver or LOCAL.name
+        facts = await plugin_volumes.with_volume_plugins(context, self._settings.facts, [driver])
+        check_driver(name, driver, options, facts.volume_drivers, quotas=facts.volume_quotas)
+        command = CreateVolume(
+            name=VolumeName(name),
+            at=context.clock.now_ns(),
+            driver=driver,
+            options=dict(options),
+            labels=dict(labels),
+            anonymous=ANONYMOUS_LABEL in labels,
+            mount_options=mount_options(driver, options, facts.volume_drivers),
+        )
+        await plugin_volumes.create(context, command)
+        async with with_encrypted_options(context, [command]) as commands:
+            await context.application.execute(*commands, cause=cause)
+        state = self.find(name)
+        is_removed = partial(context.views.volumes.is_gone, name)
+        await context.drivers.volumes.create(VolumeName(name), state.local_options, unless=is_removed)
+        return state
+
+    async def remove(self, name: str, cause: Cause, *, force: bool) -> None:
+        """Remove a volume that is not in use, and wait until its directory is deleted.
+
+        Args:
+            force: Ignore a missing volume, and forget one whose plugin fails.
+        """
+        context = self._context
+        try:
+            await self._remove(self.find(name), cause)
+        except Rejected as error:
+            if error.reason is not Reason.NOT_FOUND or not force:
+                raise
+        except DriverError:
+            if not force or PLUGIN not in self.find(name).local_options:
+                raise
+            remove = RemoveVolume(name=VolumeName(name), at=context.clock.now_ns())
+            await context.application.execute(remove, ReportVolumeRemoved(name=remove.name), cause=cause)
+            await context.drivers.volumes.remove(remove.name)
+
+    async def _remove(self, state: VolumeState, cause: Cause) -> None:
+        context = self._context
+        await context.application.execute(RemoveVolume(name=state.name, at=context.clock.now_ns()), cause=cause)
+        with trio.move_on_after(REMOVE_DEADLINE_S):
+            after = await context.pump.until(VOLUME, state.name, lambda now: now.status is not VolumeStatus.REMOVING)
+            if after.status is VolumeStatus.READY and after.remove_error:
+                raise DriverError("remove volume", f"remove {state.name}: {after.remove_error}")
+            return
+        raise DriverError("remove volume", f"remove {state.name}: still under way")
+
+    async def prune(self, filters: Filters, cause: Cause, *, include_named: bool) -> tuple[list[str], int]:
+        """Remove the unused volumes that match the label filters.
+
+        Returns:
+            Their names, and the bytes in them.
+        """
+        with single_prune(self._prune_lock):
+            removed: list[str] = []
+            reclaimed_bytes = 0
+            for state in self._context.views.volumes:
+                driver = self._settings.facts.volume_drivers.get(state.driver)
+                if state.status is not VolumeStatus.READY or state.references or driver is None or not driver.pruned:
+                    continue
+                if not (include_named or state.anonymous) or not matches_label_filters(filters, state.labels):
+                    continue
+                size = await self._sizes.volume(VolumeName(state.name))
+                try:
+                    await self._remove(state, cause)
+                except Rejected:
+                    continue  # another request used or removed it meanwhile
+                removed.append(state.name)
+                reclaimed_bytes += size
+            await record_prune(self._context, "volume", reclaimed_bytes, cause)
+            return removed, reclaimed_bytes

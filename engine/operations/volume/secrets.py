@@ -1,0 +1,53 @@
+"""Encrypts the secret options of new volumes before their commands are executed.
+
+Each such volume has a key of its own, which is erased with it (reactors/container/key_erasure.py). The key's owner is
+random, because a volume's name can be used again before that has happened.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import VOLUME
+from engine.aggregates.values.volume.secrets import VolumeSecrets, masked
+from engine.aggregates.volume import CreateVolume
+from engine.operations.context import EngineContext
+
+
+@asynccontextmanager
+async def with_encrypted_options(
+    context: EngineContext, commands: Iterable[CreateVolume]
+) -> AsyncIterator[list[CreateVolume]]:
+    """Yield the commands in a form that may enter the log. Afterwards, erase the keys that no volume has got.
+
+    Raises:
+        DriverError: A key cannot be stored.
+    """
+    safe_commands: list[CreateVolume] = []
+    try:
+        for command in commands:
+            safe_commands.append(await _encrypted(context, command))
+        yield safe_commands
+    finally:
+        unused = [
+            command.secrets.owner
+            for command in safe_commands
+            if command.secrets and command.secrets != context.application.newest(VOLUME, command.name).secrets
+        ]
+        if unused:
+            with trio.CancelScope(shield=True):
+                await context.vault.erase(*unused)
+
+
+async def _encrypted(context: EngineContext, command: CreateVolume) -> CreateVolume:
+    mount_options = None if command.mount_options is None else masked(command.mount_options)
+    public = replace(command, options=masked(command.options), mount_options=mount_options)
+    if public == command:
+        return command
+    secrets = msgspec.json.encode(VolumeSecrets(command.options, command.mount_options))
+    return replace(public, secrets=await context.vault.encrypt(VOLUME.stream(context.entropy.hex_id()), secrets))

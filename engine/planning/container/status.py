@@ -1,0 +1,39 @@
+"""The status of a container in Docker's terms."""
+
+from __future__ import annotations
+
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+
+_DOCKER_STATUS = {
+    Status.CREATED: "created",
+    Status.STARTING: "created",
+    Status.STARTING_AGAIN: "exited",
+    Status.RUNNING: "running",
+    Status.PAUSING: "running",
+    Status.PAUSED: "paused",
+    Status.UNPAUSING: "paused",
+    Status.RESTARTING: "restarting",
+    Status.EXITED: "exited",
+    Status.REMOVING: "removing",
+}
+
+
+def status_of(state: ContainerState) -> str:
+    """Return Docker's status: created, running, paused, restarting, removing, exited."""
+    if state.status is Status.REMOVING and state.alive:
+        return "running"  # running takes precedence over removing (moby daemon/container/state.go)
+    if state.status is Status.STARTING_AGAIN and state.restart_count:
+        # A start by the restart policy counts as restarting, so that clients do not take the container for ended
+        return "restarting"
+    return _DOCKER_STATUS.get(state.status, "dead")
+
+
+def counts_as_running(state: ContainerState) -> bool:
+    """Return `State.Running`, which is also true while the container is paused or waits for its restart."""
+    return status_of(state) in ("running", "paused", "restarting")
+
+
+def is_stopped(state: ContainerState) -> bool:
+    """Return whether the container has no process, and is not about to get one."""
+    return not (state.alive or state.starting or state.status is Status.RESTARTING)
