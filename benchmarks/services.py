@@ -180,17 +180,17 @@ async def many_workers(managers: Hosts) -> None:
         async with contextlib.aclosing((await stranger()).frames) as frames:
             await frames.send(JoinRequest(token, certificates.request_of(key), addresses, Availability.ACTIVE))
             joined = await frames.receive(JOIN_REPLY)
-        workers.append(Worker(Credentials(joined.roots, key, joined.certificate), ports))
-        await workers[-1].introduce()
+        worker = Worker(Credentials(joined.roots, key, joined.certificate), ports)
+        workers.append(worker)
+        await worker.introduce()
 
     print(f"a manager alone: {memory(manager):.1f} MiB")
     manager.cli("swarm", "update", "--dispatcher-heartbeat", "1h")
     async with trio.open_nursery() as nursery:
         while len(workers) < NODES:
             token = manager.out("swarm", "join-token", "--rotate", "-q", "worker")  # Each admits few from one address.
-            async with trio.open_nursery() as joining:
-                for _ in range(20):
-                    joining.start_soon(join, token)
+            for _ in range(20):  # One at a time, because a manager does one handshake at a time for each address.
+                await join(token)
         await trio.sleep(2)
         await wait_until_settled(f"with {NODES} nodes in its log")
         manager.cli("swarm", "update", "--dispatcher-heartbeat", f"{HEARTBEAT_S}s")

@@ -67,6 +67,7 @@ class TroubleSimulation:
                     await self._expect(self._false_reports, REPORTED_S)
                 await self._expect(self._defects, HEALED_S)
             self._outcome.lives = sum(host.number for host in self._swarm.hosts)
+            self._outcome.events = self._swarm.leader.manager.log.application.position
         self._outcome.wrong += self._complaints.found
 
     async def _begin(self) -> None:
