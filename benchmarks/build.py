@@ -58,7 +58,7 @@ NUMBERS = count()
 
 
 class Cost(NamedTuple):
-    """Times in seconds. cpu: of the engine, without the client."""
+    """Times in seconds. `cpu` is that of the engine, without the client."""
 
     wall: float
     cpu: float
@@ -81,9 +81,9 @@ class Peer:
             "DOCKER_CONFIG": str(config),
         }
 
-    def docker(self, *words: str) -> subprocess.CompletedProcess[str]:
+    def docker(self, *args: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [tool("docker"), *words], env=self._environment, capture_output=True, text=True, stdin=subprocess.DEVNULL,
+            [tool("docker"), *args], env=self._environment, capture_output=True, text=True, stdin=subprocess.DEVNULL,
             check=False,
         )  # fmt: skip
 
@@ -161,11 +161,11 @@ def measures(work: Path, word: str = "") -> Iterator[tuple[str, Callable[[Peer],
     many, few = [context(work / "many", FILES, FILE_BYTES)], [context(work / "few", 20, 10 << 20)]
 
     def anew(folder: list[Path]) -> Callable[[Peer], Cost]:
-        def one(peer: Peer) -> Cost:
+        def measure(peer: Peer) -> Cost:
             folder[0] = changed(folder[0])
             return peer.build(folder[0])
 
-        return one
+        return measure
 
     yield f"a context of {FILES:,} files, 200 MB", anew(many)
 
@@ -185,9 +185,9 @@ def in_turns(peers: list[Peer], rounds: int, measure: Callable[[Peer], Cost]) ->
     return [Cost(*map(statistics.median, zip(*costs[peer], strict=True))) for peer in peers]
 
 
-def print_row(what: str, ours: Cost, theirs: Cost) -> None:
+def print_row(what: str, our_cost: Cost, their_cost: Cost) -> None:
     row = [what]
-    for our_time, their_time in zip(ours, theirs, strict=True):
+    for our_time, their_time in zip(our_cost, their_cost, strict=True):
         row += [f"{our_time:.3f}", f"{their_time:.3f}", f"{their_time / max(our_time, 0.001):.1f} ×"]
     print(f"| {' | '.join(row)} |", flush=True)
 
@@ -203,10 +203,10 @@ def measure_edit(peers: list[Peer], work: Path, rounds: int) -> None:
         (folder / "d100/f100").write_bytes(os.urandom(FILE_BYTES + next(NUMBERS)))
         return peer.build(folder)
 
-    ours, theirs = in_turns(peers, rounds, rebuild)
-    print_row("the same, one file edited", ours, theirs)
-    print(f"edit: {theirs.wall / ours.wall:.2f} times as fast as dockerd (goal: 5)")
-    print(f"edit: {ours.wall / cold.wall:.2f} of the cold build (goal: at most 0.25)", flush=True)
+    our_cost, their_cost = in_turns(peers, rounds, rebuild)
+    print_row("the same, one file edited", our_cost, their_cost)
+    print(f"edit: {their_cost.wall / our_cost.wall:.2f} times as fast as dockerd (goal: 5)")
+    print(f"edit: {our_cost.wall / cold.wall:.2f} of the cold build (goal: at most 0.25)", flush=True)
 
 
 def measure_classic(peers: list[Peer], work: Path, rounds: int) -> None:
@@ -220,9 +220,9 @@ def measure_classic(peers: list[Peer], work: Path, rounds: int) -> None:
         return peer.measure(lambda: peer.build_classic(archive.getvalue()))
 
     in_turns(peers, 1, build)
-    ours, theirs = in_turns(peers, 10 * rounds, build)
-    print_row("ten steps, all cached, classic endpoint", ours, theirs)
-    print(f"classic: {theirs.wall / ours.wall:.2f} times as fast as dockerd (goal: above 1)", flush=True)
+    our_cost, their_cost = in_turns(peers, 10 * rounds, build)
+    print_row("ten steps, all cached, classic endpoint", our_cost, their_cost)
+    print(f"classic: {their_cost.wall / our_cost.wall:.2f} times as fast as dockerd (goal: above 1)", flush=True)
 
 
 def measure_pull(peers: list[Peer], work: Path, rounds: int) -> None:
@@ -238,9 +238,9 @@ def measure_pull(peers: list[Peer], work: Path, rounds: int) -> None:
 
     with throttled_registry(NAMESPACE, image, REGISTRY_BYTES_PER_S) as address, standing_in(NAMESPACE):
         download_s = download_time_s(address, f"/v2/large/blobs/{layer}")
-    ours, theirs = in_turns(peers, 1, pull)
-    print_row(f"pull of {len(image.blobs[layer]) / 1e6:.0f} MB, download alone {download_s:.2f}", ours, theirs)
-    our_ratio, their_ratio = ours.wall / download_s, theirs.wall / download_s
+    our_cost, their_cost = in_turns(peers, 1, pull)
+    print_row(f"pull of {len(image.blobs[layer]) / 1e6:.0f} MB, download alone {download_s:.2f}", our_cost, their_cost)
+    our_ratio, their_ratio = our_cost.wall / download_s, their_cost.wall / download_s
     print(f"pull: {our_ratio:.2f} times the download (goal: at most 1.15; dockerd: {their_ratio:.2f})", flush=True)
 
 

@@ -42,16 +42,16 @@ async def writers(manager: Manager, number: int, calls: int) -> None:
 
     async def write() -> None:
         for _ in range(calls // number):
-            name, began = f"c{next(_numbers)}", time.perf_counter()
+            name, started_at = f"c{next(_numbers)}", time.perf_counter()
             create = CreateConfig(id=name, at=1, name=name, labels={}, value=bytes(200), templating=None)
             await manager.execute(ReserveName(kind=NameKind.CONFIG, name=name, owner=name), create, cause=CAUSE)
-            latencies.append(time.perf_counter() - began)
+            latencies.append(time.perf_counter() - started_at)
 
-    began, cpu = time.perf_counter(), time.process_time()
+    started_at, cpu = time.perf_counter(), time.process_time()
     async with trio.open_nursery() as nursery:
         for _ in range(number):
             nursery.start_soon(write)
-    spent, cpu = time.perf_counter() - began, time.process_time() - cpu
+    spent, cpu = time.perf_counter() - started_at, time.process_time() - cpu
     show(f"{number} writers", 2 * len(latencies) / spent, "events/s")
     show("  commit, median", statistics.median(latencies) * 1e6, "us")
     show("  the leader's CPU time for a commit", cpu / len(latencies) * 1e6, "us")

@@ -61,18 +61,18 @@ async def main(rate: int, seconds: int, subscribers: int) -> None:
                 results = read_in_child(engine.path, subscribers, rate * seconds)
                 await trio.sleep(1)
                 sleeper = await trio.to_thread.run_sync(asked, engine.path)
-                before, cpu, began = memory_kib(), time.process_time(), time.monotonic()
+                before, cpu, started_at = memory_kib(), time.process_time(), time.monotonic()
                 await tell(application, rate, seconds)
-                told, cpu = time.monotonic() - began, time.process_time() - cpu
-                found = json.loads(await trio.to_thread.run_sync(results))
-                show("told", rate * seconds / told, "events/s")
+                elapsed_s, cpu = time.monotonic() - started_at, time.process_time() - cpu
+                reports = json.loads(await trio.to_thread.run_sync(results))
+                show("told", rate * seconds / elapsed_s, "events/s")
                 show("  CPU an event, all subscribers", cpu / (rate * seconds) * 1e6, "us")
                 for name in ("complete", "lost"):
-                    show(f"subscribers, {name}", found[name], f"of {subscribers}")
-                show("last message behind the last event", (found["at"] - began - told) * 1e3, "ms")
+                    show(f"subscribers, {name}", reports[name], f"of {subscribers}")
+                show("last message behind the last event", (reports["at"] - started_at - elapsed_s) * 1e3, "ms")
                 late = await trio.to_thread.run_sync(numbers, sleeper, rate * seconds)
-                words = "complete" if complete_order(late, rate * seconds) else "LOST"
-                show("one who slept, messages", len(late), words)
+                verdict = "complete" if complete_order(late, rate * seconds) else "LOST"
+                show("one who slept, messages", len(late), verdict)
                 show("memory grew by", (memory_kib() - before) / 1024, "MiB")
             nursery.cancel_scope.cancel()
 
@@ -89,14 +89,14 @@ async def begin(application: Application) -> None:
 
 async def tell(application: Application, rate: int, seconds: int) -> None:
     """Write this many events per second, in ticks; every other tick uses many concurrent calls."""
-    began, number, each = trio.current_time(), 0, rate // TICKS
+    started_at, number, per_tick = trio.current_time(), 0, rate // TICKS
     for tick in range(TICKS * seconds):
-        await trio.sleep_until(began + tick / TICKS)
+        await trio.sleep_until(started_at + tick / TICKS)
         notes = [
-            c.NoteContainer(container_id=WEB, action="top", attributes={"number": str(number + one)})
-            for one in range(each)
+            c.NoteContainer(container_id=WEB, action="top", attributes={"number": str(number + offset)})
+            for offset in range(per_tick)
         ]
-        number += each
+        number += per_tick
         async with trio.open_nursery() as nursery:
             for note in notes if tick % 2 else ():
                 nursery.start_soon(lambda note=note: application.execute(note, cause=CAUSE))
@@ -129,7 +129,7 @@ def follow(path: str, subscribers: int, expected: int) -> dict[str, float]:
         sock = asked(path)
         got[sock], rests[sock] = [], b""
         selector.register(sock, selectors.EVENT_READ)
-    while any(len(each) < expected for each in got.values()):
+    while any(len(received) < expected for received in got.values()):
         ready = selector.select(10)
         if not ready:
             break
@@ -139,7 +139,7 @@ def follow(path: str, subscribers: int, expected: int) -> dict[str, float]:
             end = data.rfind(b"\n") + 1
             got[sock] += [int(number) for number in NUMBER.findall(data, 0, end)]
             rests[sock] = data[end:]
-    complete = sum(complete_order(each, expected) for each in got.values())
+    complete = sum(complete_order(received, expected) for received in got.values())
     return {"complete": complete, "lost": subscribers - complete, "at": time.monotonic()}
 
 

@@ -22,9 +22,9 @@ def show(what: str, amount: float, unit: str) -> None:
 
 
 def timed(call: Callable[[], object]) -> float:
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     call()
-    return time.perf_counter() - began
+    return time.perf_counter() - started_at
 
 
 async def writers(application: Application, number: int, calls: int, amount: int) -> None:
@@ -32,15 +32,15 @@ async def writers(application: Application, number: int, calls: int, amount: int
 
     async def write(name: str) -> None:
         for _ in range(calls // number):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             await application.execute(Add(name=name, amount=amount), cause=CAUSE)
-            latencies.append(time.perf_counter() - began)
+            latencies.append(time.perf_counter() - started_at)
 
-    before, began, cpu = application.position, time.perf_counter(), time.process_time()
+    before, started_at, cpu = application.position, time.perf_counter(), time.process_time()
     async with trio.open_nursery() as nursery:
         for index in range(number):
             nursery.start_soon(write, f"w{number}-{index}")
-    spent, cpu = time.perf_counter() - began, time.process_time() - cpu
+    spent, cpu = time.perf_counter() - started_at, time.process_time() - cpu
     events = application.position - before
     show(f"{number} writers, {amount} events a call", events / spent, "events/s")
     show("  latency of a call, median", statistics.median(latencies) * 1e6, "us")
@@ -58,10 +58,10 @@ async def main(events: int) -> None:
                 await application.execute(Add(name=f"bulk{application.position % 97}", amount=500), cause=CAUSE)
             spent = timed(lambda: [None for after in range(0, events, 2048) for _ in application.read(after, 2048)])
             show("bulk reading", events / spent, "events/s")
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             for _ in range(300):
                 await application.execute(Add(name="alone", amount=0), cause=CAUSE)
-            show("a command that changes nothing", (time.perf_counter() - began) / 300 * 1e6, "us")
+            show("a command that changes nothing", (time.perf_counter() - started_at) / 300 * 1e6, "us")
         await restarts(path, events)
         size = (path / "events.db").stat().st_size
         with sqlite3.connect(path / "events.db") as database:
@@ -75,13 +75,13 @@ async def restarts(path: Path, events: int) -> None:
         async with counters(path, totals=Totals()).running():
             pass
 
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     await opened()
-    show(f"start from checkpoints, history of {events:,}", (time.perf_counter() - began) * 1e3, "ms")
+    show(f"start from checkpoints, history of {events:,}", (time.perf_counter() - started_at) * 1e3, "ms")
     (path / "views.db").unlink()
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     await opened()
-    show(f"start without views, history of {events:,}", (time.perf_counter() - began) * 1e3, "ms")
+    show(f"start without views, history of {events:,}", (time.perf_counter() - started_at) * 1e3, "ms")
 
 
 if __name__ == "__main__":

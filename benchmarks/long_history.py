@@ -69,12 +69,12 @@ class Lives:
         self._count += 1
         me, name, now = self._hex(), f"job-{self._count}", self._clock.now_ns()
         user = f"uid=1000 gid=1000 pid={self._chance.randrange(1 << 22)} user=carol exe=/usr/bin/docker"
-        tell, asked = self._tell, self._hex(16)
+        tell, request_id = self._tell, self._hex(16)
         config = ContainerConfig(image="busybox", cmd=("work", "--queue", "mails"), labels={"tier": "back"})
         env = EncryptedValue(owner=f"container:{me}", box=self._chance.randbytes(70))
         await tell(
             user,
-            asked,
+            request_id,
             names.ReserveName(kind=NameKind.CONTAINER, name=name, owner=me),
             c.CreateContainer(
                 container_id=me, at=now, name=name, image_id=IMAGE, layers=("sha256:" + "2" * 64,), config=config,
@@ -83,10 +83,10 @@ class Lives:
                 runtime="native",
             ),
         )  # fmt: skip
-        asked, endpoint_id = self._hex(16), self._hex()
+        request_id, endpoint_id = self._hex(16), self._hex()
         await tell(
             user,
-            asked,
+            request_id,
             c.StartContainer(container_id=me, at=now),
             network.AllocateEndpoint(network_id=BRIDGE, endpoint_id=endpoint_id, container_id=me),
         )
@@ -97,7 +97,7 @@ class Lives:
         started = c.ReportStarted(
             container_id=me, run=1, at=now, pid=self._chance.randrange(1 << 22), endpoints=(endpoint,), ports=()
         )
-        await tell("reactor:lifecycle", asked, started)
+        await tell("reactor:lifecycle", request_id, started)
         await self._exec(user, me, now)
         await tell(
             "reactor:lifecycle",
@@ -106,21 +106,21 @@ class Lives:
             network.ReleaseEndpoint(network_id=BRIDGE, container_id=me),
         )
         if remove:
-            asked = self._hex(16)
-            await tell(user, asked, c.RemoveContainer(container_id=me, at=now, force=False, volumes=False))
+            request_id = self._hex(16)
+            await tell(user, request_id, c.RemoveContainer(container_id=me, at=now, force=False, volumes=False))
             released = names.ReleaseName(kind=NameKind.CONTAINER, name=name, owner=me)
-            await tell("reactor:lifecycle", asked, c.ReportRemoved(container_id=me, at=now), released)
+            await tell("reactor:lifecycle", request_id, c.ReportRemoved(container_id=me, at=now), released)
 
     async def _exec(self, user: str, me: str, now: int) -> None:
-        asked, exec_id = self._hex(16), self._hex()
+        request_id, exec_id = self._hex(16), self._hex()
         secret = EncryptedValue(owner=f"container:{me}", box=self._chance.randbytes(90))
         created = x.CreateExec(
             exec_id=exec_id, at=now, container_id=me, spec=x.ExecSpec(), secret=secret, entrypoint="sh"
         )
-        await self._tell(user, asked, created, x.StartExec(exec_id=exec_id, at=now, detach=False, tty=False))
-        await self._tell("reactor:exec", asked, x.ReportExecStarted(exec_id=exec_id, at=now, pid=99))
+        await self._tell(user, request_id, created, x.StartExec(exec_id=exec_id, at=now, detach=False, tty=False))
+        await self._tell("reactor:exec", request_id, x.ReportExecStarted(exec_id=exec_id, at=now, pid=99))
         ended = x.ReportExecExited(exec_id=exec_id, at=now, exit_code=0)
-        await self._tell("reactor:exec", asked, ended, x.RemoveExec(exec_id=exec_id))
+        await self._tell("reactor:exec", request_id, ended, x.RemoveExec(exec_id=exec_id))
 
 
 async def build(folder: Path, events: int, containers: int) -> None:
@@ -129,29 +129,29 @@ async def build(folder: Path, events: int, containers: int) -> None:
     async with Application(folder, deciders=ALL_DECIDERS, clock=clock, projections=views).running() as application:
         await _image_and_networks(Teller(application, clock))
         lives = Lives(application, clock, 1)
-        began, cpu, before = time.perf_counter(), time.process_time(), application.position
-        left = containers
+        started_at, cpu, before = time.perf_counter(), time.process_time(), application.position
+        remaining = containers
 
         async def write() -> None:
-            nonlocal left
+            nonlocal remaining
             while application.position < events:
                 # The remaining containers are distributed over the whole log.
-                stays = left > 0 and application.position >= (containers - left) * events / containers
-                left -= stays
+                stays = remaining > 0 and application.position >= (containers - remaining) * events / containers
+                remaining -= stays
                 await lives.live(remove=not stays)
 
         async with trio.open_nursery() as nursery:
             for _ in range(WRITERS):
                 nursery.start_soon(write)
         written = application.position - before
-        show(f"{WRITERS} concurrent commands", written / (time.perf_counter() - began), "events/s acknowledged")
+        show(f"{WRITERS} concurrent commands", written / (time.perf_counter() - started_at), "events/s acknowledged")
         show("  CPU an event", (time.process_time() - cpu) / written * 1e6, "us")
         keeper = Archiver(application, folder / "events.db", Policy(low_days=0), clock)
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         await keeper.run_once()
         segments = application.archive.segments
         sealed = sum(segment.events for segment in segments)
-        show("sealing", sealed / (time.perf_counter() - began), "events/s")
+        show("sealing", sealed / (time.perf_counter() - started_at), "events/s")
 
 
 def show(what: str, amount: float, unit: str) -> None:
@@ -160,10 +160,10 @@ def show(what: str, amount: float, unit: str) -> None:
 
 def timed(call: Callable[[], object]) -> tuple[float, float]:
     """Return (wall, CPU) seconds, including child processes."""
-    began, before = time.perf_counter(), os.times()
+    started_at, before = time.perf_counter(), os.times()
     call()
     after = os.times()
-    return time.perf_counter() - began, sum(after[:4]) - sum(before[:4])
+    return time.perf_counter() - started_at, sum(after[:4]) - sum(before[:4])
 
 
 def asked(folder: Path, *question: str) -> None:

@@ -41,8 +41,8 @@ async def life(world: World, spec: NetworkSpec, watch: Stopwatch, number: int, p
     container_id = ContainerID(secrets.token_hex(32))
     netns_fd = await watch.lap("open", lambda: sandboxes.create_netns(container_id, {}))
     assert isinstance(netns_fd, int)
-    wanted = [PublishedPort(host_ip="0.0.0.0", host_port=8000 + number, container_port=80)] * ports
-    join = world.plan_join(spec, container_id, 2 + number, *wanted)
+    published = [PublishedPort(host_ip="0.0.0.0", host_port=8000 + number, container_port=80)] * ports
+    join = world.plan_join(spec, container_id, 2 + number, *published)
     await watch.lap(f"join, {ports} published", lambda: sandboxes.join(container_id, netns_fd, [join]))
     await watch.lap("serve", lambda: resolver.serve(container_id, netns_fd, (spec.network_id,), []))
     opened = await world.inside(netns_fd, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))

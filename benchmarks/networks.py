@@ -99,9 +99,9 @@ def names(peer: Peer, container: str) -> None:
 
 def _ask_names(peer: Peer, name: str, pid: int) -> None:
     """Runs in its own thread, in the container's network namespace."""
-    there = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-    namespaces._set_namespace(there)
-    os.close(there)
+    namespace_fd = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+    namespaces._set_namespace(namespace_fd)
+    os.close(namespace_fd)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.connect(("127.0.0.11", 53))
         client.settimeout(5)
@@ -128,8 +128,8 @@ def main() -> None:
     options = argparse.ArgumentParser()
     options.add_argument("--ports", type=int, default=1000)
     options.add_argument("hosts", nargs="+")
-    asked = options.parse_args()
-    measure(asked.hosts, asked.ports)
+    arguments = options.parse_args()
+    measure(arguments.hosts, arguments.ports)
 
 
 def measure(hosts: list[str], many: int) -> None:

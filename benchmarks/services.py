@@ -53,24 +53,24 @@ NODES = 1000
 
 def planners() -> None:
     model, spec = ModelSwarm(NODES), spec_of()
-    began, needs = time.process_time(), Needs(spec, spec.placement)
+    started_at, needs = time.process_time(), Needs(spec, spec.placement)
     tree = SpreadTree([Candidate(node, Counter()) for node in model.views.nodes], ())
     assert all(tree.take(needs) for _ in range(100_000))
-    show("the scheduler alone, 1000 nodes, 100000 tasks", time.process_time() - began)
+    show("the scheduler alone, 1000 nodes, 100000 tasks", time.process_time() - started_at)
     gc.disable()  # The model keeps its whole log.
     for nodes, services, replicas in ((1000, 1, 1000), (1000, 100, 1000), (5000, 20, 1000), (1000, 1, 20_000)):
-        model, began = ModelSwarm(nodes), time.process_time()
+        model, started_at = ModelSwarm(nodes), time.process_time()
         for number in range(services):
             model.submit(spec_of(f"s{number}", replicas=replicas))
         while model.plan():
             pass
-        show(f"all planners, {nodes} nodes, {services} x {replicas} tasks", time.process_time() - began)
+        show(f"all planners, {nodes} nodes, {services} x {replicas} tasks", time.process_time() - started_at)
         model.wait()
-        began = time.process_time()
+        started_at = time.process_time()
         model.down(0)
         while model.plan():
             pass
-        show("  replacing the tasks of one node", time.process_time() - began)
+        show("  replacing the tasks of one node", time.process_time() - started_at)
 
 
 def hosts() -> None:
@@ -79,19 +79,22 @@ def hosts() -> None:
         first.load_busybox()
         second.load_busybox()
         both.make_swarm(1)
-        there = f"node.id=={node_id(second)}"
+        constraint = f"node.id=={node_id(second)}"
         container = {"Image": first.json("/images/busybox/json")["Id"], "Args": ["sleep", "999"], "StopGracePeriod": 0}
 
         def start(name: str) -> None:
             first.post(
                 "/services/create",
-                {"Name": name, "TaskTemplate": {"ContainerSpec": container, "Placement": {"Constraints": [there]}}},
+                {
+                    "Name": name,
+                    "TaskTemplate": {"ContainerSpec": container, "Placement": {"Constraints": [constraint]}},
+                },
             )
             first.wait_for(lambda: tasks(first, name, "running"))
 
         show("create to running on another node", statistics.median(timed(partial(start, f"s{n}")) for n in range(9)))
         first.cli("network", "create", "-d", "overlay", "net")
-        create(first, "far", "--network", "net", "--constraint", there, "-p", "9000:9000")
+        create(first, "far", "--network", "net", "--constraint", constraint, "-p", "9000:9000")
         create(first, "near", "--network", "net", "--constraint", "node.role==manager")
         (far,), (near,) = running(first, "far", 1), running(first, "near", 1)
         inner = [f"/proc/{task['Status']['ContainerStatus']['PID']}/ns/net" for task in (near, far)]
@@ -126,9 +129,9 @@ def silence() -> None:
 
 def socket_in(path: str) -> socket.socket:
     with (
-        open(path) as there,
+        open(path) as target,
         open("/proc/thread-self/ns/net") as home,
-        namespaces.entered(there.fileno(), home.fileno()),
+        namespaces.entered(target.fileno(), home.fileno()),
     ):
         return socket.socket()
 
@@ -200,20 +203,20 @@ async def many_workers(managers: Hosts) -> None:
         for number, worker in enumerate(workers):
             await nursery.start(worker.take_assignments, number, assigned)
         await wait_until_settled("with their assignments too")
-        began, used = time.monotonic(), cpu_s(manager)
+        started_at, used = time.monotonic(), cpu_s(manager)
         manager.post("/services/create", msgspec.to_builtins(spec_of(replicas=1000)))
         while len(assigned) < 1000:
             await trio.sleep(0.02)
-        show(f"1000 tasks have reached their nodes (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - began)
+        show(f"1000 tasks have reached their nodes (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - started_at)
         manager.cli("network", "create", "-d", "overlay", "--subnet", "10.60.0.0/16", "shared")
         for number, replicas in enumerate((100, 1000, 1)):
             spec = msgspec.to_builtins(spec_of(f"networked{number}", replicas=replicas))
             spec["TaskTemplate"]["Networks"] = [{"Target": "shared"}]
-            began, used, wanted = time.monotonic(), cpu_s(manager), len(assigned) + replicas
+            started_at, used, expected = time.monotonic(), cpu_s(manager), len(assigned) + replicas
             manager.post("/services/create", spec)
-            while len(assigned) < wanted:
+            while len(assigned) < expected:
                 await trio.sleep(0.02)
-            show(f"{replicas} more on one network (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - began)
+            show(f"{replicas} more on one network (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - started_at)
         await wait_until_settled("with tasks on a network")
         nursery.cancel_scope.cancel()
 
@@ -245,8 +248,8 @@ class Worker:
             await trio.sleep((await frames.receive(SESSION_MESSAGE)).next_s)
 
     async def take_assignments(self, first: int, assigned: set[str], task_status: trio.TaskStatus[None]) -> None:
-        for turn in itertools.count(first):
-            frames = (await self._dial(self._managers[turn % len(self._managers)])).frames
+        for attempt in itertools.count(first):
+            frames = (await self._dial(self._managers[attempt % len(self._managers)])).frames
             await frames.send(TasksHello())
             if isinstance(await frames.receive(TO_NODE), ItemChanges):
                 break

@@ -35,10 +35,10 @@ def main(folder: Path) -> None:
 
 def measured(engine: Engine, what: str, prepare: Callable[[], None] = lambda: None) -> None:
     prepare()
-    began = time.monotonic()
+    started_at = time.monotonic()
     engine.start()
     status, body = engine.request("GET", "/containers/json?all=1")
-    wall = time.monotonic() - began
+    wall = time.monotonic() - started_at
     assert status == 200, body
     assert engine.process is not None
     proc = Path(f"/proc/{engine.process.pid}")

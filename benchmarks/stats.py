@@ -24,12 +24,12 @@ def main(containers: int, seconds: int) -> None:
         names = [f"sleeper-{number}" for number in range(containers)]
         for name in names:
             engine.cli("run", "-d", "--name", name, "busybox", "sleep", "100000")
-        ours = Ours(engine)
-        idle = ours.spent(seconds)
+        usage = EngineProcesses(engine)
+        idle = usage.spent(seconds)
         reader = Reader([stream(engine, name) for name in names])
-        ours.spent(3)
+        usage.spent(3)
         before = reader.documents
-        busy = ours.spent(seconds)
+        busy = usage.spent(seconds)
         read = reader.documents - before
         print(f"{containers} containers, {seconds} s on {os.cpu_count()} CPUs, {os.uname().release}")
         print(f"without streams {100 * idle / seconds:5.2f} % of one core")
@@ -37,9 +37,12 @@ def main(containers: int, seconds: int) -> None:
         print(f"{read} documents, {1e6 * (busy - idle) / read:.0f} us for each")
 
 
-class Ours:
-    """The engine, its supervisors and their helper processes, without the containers. Helpers start and exit during the
-    measurement: each look searches for new ones, and an exited one counts with its last known CPU time."""
+class EngineProcesses:
+    """The engine, its supervisors and their helper processes, without the containers.
+
+    Helpers start and exit during the measurement. Each sample searches for new ones, and one that has exited counts
+    with its last known CPU time.
+    """
 
     LOOK_S = 0.5
 

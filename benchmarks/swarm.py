@@ -36,10 +36,12 @@ def main() -> None:
             show(f"write on the {name}, median", statistics.median(times))
             show(f"write on the {name}, 90th of 100", statistics.quantiles(times, n=10)[-1])
         print(f"{WRITERS} writers on the leader: {many(first):.0f} writes/s")
-        for words, end in (("kill -9", Engine.kill), ("an orderly stop", Engine.stop)):
+        for label, end in (("kill -9", Engine.kill), ("an orderly stop", Engine.stop)):
             times = sorted(outage(hosts, end) for _ in range(ENDS))
             print(
-                f"longest wait of a client after {words} of the leader:", *(f"{one * 1000:.0f}" for one in times), "ms"
+                f"longest wait of a client after {label} of the leader:",
+                *(f"{seconds * 1000:.0f}" for seconds in times),
+                "ms",
             )
         show("leave by force", timed(lambda: third.post("/swarm/leave?force=1")))
 
@@ -56,12 +58,12 @@ def many(engine: Engine) -> float:
             write(engine)
 
     threads = [threading.Thread(target=work) for _ in range(WRITERS)]
-    began = time.monotonic()
+    started_at = time.monotonic()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    return WRITERS * (WRITES // 4) / (time.monotonic() - began)
+    return WRITERS * (WRITES // 4) / (time.monotonic() - started_at)
 
 
 def outage(hosts: Hosts, end: Callable[[Engine], object]) -> float:
@@ -81,9 +83,9 @@ def outage(hosts: Hosts, end: Callable[[Engine], object]) -> float:
 
 
 def timed(work: Callable[[], object]) -> float:
-    began = time.monotonic()
+    started_at = time.monotonic()
     work()
-    return time.monotonic() - began
+    return time.monotonic() - started_at
 
 
 def show(what: str, seconds: float) -> None:

@@ -42,7 +42,7 @@ def main(program: Path, pattern: str) -> int:
     with tempfile.TemporaryDirectory(prefix="bk", ignore_cleanup_errors=True) as folder:
         work = Path(folder)
         with running_registry(work / "mirror") as registry:
-            for name, _, tag in (each.partition(":") for each in IMAGES):
+            for name, _, tag in (image.partition(":") for image in IMAGES):
                 registry.push(name, tag, _look_alike(is_alpine="alpine" in name))
             registry.push("tonistiigi/test", "nolayers", image_of())
         (work / "registry").symlink_to(tool("docker-registry"))

@@ -59,9 +59,9 @@ def demonstrate(root: Path) -> int:
         status = engine.wait(30)
     say("And its story, told from the log alone (the engine has stopped):")
     replay = [sys.executable, "-m", "replay", "--log", f"{root}/data/events.db"]
-    told = subprocess.run([*replay, "why", "first"], check=False).returncode
+    exit_code = subprocess.run([*replay, "why", "first"], check=False).returncode
     verified = subprocess.run([*replay, "verify"], check=False).returncode
-    return status or told or verified
+    return status or exit_code or verified
 
 
 def start(root: Path) -> subprocess.Popen[bytes]:

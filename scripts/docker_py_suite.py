@@ -66,11 +66,11 @@ def main() -> int:
     parser.add_argument("--network", help="the network namespace (ip netns) of the engine at --host")
     parser.add_argument("--junit", type=Path, help="keep the report")
     parser.add_argument("arguments", nargs="*", help="modules (api_exec_test), or anything pytest takes")
-    given, more = parser.parse_known_args()
-    with tempfile.TemporaryDirectory() as folder, engine_at(given.host, given.network, Path(folder)) as host:
+    arguments, more = parser.parse_known_args()
+    with tempfile.TemporaryDirectory() as folder, engine_at(arguments.host, arguments.network, Path(folder)) as host:
         version = load_images(host)
-        report = given.junit or Path(folder) / "report.xml"
-        status = run(given.checkout, host, version, report, [*given.arguments, *more])
+        report = arguments.junit or Path(folder) / "report.xml"
+        status = run(arguments.checkout, host, version, report, [*arguments.arguments, *more])
         print_counts(report)
     return status
 
@@ -124,8 +124,8 @@ def run(checkout: Path, host: str, version: str, report: Path, arguments: list[s
     python = LIBRARIES / "bin" / "python"
     if not python.exists():
         venv.create(LIBRARIES, with_pip=True)
-        wanted = ["docker[ssh,websockets]", "pytest", "pytest-timeout"]
-        subprocess.run([python, "-m", "pip", "install", "--quiet", *wanted], check=True)
+        requirements = ["docker[ssh,websockets]", "pytest", "pytest-timeout"]
+        subprocess.run([python, "-m", "pip", "install", "--quiet", *requirements], check=True)
     chosen = [word for word in arguments if not word.startswith("-") and word.endswith("_test")]
     rest = [word for word in arguments if word not in chosen]
     modules = [f"tests/integration/{name}.py" for name in chosen or CONTAINERS + OTHERS + SWARM]

@@ -57,13 +57,15 @@ def runtime_lock() -> str:
     waiting = [Requirement(text) for text in (*PROJECT["dependencies"], *extras["aws"], *extras["gcp"])]
     seen = set()
     while waiting:
-        wanted = waiting.pop()
-        if wanted not in seen:
-            seen.add(wanted)
-            for each in map(Requirement, metadata.requires(wanted.name) or ()):
-                if not each.marker or any(each.marker.evaluate({"extra": extra}) for extra in ("", *wanted.extras)):
-                    waiting.append(each)
-    names = {canonicalize_name(each.name) for each in seen} - {"pip"}
+        requirement = waiting.pop()
+        if requirement not in seen:
+            seen.add(requirement)
+            for dependency in map(Requirement, metadata.requires(requirement.name) or ()):
+                if not dependency.marker or any(
+                    dependency.marker.evaluate({"extra": extra}) for extra in ("", *requirement.extras)
+                ):
+                    waiting.append(dependency)
+    names = {canonicalize_name(package.name) for package in seen} - {"pip"}
     entries = re.split(r"^(?=\w)", (ROOT / "requirements.lock").read_text(), flags=re.MULTILINE)
     return "".join(entry for entry in entries if entry.partition("==")[0] in names)
 
@@ -185,7 +187,7 @@ def _pip(verb: str, *arguments: str | Path) -> None:
 
 def _copy(source: Path, target: Path, values: Mapping[str, str]) -> None:
     """Copy a text, with values for its `@NAME@`."""
-    text = re.sub(r"@([A-Z]+)@", lambda found: values.get(found[1], found[0]), source.read_text())
+    text = re.sub(r"@([A-Z]+)@", lambda match: values.get(match[1], match[0]), source.read_text())
     _write(target, text, 0o755 if text.startswith("#!") else 0o644)
 
 
@@ -203,15 +205,15 @@ def main() -> None:
     parser.add_argument("--python", default="", help="of the release that the package is for; by default this one's")
     parser.add_argument("--version", nargs="+", default=[ENGINE_VERSION], help="of the package")
     parser.add_argument("--output", type=Path, default=ROOT / "dist")
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     os.umask(0o022)
     with tempfile.TemporaryDirectory(prefix="ishmael-package-") as scratch:
-        if given.verb == "deb":
-            deb(Path(scratch), given.output, given.python or OWN_PYTHON, given.version)
-        elif given.verb == "install":
-            install(Path(scratch), given.prefix, given.destdir)
+        if arguments.verb == "deb":
+            deb(Path(scratch), arguments.output, arguments.python or OWN_PYTHON, arguments.version)
+        elif arguments.verb == "install":
+            install(Path(scratch), arguments.prefix, arguments.destdir)
         else:
-            uninstall(given.prefix, given.destdir)
+            uninstall(arguments.prefix, arguments.destdir)
 
 
 if __name__ == "__main__":

@@ -31,7 +31,7 @@ def main() -> None:
     for one in operations:
         collect(one.get("body"), spec["definitions"], definitions)
     print('{"operations": [')
-    print(",\n".join(json.dumps(one, sort_keys=True) for one in operations))
+    print(",\n".join(json.dumps(operation, sort_keys=True) for operation in operations))
     print('], "definitions": {')
     print(",\n".join(f"{json.dumps(name)}: {json.dumps(definitions[name])}" for name in sorted(definitions)))
     print("}}")
@@ -39,31 +39,33 @@ def main() -> None:
 
 def operation(method: str, path: str, details: dict[str, Any]) -> dict[str, Any]:
     parameters = details.get("parameters", [])
-    found: dict[str, Any] = {
+    entry: dict[str, Any] = {
         "method": method,
         "path": path,
-        "query": {one["name"]: one.get("type", "string") for one in parameters if one["in"] == "query"},
+        "query": {
+            parameter["name"]: parameter.get("type", "string") for parameter in parameters if parameter["in"] == "query"
+        },
         "statuses": sorted(int(status) for status in details["responses"]),
     }
-    bodies = [one for one in parameters if one["in"] == "body"]
+    bodies = [parameter for parameter in parameters if parameter["in"] == "body"]
     if bodies:
-        found["body"] = compact(bodies[0]["schema"])
-    return found
+        entry["body"] = compact(bodies[0]["schema"])
+    return entry
 
 
 def compact(schema: dict[str, Any]) -> dict[str, Any]:
     """Return only the constraints of a value; `allOf` stays a list of parts."""
     if "$ref" in schema:
         return {"$ref": schema["$ref"].rpartition("/")[2]}
-    found = {key: schema[key] for key in KEPT if key in schema}
+    reduced = {key: schema[key] for key in KEPT if key in schema}
     if "allOf" in schema:
-        found["allOf"] = [compact(part) for part in schema["allOf"]]
-    if "properties" in found:
-        found["properties"] = {name: compact(part) for name, part in found["properties"].items()}
+        reduced["allOf"] = [compact(part) for part in schema["allOf"]]
+    if "properties" in reduced:
+        reduced["properties"] = {name: compact(part) for name, part in reduced["properties"].items()}
     for key in ("items", "additionalProperties"):
-        if isinstance(found.get(key), dict):
-            found[key] = compact(found[key])
-    return found
+        if isinstance(reduced.get(key), dict):
+            reduced[key] = compact(reduced[key])
+    return reduced
 
 
 def collect(schema: Any, source: dict[str, Any], into: dict[str, Any]) -> None:

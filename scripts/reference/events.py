@@ -45,19 +45,19 @@ def events_page(deciders: Iterable[Decider[Any]] = EVERY_DECIDER) -> str:
 
 def _values_of(types: Iterable[Any]) -> set[type]:
     """Return the structs and enumerations in the fields of these types, at any depth."""
-    found: set[type] = set()
+    visited: set[type] = set()
     waiting = [field.type for type_ in types for field in msgspec.structs.fields(type_)]
     while waiting:
         type_ = waiting.pop()
         waiting.extend(getattr(type_, "__args__", ()))
-        if not isinstance(type_, type) or type_ in found:
+        if not isinstance(type_, type) or type_ in visited:
             continue
         if issubclass(type_, msgspec.Struct):
-            found.add(type_)
+            visited.add(type_)
             waiting.extend(field.type for field in msgspec.structs.fields(type_))
         elif issubclass(type_, enum.Enum):
-            found.add(type_)
-    return found
+            visited.add(type_)
+    return visited
 
 
 def _value_section(value: type) -> str:

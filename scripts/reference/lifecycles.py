@@ -44,9 +44,12 @@ page to itself](../design/container.md).
 """
 
 
-class ContainerReactor(msgspec.Struct, frozen=True, kw_only=True):
-    """The table of one aggregate. ends: statuses that are shown as the end, in addition to those before its
-    creation."""
+class Lifecycle(msgspec.Struct, frozen=True, kw_only=True):
+    """The table of one aggregate.
+
+    Attributes:
+        ends: Statuses that are shown as the end, in addition to those before its creation.
+    """
 
     name: str
     transitions: Transitions
@@ -55,7 +58,7 @@ class ContainerReactor(msgspec.Struct, frozen=True, kw_only=True):
     ends: frozenset[enum.Enum]
 
 
-CONTAINER = ContainerReactor(
+CONTAINER = Lifecycle(
     name="container",
     transitions={key: (status, owner.value) for key, (status, owner) in container.TRANSITIONS.items()},
     unmoved=container.UNMOVED,
@@ -63,92 +66,92 @@ CONTAINER = ContainerReactor(
     ends=frozenset({container.Status.REMOVED}),
 )
 OTHERS = (
-    ContainerReactor(
+    Lifecycle(
         name="build",
         transitions=build.TRANSITIONS,
         begin=build.BuildStatus.ABSENT,
         ends=frozenset({build.BuildStatus.FINISHED, build.BuildStatus.FAILED, build.BuildStatus.CANCELLED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="config",
         transitions=config.KIND.transitions,
         begin=FileStatus.ABSENT,
         ends=frozenset({FileStatus.REMOVED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="exec",
         transitions=exec_.TRANSITIONS,
         begin=exec_.ExecStatus.ABSENT,
         ends=frozenset({exec_.ExecStatus.REMOVED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="image",
         transitions=image.TRANSITIONS,
         begin=image.ImageStatus.ABSENT,
         ends=frozenset({image.ImageStatus.ABSENT}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="membership",
         transitions=membership.TRANSITIONS,
         begin=membership.MembershipStatus.NONE,
         ends=frozenset({membership.MembershipStatus.NONE}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="network",
         transitions=network.TRANSITIONS,
         begin=network.NetworkStatus.ABSENT,
         ends=frozenset({network.NetworkStatus.REMOVED, network.NetworkStatus.FAILED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="node",
         transitions=node.TRANSITIONS,
         unmoved=node.UNMOVED,
         begin=node.NodeStatus.ABSENT,
         ends=frozenset({node.NodeStatus.REMOVED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="secret",
         transitions=secret.KIND.transitions,
         begin=FileStatus.ABSENT,
         ends=frozenset({FileStatus.REMOVED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="service",
         transitions=service.TRANSITIONS,
         begin=service.ServiceStatus.ABSENT,
         ends=frozenset({service.ServiceStatus.REMOVED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="swarm_network",
         transitions=swarm_network.TRANSITIONS,
         begin=swarm_network.SwarmNetworkStatus.ABSENT,
         ends=frozenset({swarm_network.SwarmNetworkStatus.REMOVED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="cluster_volume",
         transitions=cluster_volume.TRANSITIONS,
         begin=cluster_volume.ClusterVolumeStatus.ABSENT,
         ends=frozenset({cluster_volume.ClusterVolumeStatus.REMOVED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="task",
         transitions=task.TRANSITIONS,
         begin=task.TaskStatus.ABSENT,
         ends=frozenset({task.TaskStatus.REMOVED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="transfer",
         transitions=transfer.TRANSITIONS,
         begin=transfer.TransferStatus.ABSENT,
         ends=frozenset({transfer.TransferStatus.DONE, transfer.TransferStatus.FAILED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="plugin",
         transitions=plugin.TRANSITIONS,
         begin=plugin.PluginStatus.ABSENT,
         ends=frozenset({plugin.PluginStatus.REMOVED}),
     ),
-    ContainerReactor(
+    Lifecycle(
         name="volume",
         transitions=volume.TRANSITIONS,
         begin=volume.VolumeStatus.ABSENT,
@@ -157,7 +160,7 @@ OTHERS = (
 )
 
 
-def diagram(lifecycle: ContainerReactor) -> str:
+def diagram(lifecycle: Lifecycle) -> str:
     """Return a mermaid state diagram, without the events that do not change the status."""
     statuses = dict.fromkeys(
         status for (before, _), (after, _) in lifecycle.transitions.items() for status in (before, after)
@@ -180,7 +183,7 @@ def diagram(lifecycle: ContainerReactor) -> str:
     return "\n".join((*lines, "```", ""))
 
 
-def table(lifecycle: ContainerReactor) -> str:
+def table(lifecycle: Lifecycle) -> str:
     """Return every row of the table, and the events that do not change the status."""
     rows = ["| from | event | to | owner |", "|---|---|---|---|"]
     for (before, event), (after, owner) in lifecycle.transitions.items():
@@ -204,7 +207,7 @@ def _short(event: type[Event]) -> str:
 
 def tables_page() -> str:
     """Return docs/reference/lifecycles.md."""
-    sections = [f"\n## {each.name}\n\n{diagram(each)}\n{table(each)}" for each in OTHERS]
+    sections = [f"\n## {lifecycle.name}\n\n{diagram(lifecycle)}\n{table(lifecycle)}" for lifecycle in OTHERS]
     return _HEAD + "".join(sections)
 
 
@@ -220,8 +223,8 @@ def container_page(current: str) -> str:
 def stale(root: Path) -> list[Path]:
     """Return the pages under `root` that are outdated."""
     texts = {page: (root / page).read_text() for page in (TABLES_PAGE, CONTAINER_PAGE)}
-    found = [TABLES_PAGE] if texts[TABLES_PAGE] != tables_page() else []
-    return found + ([CONTAINER_PAGE] if texts[CONTAINER_PAGE] != container_page(texts[CONTAINER_PAGE]) else [])
+    stale_pages = [TABLES_PAGE] if texts[TABLES_PAGE] != tables_page() else []
+    return stale_pages + ([CONTAINER_PAGE] if texts[CONTAINER_PAGE] != container_page(texts[CONTAINER_PAGE]) else [])
 
 
 def main(arguments: list[str]) -> int:

@@ -17,12 +17,12 @@ PACKAGES = ("engine", "replay")
 @cache
 def modules() -> Mapping[str, Path]:
     """Return every module of the packages by its dotted name."""
-    found = {}
+    paths = {}
     for package in PACKAGES:
         for path in sorted((ROOT / package).rglob("*.py")):
             parts = path.relative_to(ROOT).with_suffix("").parts
-            found[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = path
-    return found
+            paths[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = path
+    return paths
 
 
 @cache
@@ -39,8 +39,8 @@ def _imports_of(name: str, path: Path) -> Iterator[str]:
         elif isinstance(node, ast.ImportFrom):
             base = _base(node, package)
             for alias in node.names:
-                whole = f"{base}.{alias.name}"
-                yield whole if whole in modules() else base
+                qualified = f"{base}.{alias.name}"
+                yield qualified if qualified in modules() else base
 
 
 def _base(node: ast.ImportFrom, package: str) -> str:
@@ -74,7 +74,7 @@ def cycles(graph: Mapping[str, frozenset[str]]) -> list[list[str]]:
     index: dict[str, int] = {}
     low: dict[str, int] = {}
     stack: list[str] = []
-    found: list[list[str]] = []
+    groups: list[list[str]] = []
 
     def visit(name: str) -> None:
         index[name] = low[name] = len(index)
@@ -91,9 +91,9 @@ def cycles(graph: Mapping[str, frozenset[str]]) -> list[list[str]]:
             group = stack[stack.index(name) :]
             del stack[stack.index(name) :]
             if len(group) > 1 or name in graph[name]:
-                found.append(sorted(group))
+                groups.append(sorted(group))
 
     for name in graph:
         if name not in index:
             visit(name)
-    return found
+    return groups

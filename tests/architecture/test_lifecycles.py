@@ -9,7 +9,7 @@ import pytest
 
 from engine.aggregates.swarm.catalog import EVERY_DECIDER
 from scripts.reference import lifecycles
-from scripts.reference.lifecycles import CONTAINER, OTHERS, ContainerReactor
+from scripts.reference.lifecycles import CONTAINER, OTHERS, Lifecycle
 
 ROOT = Path(__file__).parents[2]
 EVENTS = {decider.name: decider.events for decider in EVERY_DECIDER}
@@ -36,13 +36,13 @@ def test_every_aggregate_but_the_ledgers_has_a_table() -> None:
 
 
 @each_lifecycle
-def test_every_event_has_a_row(lifecycle: ContainerReactor) -> None:
+def test_every_event_has_a_row(lifecycle: Lifecycle) -> None:
     rows = {event for _, event in lifecycle.transitions} | set(lifecycle.unmoved)
     assert rows == set(EVENTS[lifecycle.name])
 
 
 @each_lifecycle
-def test_no_row_says_twice_what_an_event_does(lifecycle: ContainerReactor) -> None:
+def test_no_row_says_twice_what_an_event_does(lifecycle: Lifecycle) -> None:
     twice = [
         (status, event)
         for event, statuses in lifecycle.unmoved.items()
@@ -53,30 +53,30 @@ def test_no_row_says_twice_what_an_event_does(lifecycle: ContainerReactor) -> No
 
 
 @each_lifecycle
-def test_every_row_names_its_owner(lifecycle: ContainerReactor) -> None:
+def test_every_row_names_its_owner(lifecycle: Lifecycle) -> None:
     assert all(owner for _, owner in lifecycle.transitions.values())
 
 
 @each_lifecycle
-def test_every_status_is_reachable_and_every_way_comes_to_an_end(lifecycle: ContainerReactor) -> None:
+def test_every_status_is_reachable_and_every_way_comes_to_an_end(lifecycle: Lifecycle) -> None:
     steps: dict = {}
     for (before, _), (after, _) in lifecycle.transitions.items():
         steps.setdefault(before, set()).add(after)
 
     def reached_from(start: object) -> set:
-        found, waiting = {start}, [start]
+        reached, waiting = {start}, [start]
         while waiting:
-            for status in steps.get(waiting.pop(), set()) - found:
-                found.add(status)
+            for status in steps.get(waiting.pop(), set()) - reached:
+                reached.add(status)
                 waiting.append(status)
-        return found
+        return reached
 
     assert reached_from(lifecycle.begin) == set(type(lifecycle.begin))
     assert all(lifecycle.ends & reached_from(status) for status in type(lifecycle.begin))
 
 
 @each_lifecycle
-def test_nothing_follows_an_end_but_a_new_beginning(lifecycle: ContainerReactor) -> None:
+def test_nothing_follows_an_end_but_a_new_beginning(lifecycle: Lifecycle) -> None:
     following = {before for before, _ in lifecycle.transitions} | set().union(*lifecycle.unmoved.values(), set())
     assert following & lifecycle.ends <= {lifecycle.begin}
 

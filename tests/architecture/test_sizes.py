@@ -33,24 +33,24 @@ def nodes() -> Iterator[tuple[str, ast.AST]]:
 def test_no_constructor_takes_more_than_seven_parameters() -> None:
     """Records (`msgspec.Struct`, dataclasses) are exempt: they have no constructor of their own, and their fields are
     passed by name."""
-    found = []
+    violations = []
     for name, node in nodes():
         if isinstance(node, ast.FunctionDef) and node.name == "__init__":
             arguments = node.args
             count = len([*arguments.posonlyargs, *arguments.args, *arguments.kwonlyargs]) - 1
             if count > PARAMETERS_MAX:
-                found.append(f"{name}:{node.lineno} takes {count}")
-    assert found == []
+                violations.append(f"{name}:{node.lineno} takes {count}")
+    assert violations == []
 
 
 def test_no_function_is_longer_than_sixty_lines() -> None:
-    found = []
+    violations = []
     for name, node in nodes():
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
             if lines > LINES_MAX and f"{name}.{node.name}" not in TABLES:
-                found.append(f"{name}.{node.name} has {lines} lines")
-    assert found == []
+                violations.append(f"{name}.{node.name} has {lines} lines")
+    assert violations == []
 
 
 def test_the_engine_has_few_modules_beside_its_packages() -> None:
@@ -67,5 +67,5 @@ def test_the_engine_is_typed() -> None:
     """`Any` switches the type checker off. The remaining uses are JSON of other programs and arguments that decorators
     pass on."""
     lines = sum(path.read_text().count("\n") for name, path in modules().items() if within(name, "engine"))
-    found = sum(isinstance(node, ast.Name) and node.id == "Any" for name, node in nodes() if within(name, "engine"))
-    assert 1000 * found / lines < ANY_PER_THOUSAND_LINES
+    count = sum(isinstance(node, ast.Name) and node.id == "Any" for name, node in nodes() if within(name, "engine"))
+    assert 1000 * count / lines < ANY_PER_THOUSAND_LINES

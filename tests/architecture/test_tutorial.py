@@ -21,7 +21,7 @@ SNIPPET = re.compile(r"```python\n# (\S+)\.py\n(.*?)```", re.DOTALL)
 @pytest.fixture
 def tutorial(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, Any]:
     """The snippets as modules, by the last part of their names."""
-    found: dict[str, Any] = {}
+    modules: dict[str, Any] = {}
     for path, code in SNIPPET.findall((ROOT / "docs/tutorial.md").read_text()):
         name = path.replace("/", ".")
         package, _, last = name.rpartition(".")
@@ -31,11 +31,11 @@ def tutorial(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, Any]:
         spec = importlib.util.spec_from_file_location(name, file)
         assert spec is not None
         assert spec.loader is not None
-        module = found[last] = importlib.util.module_from_spec(spec)
+        module = modules[last] = importlib.util.module_from_spec(spec)
         monkeypatch.setitem(sys.modules, name, module)
         monkeypatch.setattr(importlib.import_module(package), last, module, raising=False)
         spec.loader.exec_module(module)
-    return found
+    return modules
 
 
 async def test_the_endpoint_of_the_tutorial_keeps_remarks(tutorial: dict[str, Any], tmp_path: Path) -> None:

@@ -32,14 +32,17 @@ def push_images(registry: TestRegistry, clients: int) -> None:
     shared = layer_of({"shared": b"s" * 300_000})
     for client in range(clients):
         for number in range(PULLED):
-            own = layer_of({"own": f"{client} {number}".encode() * 20_000})
-            registry.push(f"of-{client}", str(number), image_of(shared, own))
+            unique_layer = layer_of({"own": f"{client} {number}".encode() * 20_000})
+            registry.push(f"of-{client}", str(number), image_of(shared, unique_layer))
 
 
 @dataclass
 class Thing:
-    """exists, running, paused: True, False, or None if the crash interrupted the response. networks: those to which it
-    may be connected."""
+    """What a client knows about one of its objects. A flag is None if a crash interrupted the response.
+
+    Attributes:
+        networks: Those to which it may be connected.
+    """
 
     name: str
     exists: bool | None = False
@@ -109,14 +112,16 @@ class Client(threading.Thread):
 
     def ask(self, method: str, path: str, body: Any = None, *, fine: tuple[int, ...]) -> int:
         """Return the status. If it is not `fine`, the test fails. Raises EngineGoneError."""
-        words = f"{method} {path}"
-        self.done.append(words)
+        summary = f"{method} {path}"
+        self.done.append(summary)
         try:
             status, answer = self.engine.request(method, path, body)
         except (OSError, http.client.HTTPException) as error:
-            raise EngineGoneError(words) from error
+            raise EngineGoneError(summary) from error
         if status not in fine:
-            self.failures.append(f"{self.name}: {words} {body if isinstance(body, dict) else ''}: {status} {answer!r}")
+            self.failures.append(
+                f"{self.name}: {summary} {body if isinstance(body, dict) else ''}: {status} {answer!r}"
+            )
         self.answer = answer
         return status
 

@@ -66,13 +66,13 @@ class Shop:
 
     def settle(self, what: str) -> None:
         def is_exact() -> bool:
-            wanted = [
+            expected = [
                 container(task)
                 for name, count in self.replicas.items()
                 for task in running(self.data, f"shop_{name}", count)
             ]
-            return sorted(wanted) == sorted(
-                row["Id"] for each in self.hosts.engines for row in each.json("/containers/json")
+            return sorted(expected) == sorted(
+                row["Id"] for engine in self.hosts.engines for row in engine.json("/containers/json")
             )
 
         self.data.wait_for(is_exact, 60)
@@ -108,8 +108,8 @@ class Shop:
     def under_load(self, work: Callable[[], None], path: str, pause_s: float) -> list[list[str]]:
         """Ask all nodes in turn during the work. Return the answers."""
         answers: list[list[str]] = []
-        with ThreadPoolExecutor(1) as beside:
-            done = beside.submit(work)
+        with ThreadPoolExecutor(1) as pool:
+            done = pool.submit(work)
             while not done.done():
                 entry = self.hosts.address(self.hosts[len(answers) % 4])
                 answers.append(ask(self.hosts.switch, entry, 8080, f"{path}?{len(answers)}"))
@@ -136,15 +136,15 @@ def main() -> None:
         lost = sum(answer[1:] != [OUTSIDE] for answer in answers)
         print(f"{lost} of {len(answers)} requests were lost during updates", flush=True)
         answers = shop.under_load(shop.suffer, "/cgi-bin/order", 0.1)
-        taken = {number for number, answer in enumerate(answers) if answer == ["1"]}
+        accepted = {number for number, answer in enumerate(answers) if answer == ["1"]}
         with contextlib.suppress(AssertionError):
-            shop.data.wait_for(lambda: taken <= shop.stored())
-        missing = taken - shop.stored()
+            shop.data.wait_for(lambda: accepted <= shop.stored())
+        missing = accepted - shop.stored()
         assert not missing, (sorted(missing), shop.data.cli("service", "logs", "-n9", "shop_worker", check=False))
-        print(f"{len(taken)} of {len(answers)} orders were acknowledged, and all of those are in the database")
+        print(f"{len(accepted)} of {len(answers)} orders were acknowledged, and all of those are in the database")
         shop.data.cli("stack", "rm", "shop")
         remove_all(shop.data, *hosts.engines)
-        assert taken
+        assert accepted
         assert not lost
 
 

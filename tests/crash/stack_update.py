@@ -58,14 +58,14 @@ def main() -> None:
         running(hosts[0], "many_s0", REPLICAS)
         for engine in hosts.engines:
             engine.wait_for(lambda: all(ask(hosts.switch, hosts.address(engine), PORT) for _ in range(REPLICAS)), 60)
-        began, used_s, answers = time.monotonic(), cpu_s(hosts.engines), []
+        started_at, used_s, answers = time.monotonic(), cpu_s(hosts.engines), []
         update = updater.submit(deploy, hosts[0], 2)
         while not update.done():
             answers.append(ask(hosts.switch, hosts.address(hosts[len(answers) % NODES]), PORT))
             time.sleep(0.05)
         update.result()
         each_s = (cpu_s(hosts.engines) - used_s) / (SERVICES * REPLICAS)
-        print(f"{time.monotonic() - began:.0f} s; {each_s:.2f} s of the engines' CPU time for each replacement")
+        print(f"{time.monotonic() - started_at:.0f} s; {each_s:.2f} s of the engines' CPU time for each replacement")
         print(f"{answers.count([])} of {len(answers)} requests were lost")
         assert all(answers)
 

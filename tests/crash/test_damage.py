@@ -33,8 +33,8 @@ def engine() -> Iterator[Engine]:
             engine.cli("run", "-d", "--name", f"c{number}", "-e", "A=B", "--network", "here", "busybox", "true")
             engine.cli("wait", f"c{number}")
         engine.stop()
-        whole = engine.root / "whole"
-        shutil.copytree(engine.data_root, whole, symlinks=True)
+        intact_copy = engine.root / "whole"
+        shutil.copytree(engine.data_root, intact_copy, symlinks=True)
         yield engine
         restore(engine)
         if engine.process is None:
@@ -90,12 +90,12 @@ def test_an_engine_starts_whatever_file_is_damaged(engine: Engine, seed: int) ->
         until = f"{time.time():.3f}"
         assert engine.request("GET", f"/events?since=1&until={until}")[0] == 200, done
         status, body = engine.request("POST", "/volumes/create", {"Name": f"after-{seed}"})
-        told = engine.log.read_text()[begun:]
+        output = engine.log.read_text()[begun:]
         if status != 201:
             assert status == 503, (done, status, body)
             assert "damaged behind position" in json.loads(body)["message"], done
-            assert "read only: the log in" in told, done
-        assert "Traceback" not in told, (done, told[-3000:])
+            assert "read only: the log in" in output, done
+        assert "Traceback" not in output, (done, output[-3000:])
         engine.stop()
     except BaseException:
         print(done, engine.log.read_text()[begun:][-3000:])
@@ -121,18 +121,18 @@ def test_what_is_whole_of_a_damaged_log_is_served(engine: Engine) -> None:
     status, body = engine.request("DELETE", "/networks/here")
     assert status == 503
     assert "`replay verify`" in json.loads(body)["message"]
-    (told,) = (words for words in engine.json("/info")["Warnings"] if "damaged behind position" in words)
-    assert json.loads(body)["message"] in told
-    assert told in engine.cli("info", check=False).stderr
-    whole = int(told.partition("behind position ")[2].partition(":")[0])
-    assert whole < position
-    for moment in (f"@{whole}", f"{time.time():.3f}"):
+    (warning,) = (text for text in engine.json("/info")["Warnings"] if "damaged behind position" in text)
+    assert json.loads(body)["message"] in warning
+    assert warning in engine.cli("info", check=False).stderr
+    last_intact = int(warning.partition("behind position ")[2].partition(":")[0])
+    assert last_intact < position
+    for moment in (f"@{last_intact}", f"{time.time():.3f}"):
         then, now = (engine.json(f"/containers/json?all=1{at}") for at in (f"&at={moment}", ""))
         assert [(row["Id"], row["State"]) for row in then] == [(row["Id"], row["State"]) for row in now]
     assert engine.json("/containers/json?all=1&at=@1") == []
     status, body = engine.request("GET", f"/containers/json?at=@{position}")
     assert status == 400
-    assert f"has not come yet: the log ends at @{whole}" in json.loads(body)["message"]
+    assert f"has not come yet: the log ends at @{last_intact}" in json.loads(body)["message"]
     engine.restart()
     assert engine.request("GET", "/_ping")[0] == 200
     engine.stop()

@@ -90,9 +90,9 @@ def test_an_engine_starts_whatever_file_is_damaged(engine: Engine, kind: str, se
             engine.start()
             use(engine, kind, done)
             engine.stop()
-        told = engine.log.read_text()[begun:]
-        assert "Traceback" not in told, (done, told[-3000:])
-        assert TOLD.get(kind, "") in told or "emptied" in done or "cut to 0" in done, (done, told)
+        output = engine.log.read_text()[begun:]
+        assert "Traceback" not in output, (done, output[-3000:])
+        assert TOLD.get(kind, "") in output or "emptied" in done or "cut to 0" in done, (done, output)
     except BaseException:
         print(done, engine.log.read_text()[begun:][-3000:])
         if engine.process is not None:

@@ -156,8 +156,8 @@ def check_promises(engine: Engine, world: StateAt, client: Client) -> None:
             continue
         alive = state.status in (Status.RUNNING, Status.PAUSED, Status.RESTARTING)
         # As in Docker, the policy `always` also starts containers that a user stopped when the engine starts.
-        known = thing.running is not None and (thing.running or thing.policy != "always")
-        assert not known or thing.running == alive, f"{thing}: {state.status.value}; {client.done[-3:]}"
+        is_certain = thing.running is not None and (thing.running or thing.policy != "always")
+        assert not is_certain or thing.running == alive, f"{thing}: {state.status.value}; {client.done[-3:]}"
         ended = not state.alive and state.started_at > 0
         check_log(log_of(engine, state), thing.workload, ended=ended and state.exit_code not in STOPPED_CODES, cut=True)
         if ended:

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
 CRASHES = int(os.environ.get("ISHMAEL_IMAGE_CRASHES", "6"))
 CLIENTS = 3
-SOCKET_TYPES = 4
+KINDS = 4
 """The number of images of each client: each shares a layer with those of all others, and has its own layer."""
 NOISE = random.Random(5)
 SHARED = layer_of({"shared": NOISE.randbytes(3_000_000)})
@@ -40,7 +40,7 @@ SHARED = layer_of({"shared": NOISE.randbytes(3_000_000)})
 def image_number(client: int, number: int) -> TestImage:
     chance = random.Random(f"{client}/{number}")
     files: dict[str, bytes | None] = {f"d{client}-{number}": None}
-    files |= {f"d{client}-{number}/{each}": chance.randbytes(3000) for each in range(300)}
+    files |= {f"d{client}-{number}/{index}": chance.randbytes(3000) for index in range(300)}
     return image_of(SHARED, layer_of(files), layer_of({"big": chance.randbytes(1_500_000)}))
 
 
@@ -49,7 +49,7 @@ class ImageClient(Client):
 
     def __init__(self, engine: Engine, number: int, seed: str, registry: TestRegistry) -> None:
         super().__init__(engine, number, seed, registry)
-        self.archives = [image_number(number, each).docker_archive(self.loaded(each)) for each in range(SOCKET_TYPES)]
+        self.archives = [image_number(number, index).docker_archive(self.loaded(index)) for index in range(KINDS)]
 
     def loaded(self, number: int) -> str:
         return f"loaded-{self.number}-{number}:latest"
@@ -61,7 +61,7 @@ class ImageClient(Client):
         return self.images.setdefault(name, Thing(name))
 
     def bring(self) -> None:
-        repository, tag = f"{self.registry}/app-{self.number}", str(self.random.randrange(SOCKET_TYPES))
+        repository, tag = f"{self.registry}/app-{self.number}", str(self.random.randrange(KINDS))
         thing = self.thing(f"{repository}:{tag}")
         thing.exists = thing.exists or None
         self.ask("POST", f"/images/create?fromImage={repository}&tag={tag}", fine=(200,))
@@ -77,7 +77,7 @@ class ImageClient(Client):
         assert b'"error"' not in self.answer, self.answer
 
     def take_in(self) -> None:
-        number = self.random.randrange(SOCKET_TYPES)
+        number = self.random.randrange(KINDS)
         thing = self.thing(self.loaded(number))
         thing.exists = thing.exists or None
         self.ask("POST", "/images/load", self.archives[number], fine=(200,))
@@ -105,7 +105,7 @@ def test_the_store_is_whole_whenever_the_engine_is_killed(tmp_path: Path, driver
     with engine_of_kind as engine, standing_in(engine.name), running_registry(tmp_path) as registry:
         clients = [ImageClient(engine, number, seed, registry) for number in range(CLIENTS)]
         for client in clients:
-            for number in range(SOCKET_TYPES):
+            for number in range(KINDS):
                 registry.push(f"app-{client.number}", str(number), image_number(client.number, number))
         with at_work(engine, clients, seed):
             for crash in range(CRASHES):
@@ -113,12 +113,12 @@ def test_the_store_is_whole_whenever_the_engine_is_killed(tmp_path: Path, driver
                 check(engine, clients)
                 print(f"crash {crash + 1}: {sum(len(client.done) for client in clients)} requests", flush=True)
             for client in clients:
-                for thing in [each for each in client.images.values() if each.exists]:
-                    status, told = engine.request("DELETE", f"/images/{thing.name}")
-                    assert status == 200, told
+                for thing in [image for image in client.images.values() if image.exists]:
+                    status, answer = engine.request("DELETE", f"/images/{thing.name}")
+                    assert status == 200, answer
             assert engine.request("POST", "/images/prune")[0] == 200
             settled_without_leaks(engine)
-            used = {each.name for each in (engine.data_root / "layers").iterdir() if each.name != "init"}
+            used = {path.name for path in (engine.data_root / "layers").iterdir() if path.name != "init"}
             assert len(used) == 1, "busybox alone"
 
 
@@ -145,18 +145,18 @@ def check_content(engine: Engine, world: StateAt) -> None:
     expected: dict[str, int] = {}
     for state in world.living("image"):
         sizes = [layer.size for layer in state.layers]
-        whole = accumulate(sizes) if below else sizes  # no layer of these images hides files of another
-        expected |= {layer.chain_id: size for layer, size in zip(state.layers, whole, strict=True)}
+        totals = accumulate(sizes) if below else sizes  # no layer of these images hides files of another
+        expected |= {layer.chain_id: size for layer, size in zip(state.layers, totals, strict=True)}
     for chain_id, size in expected.items():
         tree = engine.data_root / "layers" / chain_id[7:] / "diff"
-        found = sum(each.stat().st_size for each in tree.rglob("*") if each.is_file() and not each.is_symlink())
-        assert found == size, f"{chain_id} has {found} bytes instead of {size}"
+        actual = sum(path.stat().st_size for path in tree.rglob("*") if path.is_file() and not path.is_symlink())
+        assert actual == size, f"{chain_id} has {actual} bytes instead of {size}"
 
 
 def test_a_pull_that_a_kill_cut_off_goes_on_from_what_it_had() -> None:
     """IMG-05, IMG-26: with partial and complete blobs."""
     image = image_of(SHARED, layer_of({"big": NOISE.randbytes(6_000_000)}))
-    first, second = (each["digest"] for each in json.loads(image.manifest)["layers"])
+    first, second = (layer["digest"] for layer in json.loads(image.manifest)["layers"])
     stall, stalled = threading.Event(), threading.Event()
     begun: list[tuple[str, int]] = []
 
@@ -192,9 +192,9 @@ def test_a_pull_that_a_kill_cut_off_goes_on_from_what_it_had() -> None:
         ((again, start),) = begun
         assert (again, start >= 3 << 20) == (second, True)
         assert not partial.exists()
-        told = engine.replay("why", "--all", f"sha256:{second[7:]}").stdout
-        assert "interrupted by a restart of the engine" in told
-        assert "It is kept by image" in told
+        explanation = engine.replay("why", "--all", f"sha256:{second[7:]}").stdout
+        assert "interrupted by a restart of the engine" in explanation
+        assert "It is kept by image" in explanation
 
 
 def pull_in_vain(engine: Engine, name: str) -> None:

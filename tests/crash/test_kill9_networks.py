@@ -41,8 +41,11 @@ class EngineGoneError(Exception):
 
 
 class Wirer(threading.Thread):
-    """Changes its own networks and containers, one request after the other, while `go` is set. made: objects that the
-    engine acknowledged."""
+    """Changes its own networks and containers, one request after the other, while `go` is set.
+
+    Attributes:
+        made: The objects that the engine acknowledged.
+    """
 
     def __init__(self, engine: Engine, number: int, seed: str) -> None:
         super().__init__(name=f"wirer {number}", daemon=True)
@@ -149,12 +152,14 @@ def given_twice(world: StateAt) -> list[str]:
     """Return addresses of one network, MAC addresses of one network, and host ports that are allocated twice."""
     wrong = []
     for network in world.living("network"):
-        held = network.endpoints.values()
+        endpoints = network.endpoints.values()
         for kind in ("ipv4_address", "ipv6_address", "mac_address"):
-            counts = Counter(value for each in held if (value := getattr(each, kind)))
+            counts = Counter(value for endpoint in endpoints if (value := getattr(endpoint, kind)))
             wrong += [f"{value} on {network.settings.name}" for value, count in counts.items() if count > 1]
         gateways = {pool.gateway for pool in network.settings.pools}
-        wrong += [f"{each.ipv4_address} is the gateway" for each in held if each.ipv4_address in gateways]
+        wrong += [
+            f"{endpoint.ipv4_address} is the gateway" for endpoint in endpoints if endpoint.ipv4_address in gateways
+        ]
     ports = [port for state in containers_of(world) if state.alive for port in state.ports]
     counts = Counter((port.host_ip, port.protocol, port.host_port) for port in ports)
     return wrong + [f"port {place}" for place, count in counts.items() if count > 1]

@@ -63,10 +63,10 @@ def test_a_start_has_happened_or_not_and_a_removal_too(engine: Engine, step: int
     assert state_of(engine, "victim")["Running"]
     removed = cut(engine, "DELETE", "/containers/victim?force=1&v=1", step * STEP_S / 2)
     settled_without_leaks(engine)
-    there = engine.request("GET", "/containers/victim/json")[0] == 200
+    exists = engine.request("GET", "/containers/victim/json")[0] == 200
     assert removed in (0, 204)
-    assert not (there and removed == 204)
-    if there:
+    assert not (exists and removed == 204)
+    if exists:
         engine.cli("rm", "-f", "-v", "victim")
     settled_without_leaks(engine)
     assert engine.json("/volumes")["Volumes"] in (None, [])
@@ -80,13 +80,13 @@ def test_a_commit_has_happened_or_not_and_the_container_runs_on(engine: Engine, 
     answer = cut(engine, "POST", "/commit?container=victim&repo=cut", step * COMMIT_S / STEPS)
     settled_without_leaks(engine)
     engine.wait_for(lambda: state_of(engine, "victim")["Status"] == "running")
-    there = engine.request("GET", "/images/cut/json")[0] == 200
+    exists = engine.request("GET", "/images/cut/json")[0] == 200
     assert answer in (0, 201)
-    assert not (answer == 201 and not there)
-    if there:
+    assert not (answer == 201 and not exists)
+    if exists:
         assert engine.out("run", "--rm", "cut", "cat", "/file") == "kept"
     engine.cli("rm", "-f", "victim")
-    if there:
+    if exists:
         engine.cli("rmi", "cut")
     settled_without_leaks(engine)
     assert [row["RepoTags"] for row in engine.json("/images/json?all=1")] == [["busybox:latest"]]

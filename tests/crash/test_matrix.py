@@ -180,8 +180,8 @@ def check_builds(place: Place) -> None:
     runs = Counter(event.step.key for event in events if isinstance(event, BuildStepDone) and not event.found)
     assert set(runs.values()) == {1}, "a finished step ran again"
     root, deadline = place.engine.data_root, time.monotonic() + ANSWER_S
-    while left := [*root.glob("builds/*/diff"), *root.glob("cache-mounts/*")]:
-        assert time.monotonic() < deadline, left
+    while leftovers := [*root.glob("builds/*/diff"), *root.glob("cache-mounts/*")]:
+        assert time.monotonic() < deadline, leftovers
         place.do("POST", "/build/prune?all=1")
 
 
@@ -219,9 +219,9 @@ def test_whoever_dies_at_whatever_point_of_an_operation(place: Place, operation:
             check(place, request, call, victim, before, behind)
             met += hit
         except Exception as error:
-            told = place.engine.log.read_text()[-TOLD:]
+            output = place.engine.log.read_text()[-TOLD:]
             print(operation, point, victim, repr(error), flush=True)
-            failures.append(f"ISHMAEL_SEED={SEED}: {operation}, {point!r}, {victim} killed: {error!r}\n{told}")
+            failures.append(f"ISHMAEL_SEED={SEED}: {operation}, {point!r}, {victim} killed: {error!r}\n{output}")
             if len(failures) == FAILURES_MAX:
                 break
             revive(place)

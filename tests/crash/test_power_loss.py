@@ -48,16 +48,16 @@ class Machine:
         engine = self.engine
         assert engine.process is not None
         os.kill(engine.process.pid, signal.SIGSTOP)
-        kept = self.disk.with_suffix(".kept")
+        copy = self.disk.with_suffix(".kept")
         while True:
             before = self._written()
-            shutil.copyfile(self.disk, kept)
+            shutil.copyfile(self.disk, copy)
             if self._written() == before:
                 break  # otherwise the kernel has written data in the meantime, and the copy is inconsistent
         engine.kill()
         engine.end_supervisor()
         self.unmount()
-        kept.replace(self.disk)
+        copy.replace(self.disk)
         assert self.mount()
         self._boot()
         engine.start()
@@ -70,9 +70,9 @@ class Machine:
 
     def _written(self) -> str:
         """Return the number of sectors that the file system has written so far."""
-        found = subprocess.run(["losetup", "-j", str(self.disk)], check=True, capture_output=True, text=True).stdout
-        device = re.match(r"/dev/(\w+):", found)
-        assert device is not None, found
+        devices = subprocess.run(["losetup", "-j", str(self.disk)], check=True, capture_output=True, text=True).stdout
+        device = re.match(r"/dev/(\w+):", devices)
+        assert device is not None, devices
         return Path(f"/sys/block/{device[1]}/stat").read_text().split()[6]
 
 

@@ -272,7 +272,7 @@ def populate(engine: Engine) -> None:
 
 def answers(engine: Engine, until: str) -> dict[str, bytes]:
     """Return all responses. Status contains an age; nothing else may depend on the clock."""
-    found = {}
+    bodies = {}
     for path in (
         "/containers/json?all=1",
         "/images/json?all=1",
@@ -282,12 +282,12 @@ def answers(engine: Engine, until: str) -> dict[str, bytes]:
     ):
         status, body = engine.request("GET", path)
         assert status == 200, body
-        found[path] = body
-    rows = json.loads(found["/containers/json?all=1"])
+        bodies[path] = body
+    rows = json.loads(bodies["/containers/json?all=1"])
     for row in rows:
         del row["Status"]
-    found["/containers/json?all=1"] = json.dumps(rows).encode()
-    return found
+    bodies["/containers/json?all=1"] = json.dumps(rows).encode()
+    return bodies
 
 
 def test_without_any_view_or_cache_the_answers_are_the_same_bytes(engine: Engine) -> None:
@@ -326,9 +326,9 @@ def test_a_byte_flipped_anywhere_in_the_stored_events_is_found_with_its_position
             copy.write_bytes(original)
             flip(copy, position, column, position)
             assert position in [finding.position for finding in verify(copy).findings], (position, column)
-    found = replay_verify(copy)
-    assert found.returncode != 0
-    assert f" @{position} " in found.stdout
+    result = replay_verify(copy)
+    assert result.returncode != 0
+    assert f" @{position} " in result.stdout
     copy.write_bytes(original)
     assert replay_verify(copy).returncode == 0
 

@@ -35,10 +35,10 @@ def engine() -> Iterator[Engine]:
 def forms(secret: str) -> tuple[bytes, ...]:
     """Return the secret itself, and its base64 form at each of the three alignments, without the ends that depend on
     adjacent text."""
-    found = [secret.encode()]
+    encodings = [secret.encode()]
     for shift in range(3):
-        found.append(base64.b64encode(b"\0" * shift + secret.encode())[4:-4])
-    return tuple(found)
+        encodings.append(base64.b64encode(b"\0" * shift + secret.encode())[4:-4])
+    return tuple(encodings)
 
 
 def use_secrets(engine: Engine, registry: str) -> None:
@@ -59,15 +59,15 @@ def use_secrets(engine: Engine, registry: str) -> None:
 
 
 def leaking_files(engine: Engine) -> list[str]:
-    found = []
+    leaks = []
     for root in (engine.data_root, engine.exec_root):
         for place, _, names in os.walk(root):
             for name in names:
                 path = Path(place) / name
                 if path.is_file():
                     data = path.read_bytes()
-                    found += [f"{path}: {secret}" for secret in SECRETS if any(form in data for form in forms(secret))]
-    return found
+                    leaks += [f"{path}: {secret}" for secret in SECRETS if any(form in data for form in forms(secret))]
+    return leaks
 
 
 def test_no_secret_stands_in_a_file_a_process_title_or_the_debug_log(engine: Engine, tmp_path: Path) -> None:

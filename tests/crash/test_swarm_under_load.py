@@ -78,19 +78,19 @@ class Writers:
 
     def wait_for_more(self, count: int = 10) -> None:
         """Wait until clients can write again."""
-        wanted, deadline = len(self.acknowledged) + count, time.monotonic() + 60
-        while len(self.acknowledged) < wanted:
+        target, deadline = len(self.acknowledged) + count, time.monotonic() + 60
+        while len(self.acknowledged) < target:
             assert time.monotonic() < deadline, "nobody can write any more"
             time.sleep(0.02)
 
 
 def leader_of(hosts: Hosts) -> Engine:
-    def known() -> Engine | None:
+    def current_leader() -> Engine | None:
         with contextlib.suppress(AssertionError):
             return hosts.leader()
         return None
 
-    return hosts[0].wait_for(known, 60)
+    return hosts[0].wait_for(current_leader, 60)
 
 
 def check(hosts: Hosts, acknowledged: set[str]) -> None:
@@ -105,14 +105,14 @@ def check(hosts: Hosts, acknowledged: set[str]) -> None:
         return sum(1 for line in lines if line.split()[9] != "0")  # those that a process holds
 
     def heads() -> set[tuple[int, str]]:
-        found = [verify(engine.data_root / "cluster/events.db") for engine in hosts.engines]
-        assert [one.findings for one in found] == [()] * len(found)
-        return {(one.position, one.seal) for one in found}
+        results = [verify(engine.data_root / "cluster/events.db") for engine in hosts.engines]
+        assert [result.findings for result in results] == [()] * len(results)
+        return {(result.position, result.seal) for result in results}
 
     for engine in hosts.engines:
         engine.wait_for(partial(has_all, engine), 60)
         engine.wait_for(lambda engine=engine: connections(engine) <= DESCRIPTORS_PER_PEER * len(hosts.engines), 60)
-        assert "Traceback" not in engine.last_words()
+        assert "Traceback" not in engine.log_tails()
     hosts[0].wait_for(lambda: len(heads()) == 1, 60)
     print(f"{len(acknowledged)} acknowledged writes; heads: {heads()}")
 

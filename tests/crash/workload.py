@@ -15,7 +15,7 @@ ENDLESS = 10**9
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
-    """lines: on each output. code: after the last one."""
+    """A command that writes `lines` lines to each output, and then exits with `code`."""
 
     lines: int
     code: int = 0
@@ -26,8 +26,10 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def command(self) -> list[str]:
-        """Return the command: it writes twenty lines at once, then pauses, about 50 lines a second. SIGTERM ends it at
-        once, with 143."""
+        """Return the command.
+
+        It writes about 50 lines a second, twenty at a time. SIGTERM ends it at once, with 143.
+        """
         script = (
             f"trap 'exit 143' TERM; i=0; while [ $i -lt {self.lines} ]; do i=$((i+1)); "
             'echo "o $i"; echo "e $i" >&2; [ $((i % 20)) = 0 ] && sleep 0.4; done; '
@@ -55,7 +57,14 @@ def runs_of(log: Path) -> dict[str, list[int]]:
 
 
 def check_log(log: Path, workload: Workload, *, ended: bool, cut: bool) -> None:
-    """ended: the last run is over, so all of its lines must exist. cut: a run may have been killed before its end."""
+    """Check a container's log against what its workload writes.
+
+    Args:
+        log: The container's log.
+        workload: What the container ran.
+        ended: The last run is over, so all of its lines must exist.
+        cut: A run may have been killed before its end.
+    """
     for stream, lengths in runs_of(log).items():
         complete = lengths if ended else lengths[:-1]
         for length in complete:

@@ -51,9 +51,9 @@ def check_growth(target: Target, data: bytes) -> None:
 
 
 def _cpu_s(target: Target, data: bytes) -> float:
-    began = time.thread_time()
+    started_at = time.thread_time()
     target(data)
-    return time.thread_time() - began
+    return time.thread_time() - started_at
 
 
 def _peak_bytes(target: Target, data: bytes) -> int:

@@ -30,25 +30,25 @@ def main() -> int:
     parser.add_argument("--swarm", action="store_true", help="several engines that form a swarm")
     parser.add_argument("--services", action="store_true", help="a swarm that runs services")
     parser.add_argument("--trouble", action="store_true", help="a swarm whose disks, addresses and clocks are changed")
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
         # Sets of strings have another order in each process, so a seed would not be reproducible.
         command = [sys.executable, "-m", "tests.simulation", *sys.argv[1:]]
         os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})
-    seeds = given.seed or range(given.first, given.first + given.count)
-    began, failed, done, lives, events, requests = time.monotonic(), [], 0, 0, 0, 0
-    for outcome in outcomes(seeds, given.jobs, given.keep, given):
+    seeds = arguments.seed or range(arguments.first, arguments.first + arguments.count)
+    started_at, failed, done, lives, events, requests = time.monotonic(), [], 0, 0, 0, 0
+    for outcome in outcomes(seeds, arguments.jobs, arguments.keep, arguments):
         done, lives = done + 1, lives + outcome.lives
         events, requests = events + outcome.events, requests + outcome.requests
-        if given.seed:
+        if arguments.seed:
             print(*outcome.story, sep="\n")
         if outcome.wrong:
             failed.append(outcome.seed)
             print(f"seed {outcome.seed}:", *dict.fromkeys(outcome.wrong), sep="\n  ", flush=True)
-        if time.monotonic() - began > given.seconds:
+        if time.monotonic() - started_at > arguments.seconds:
             break
     print(
-        f"{done} seeds in {time.monotonic() - began:.0f} s: {lives} lives, {requests} requests, {events} events; "
+        f"{done} seeds in {time.monotonic() - started_at:.0f} s: {lives} lives, {requests} requests, {events} events; "
         f"{len(failed)} failed {failed[:20]}"
     )
     return 1 if failed else 0

@@ -50,14 +50,17 @@ def world_of(log: Path) -> StateAt:
 
 
 def safety(log: Path, machine: Machine, promised: Mapping[int, bytes]) -> list[str]:
-    """promised: for each reply to a client, the position of the log's end and its seal."""
+    """Check the invariants that hold at every moment.
+
+    `promised` has the position and the seal of the log's end at each reply to a client.
+    """
     events = history(log)
-    found = [*_names(events), *_addresses(events), *_ports(events), *_exits(events, machine), *_restarts(events)]
-    found += [*_promises(log, promised), *_references(events)]
+    violations = [*_names(events), *_addresses(events), *_ports(events), *_exits(events, machine), *_restarts(events)]
+    violations += [*_promises(log, promised), *_references(events)]
     result = verify(log)
     if not result.whole:
-        found.append(f"the chain does not verify: {result}")
-    return [*found, *machine.violations]
+        violations.append(f"the chain does not verify: {result}")
+    return [*violations, *machine.violations]
 
 
 def _promises(log: Path, promised: Mapping[int, bytes]) -> Iterator[str]:
@@ -85,8 +88,8 @@ def _references(events: Iterable[Recorded]) -> Iterator[str]:
             case VolumeReleased() as event:
                 users.get(recorded.key, set()).discard(event.container_id)
             case VolumeRemoveRequested():
-                for each in (container for container, volumes in mounted.items() if recorded.key in volumes):
-                    yield f"position {recorded.position}: volume {recorded.key} goes, and {each[:12]} is on it"
+                for user in (container for container, volumes in mounted.items() if recorded.key in volumes):
+                    yield f"position {recorded.position}: volume {recorded.key} goes, and {user[:12]} is on it"
     for container, volumes in mounted.items():
         for name in volumes:
             if container not in users.get(name, ()):
@@ -114,30 +117,32 @@ def _names(events: Iterable[Recorded]) -> Iterator[str]:
 
 
 def _addresses(events: Iterable[Recorded]) -> Iterator[str]:
-    held: dict[tuple[str, str], str] = {}
+    holders: dict[tuple[str, str], str] = {}
     for recorded in events:
         event = recorded.event
         if isinstance(event, EndpointAllocated) and event.endpoint.ipv4_address:
             place = (recorded.key, event.endpoint.ipv4_address)
-            if place in held:
+            if place in holders:
                 yield f"position {recorded.position}: {place} is given twice"
-            held[place] = event.endpoint.endpoint_id
+            holders[place] = event.endpoint.endpoint_id
         elif isinstance(event, EndpointReleased):
-            held = {place: endpoint for place, endpoint in held.items() if endpoint != event.endpoint_id}
+            holders = {place: endpoint for place, endpoint in holders.items() if endpoint != event.endpoint_id}
 
 
 def _ports(events: Iterable[Recorded]) -> Iterator[str]:
-    held: dict[str, tuple[Any, ...]] = {}
+    holders: dict[str, tuple[Any, ...]] = {}
     for recorded in events:
         event = recorded.event
         if isinstance(event, PortsReserved):
-            for owner, ports in held.items():
-                taken = {(p.host_port, p.protocol, p.host_ip) for p in ports}
-                if owner != event.container_id and taken & {(p.host_port, p.protocol, p.host_ip) for p in event.ports}:
+            for owner, ports in holders.items():
+                bindings = {(p.host_port, p.protocol, p.host_ip) for p in ports}
+                if owner != event.container_id and bindings & {
+                    (p.host_port, p.protocol, p.host_ip) for p in event.ports
+                }:
                     yield f"position {recorded.position}: a port of {owner[:12]} is given to {event.container_id[:12]}"
-            held[event.container_id] = event.ports
+            holders[event.container_id] = event.ports
         elif isinstance(event, PortsReleased):
-            held.pop(event.container_id, None)
+            holders.pop(event.container_id, None)
 
 
 def _exits(events: Iterable[Recorded], machine: Machine) -> Iterator[str]:
@@ -253,18 +258,18 @@ def _network(world: StateAt, machine: Machine) -> Iterator[str]:
         if s.settings.driver == "bridge" and s.status is NetworkStatus.READY
     }
     yield from _same("bridge", machine.bridges.keys(), {network_id[:12] for network_id in bridges})
-    wanted = {
+    expected = {
         endpoint.endpoint_id: endpoint
         for state in _alive(world).values()
         for endpoint in state.endpoints
         if endpoint.network_id in bridges
     }
     veths = machine.veths()
-    yield from _same("interface", veths.keys(), wanted.keys())
-    for endpoint_id in veths.keys() & wanted.keys():
+    yield from _same("interface", veths.keys(), expected.keys())
+    for endpoint_id in veths.keys() & expected.keys():
         address = veths[endpoint_id].endpoints[endpoint_id][1]
-        if address != wanted[endpoint_id].ipv4_address:
-            yield f"interface {endpoint_id[:7]} has {address}, the log says {wanted[endpoint_id].ipv4_address}"
+        if address != expected[endpoint_id].ipv4_address:
+            yield f"interface {endpoint_id[:7]} has {address}, the log says {expected[endpoint_id].ipv4_address}"
     ports = {port: state for state in _alive(world).values() for port in state.ports}
     yield from (f"port {port.host_port} is published for nobody" for port in machine.published.keys() - ports.keys())
     for port, state in ports.items():
@@ -274,10 +279,10 @@ def _network(world: StateAt, machine: Machine) -> Iterator[str]:
         yield "a network namespace is held by nobody's process"
 
 
-def _same(what: str, there: Iterable[str], wanted: Iterable[str]) -> Iterator[str]:
-    there, wanted = set(there), set(wanted)
-    yield from (f"{what} {name[:12]} is nobody's" for name in sorted(there - wanted))
-    yield from (f"{what} {name[:12]} is missing" for name in sorted(wanted - there))
+def _same(what: str, actual: Iterable[str], expected: Iterable[str]) -> Iterator[str]:
+    actual, expected = set(actual), set(expected)
+    yield from (f"{what} {name[:12]} is nobody's" for name in sorted(actual - expected))
+    yield from (f"{what} {name[:12]} is missing" for name in sorted(expected - actual))
 
 
 def _disk(world: StateAt, machine: Machine) -> Iterator[str]:
@@ -296,8 +301,10 @@ def _disk(world: StateAt, machine: Machine) -> Iterator[str]:
 
 
 async def derived(lived: Path, fresh: Path, projections: Callable[[], Any]) -> list[str]:
-    """Projections restored from an engine's files must equal those from a fold of the log alone. lived: a folder with
-    log and projections; fresh: one with the log."""
+    """Check that projections restored from an engine's files equal those rebuilt from the log alone.
+
+    `lived` is a folder with the log and the projections, `fresh` one with only the log.
+    """
     folded = {}
     for folder in (lived, fresh):
         views = projections()
@@ -309,10 +316,10 @@ async def derived(lived: Path, fresh: Path, projections: Callable[[], Any]) -> l
 
 def dumps(views: Any) -> dict[str, bytes]:
     """Return comparable forms of all projections, without the feed's data about its own file."""
-    found = {}
+    dumps = {}
     for view in views.all():
         dumped = view.dump()
         if view.name == "events_feed":
             dumped = (dumped.subjects, dumped.cursor)
-        found[view.name] = msgspec.msgpack.encode(dumped, order="sorted", enc_hook=list)
-    return found
+        dumps[view.name] = msgspec.msgpack.encode(dumped, order="sorted", enc_hook=list)
+    return dumps

@@ -57,13 +57,13 @@ class Client:
         patience_s = WAIT_S if "/wait" in path else REQUEST_S_MAX
         with trio.move_on_after(patience_s):
             answer = await self._lives.ask(method, path, body)
-            told = f"{trio.current_time():.3f} client {self.number}: {method} {path}: {answer.status}"
+            line = f"{trio.current_time():.3f} client {self.number}: {method} {path}: {answer.status}"
             if answer.status >= 400:
-                told += f" {answer.body.decode().strip()[:200]}"
-            self.log.append(told)
+                line += f" {answer.body.decode().strip()[:200]}"
+            self.log.append(line)
             bug = answer.status == 500 and b"internal error" in answer.body
             if answer.status not in EXPECTED or bug:
-                self.violations.append(told)
+                self.violations.append(line)
             self.waiting_for = ""
             return answer
         if "/wait" not in path:  # waiting for a container that never ends takes forever
@@ -76,8 +76,8 @@ class Client:
     @property
     def some(self) -> str:
         """Return a container's name, mostly an existing one."""
-        known = sorted(self._lives.names)
-        return self._random.choice(known if known and self._random.random() < 0.9 else NAMES)
+        names = sorted(self._lives.names)
+        return self._random.choice(names if names and self._random.random() < 0.9 else NAMES)
 
     def behaviour(self) -> Behaviour:
         r = self._random
@@ -90,7 +90,7 @@ class Client:
 
     async def create(self) -> None:
         r = self._random
-        words = self.behaviour().words if r.random() < 0.93 else ["nosuchcmd"]
+        command = self.behaviour().words if r.random() < 0.93 else ["nosuchcmd"]
         policy, _, tries = r.choice(POLICIES).partition(":")
         removed = policy == "no" and r.random() < 0.3
         mode = r.choice(("bridge", "bridge", "none", "host", *NETWORKS, f"container:{self.some}"))
@@ -101,7 +101,7 @@ class Client:
         }
         if r.random() < 0.4:
             host["Binds"] = [f"{r.choice(VOLUMES)}:/data"]
-        body: dict[str, Any] = {"Image": IMAGE, "Cmd": words, "HostConfig": host}
+        body: dict[str, Any] = {"Image": IMAGE, "Cmd": command, "HostConfig": host}
         if r.random() < 0.2:
             body["Volumes"] = {"/anonymous": {}}
         if r.random() < 0.3 and not mode.startswith("container:"):
@@ -113,8 +113,8 @@ class Client:
         if r.random() < 0.2 and mode in NETWORKS:
             body["NetworkingConfig"] = {"EndpointsConfig": {mode: {"Aliases": ["alias"]}}}
         name = self._random.choice(NAMES)
-        made = await self.ask("POST", f"/containers/create?name={name}", body)
-        if made.status in (201, 409):
+        created = await self.ask("POST", f"/containers/create?name={name}", body)
+        if created.status in (201, 409):
             self._lives.names.add(name)
 
     async def start(self) -> None:
@@ -149,15 +149,15 @@ class Client:
     async def remove(self) -> None:
         force, volumes = self._random.choice((0, 1, 1)), self._random.choice((0, 1))
         name = self.some
-        gone = await self.ask("DELETE", f"/containers/{name}?force={force}&v={volumes}")
-        if gone.status in (204, 404):
+        removed = await self.ask("DELETE", f"/containers/{name}?force={force}&v={volumes}")
+        if removed.status in (204, 404):
             self._lives.names.discard(name)
 
     async def exec(self) -> None:
-        words = self.behaviour().words if self._random.random() < 0.9 else ["nosuchcmd"]
-        made = await self.ask("POST", f"/containers/{self.some}/exec", {"Cmd": words})
-        if made.status == 201:
-            exec_id = made.json["Id"]
+        command = self.behaviour().words if self._random.random() < 0.9 else ["nosuchcmd"]
+        created = await self.ask("POST", f"/containers/{self.some}/exec", {"Cmd": command})
+        if created.status == 201:
+            exec_id = created.json["Id"]
             await self.ask("POST", f"/exec/{exec_id}/start", {"Detach": True})
             await self.ask("GET", f"/exec/{exec_id}/json")
 
@@ -181,9 +181,11 @@ class Client:
     async def build(self) -> None:
         """A copy and a process, which sometimes fails; the same again is found."""
         r = self._random
-        words = Behaviour(after_s=r.choice((0.01, 1.0)), code=r.choice((0, 0, 0, 1))).words
+        command = Behaviour(after_s=r.choice((0.01, 1.0)), code=r.choice((0, 0, 0, 1))).words
         network = r.choice(("", *NETWORKS))
-        context = layer_of({"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\nRUN {json.dumps(words)}\n".encode(), "f": b"text"})
+        context = layer_of(
+            {"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\nRUN {json.dumps(command)}\n".encode(), "f": b"text"}
+        )
         fresh = r.choice(("", "&nocache=1"))
         await self.ask("POST", f"/build?t=built&networkmode={network}{fresh}", context)
 

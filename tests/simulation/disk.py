@@ -27,7 +27,7 @@ Files = Mapping[Path, bytes]
 
 
 class Disk:
-    """full: nothing more can be written. After `cut_in_commit`, the power fails in the next commit."""
+    """A disk that can be full, or lose power in the next commit (`cut_in_commit`)."""
 
     def __init__(self, random: Random) -> None:
         self._random = random
@@ -42,7 +42,7 @@ class Disk:
         self.full, self._cut = False, None
 
     def check_room(self) -> None:
-        """Raises SQLite's error for a full disk."""
+        """Raise SQLite's error if the disk is full."""
         if self.full:
             error = sqlite3.OperationalError("database or disk is full")
             error.sqlite_errorcode = sqlite3.SQLITE_FULL
@@ -79,15 +79,15 @@ class Disk:
         changed = [at for at in range(0, len(after), SECTOR_BYTES) if _sector(before, at) != _sector(after, at)]
         if not changed:
             return after
-        found = bytearray(before)
+        result = bytearray(before)
         if self._random.random() < 0.5:
             upto = self._random.choice(changed) + self._random.randrange(SECTOR_BYTES + 1)
-            found[:upto] = after[:upto]
+            result[:upto] = after[:upto]
         else:
             for at in changed:
                 if self._random.random() < 0.7:
-                    found[at : at + SECTOR_BYTES] = _sector(after, at)
-        return bytes(found)
+                    result[at : at + SECTOR_BYTES] = _sector(after, at)
+        return bytes(result)
 
 
 def _sector(data: bytes, at: int) -> bytes:

@@ -28,7 +28,10 @@ class Gate:
 
 
 class Faults:
-    """The random choices of one simulation. slow, refuse, lie: their probabilities per call; `heal` ends all of it."""
+    """The random choices of one simulation.
+
+    `slow`, `refuse` and `lie` are probabilities per call. `heal` sets them to zero.
+    """
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -56,9 +59,17 @@ class Faults:
         writes: bool = False,
         prompt: bool = False,
     ) -> T:
-        """Execute `effect` once, in one step, at some moment, or not at all; and report the truth, or lie. may_lie:
-        whether the port's contract allows that a failed call had an effect. writes: a full disk refuses it. prompt:
-        nothing happens between the effect and the reply (for a descriptor, which needs an owner)."""
+        """Execute `effect` once at a random moment, or not at all, and report the result truthfully or not.
+
+        Args:
+            gate: Closes when the calling engine dies.
+            verb: The call's name, for the story and for tests that delay it.
+            effect: Changes the machine in one step.
+            may_fail: Whether the call can fail.
+            may_lie: Whether the driver's contract allows that a failed call had an effect.
+            writes: Whether a full disk refuses the call.
+            prompt: Nothing happens between the effect and the reply. For a descriptor, which needs an owner.
+        """
         await self._pause()
         self._check(gate, verb)
         if may_fail and self._strikes(self.refuse):

@@ -149,9 +149,9 @@ class Lives:
     async def _life(self) -> None:
         self.number += 1
         self._gate = Gate()
-        mine = self.disk
+        current_disk = self.disk
         engine = self._compose()
-        began = trio.current_time()
+        started_at = trio.current_time()
         self._faults.spared = self._refused_in_a_row >= REFUSED_STARTS_MAX
         try:
             with trio.CancelScope() as self._scope:
@@ -162,7 +162,9 @@ class Lives:
                     async with trio.open_nursery() as requests:
                         await trio.lowlevel.checkpoint()  # needed if the engine died or was stopped before it was ready
                         self._requests, self.engine, self._app = requests, engine, engine.app
-                        self.log.append(f"{trio.current_time():.3f} engine {self.number} is up, begun at {began:.3f}")
+                        self.log.append(
+                            f"{trio.current_time():.3f} engine {self.number} is up, begun at {started_at:.3f}"
+                        )
                         self.up.set()
                         try:
                             await trio.sleep_forever()
@@ -177,8 +179,8 @@ class Lives:
             self.log.append(f"{trio.current_time():.3f} engine {self.number} did not start: {group.exceptions}")
         finally:
             self.engine = self._app = self._requests = self._scope = None
-        if self.disk != mine:
-            shutil.rmtree(mine)
+        if self.disk != current_disk:
+            shutil.rmtree(current_disk)
 
     def _compose(self) -> Engine:
         drivers = simulated_drivers(self._machine, self._gate, self._faults)
@@ -192,7 +194,7 @@ class Lives:
         )
 
     def die(self, *, views_lost: bool = False) -> None:
-        """Kill the engine in one step, as with kill -9. views_lost: derived state was not on the disk."""
+        """Kill the engine in one step, as with kill -9. With `views_lost`, derived state had not reached the disk."""
         if self._scope is None or self._gate.shut:
             return
         self.log.append(f"{trio.current_time():.3f} engine {self.number} dies")
@@ -211,7 +213,7 @@ class Lives:
         self._machine.reboot()
 
     def _leave(self, ways: Mapping[str, Callable[[Path, Path], object]]) -> None:
-        """From now on, the engine is dead. ways: how each file is copied for the next engine."""
+        """Mark the engine as dead. `ways` says how each file is copied for the next engine."""
         self._gate.shut = True
         copied = self._root / str(self.number)
         copied.mkdir()
@@ -255,8 +257,11 @@ class Lives:
     # -- requests ------------------------------------------------------------------------------------------------------
 
     async def ask(self, method: str, path: str, body: Any = None) -> Answer:
-        """Send one request to the running engine, or to the next one. Raises EngineGoneError if it dies before it has
-        responded."""
+        """Send one request to the running engine, or to the next one.
+
+        Raises:
+            EngineGoneError: The engine died before it responded.
+        """
         while self._requests is None:
             await self.up.wait()
         path, _, query = path.partition("?")
@@ -290,13 +295,13 @@ class Lives:
         self.promised[recorder.position] = recorder.chain_hash
 
     async def _handle(self, request: _Request, app: EngineApp) -> None:
-        status, headers, pieces, asked = 0, {}, [], False
+        status, headers, pieces, body_sent = 0, {}, [], False
 
         async def receive() -> Any:
-            nonlocal asked
-            if asked:
+            nonlocal body_sent
+            if body_sent:
                 await trio.sleep_forever()
-            asked = True
+            body_sent = True
             return {"type": "http.request", "body": request.body, "more_body": False}
 
         async def send(message: Any) -> None:

@@ -29,8 +29,14 @@ SIGKILL = 9
 
 @dataclass(frozen=True)
 class Behaviour:
-    """The behaviour of a process. after_s: the time until it ends by itself, None for never. code: its exit code then.
-    on_term: the exit code after SIGTERM, None if it is ignored; after `linger_s`."""
+    """The behaviour of a simulated process.
+
+    Attributes:
+        after_s: The time until it exits by itself, None for never.
+        code: Its exit code then.
+        on_term: Its exit code after SIGTERM, None if it ignores the signal.
+        linger_s: The time from SIGTERM to its exit.
+    """
 
     after_s: float | None = None
     code: int = 0
@@ -44,14 +50,14 @@ class Behaviour:
         return ["act", after, str(self.code), term, str(self.linger_s)]
 
     @classmethod
-    def of(cls, words: list[str]) -> Behaviour:
-        if len(words) != 5 or words[0] != "act":
+    def of(cls, argv: list[str]) -> Behaviour:
+        if len(argv) != 5 or argv[0] != "act":
             return cls(after_s=0.01)
         return cls(
-            after_s=float(words[1]) if words[1] else None,
-            code=int(words[2]),
-            on_term=int(words[3]) if words[3] else None,
-            linger_s=float(words[4]),
+            after_s=float(argv[1]) if argv[1] else None,
+            code=int(argv[2]),
+            on_term=int(argv[3]) if argv[3] else None,
+            linger_s=float(argv[4]),
         )
 
 
@@ -79,9 +85,9 @@ class Namespace:
         """Return a descriptor of the namespace, found by one of its processes."""
         if self._writer < 0:
             self._writer = os.open(f"/proc/self/fd/{self._reader}", os.O_WRONLY)
-        given = os.dup(self._writer)
+        descriptor = os.dup(self._writer)
         self.opened()
-        return given
+        return descriptor
 
     @property
     def alive(self) -> bool:
@@ -116,7 +122,7 @@ class Process:
 
 @dataclass(frozen=True)
 class Ended:
-    """The real exit of a process. known: the supervisor saw it."""
+    """The real exit of a process. `known` says whether the supervisor saw it."""
 
     key: Key
     code: int
@@ -241,8 +247,8 @@ class Machine:
             ran_for_ns=int((trio.current_time() - process.began) * 1e9),
         )  # fmt: skip
         self.journal[key] = exited
-        for told in list(self.listeners):
-            told(exited)
+        for notify in list(self.listeners):
+            notify(exited)
 
     def freeze(self, container_id: str, *, frozen: bool) -> bool:
         """Return whether there was anything to freeze or thaw."""
@@ -269,8 +275,8 @@ class Machine:
         self.generation += 1
         for process in self.processes.values():
             process.held = False
-        for told in list(self.lost):
-            told()
+        for notify in list(self.lost):
+            notify()
 
     def reboot(self) -> None:
         """Only the contents of the disk are kept."""
@@ -302,8 +308,8 @@ class Machine:
     def connect(self, namespace: Namespace, interface: str, endpoint_id: str, bridge: str, address: str) -> None:
         """Create a veth between a bridge and a namespace."""
         for other in self.living_namespaces():
-            for held, (where, taken) in other.endpoints.items():
-                if where == bridge and taken == address and held != endpoint_id:
+            for held, (where, other_ports) in other.endpoints.items():
+                if where == bridge and other_ports == address and held != endpoint_id:
                     self.violations.append(f"{address} is twice on bridge {bridge}: {held[:7]} and {endpoint_id[:7]}")
         namespace.endpoints[endpoint_id] = (bridge, address)
         namespace.interfaces[interface] = endpoint_id

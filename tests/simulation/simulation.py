@@ -61,7 +61,13 @@ class Outcome:
 
 
 def run(seed: int, *, keep: Path | None = None, kind: Any = None) -> Outcome:
-    """Run one simulation. keep: where the log is copied at its end. kind: a class like `Simulation`, the default."""
+    """Run one simulation.
+
+    Args:
+        seed: Determines all random choices.
+        keep: Where the log is copied at the end.
+        kind: A class like `Simulation`, which is the default.
+    """
     outcome = Outcome(seed)
     with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None, prefix="ishmael-simulation-") as root:
         steps = Steps()
@@ -88,8 +94,8 @@ def run(seed: int, *, keep: Path | None = None, kind: Any = None) -> Outcome:
 def _causes(error: BaseException) -> Iterator[str]:
     """Yield the innermost exceptions of a group, with their positions in the code."""
     if isinstance(error, BaseExceptionGroup):
-        for each in error.exceptions:
-            yield from _causes(each)
+        for cause in error.exceptions:
+            yield from _causes(cause)
     else:
         yield "".join(traceback.format_exception(error)[-9:])
 
@@ -244,7 +250,7 @@ class Simulation:
                     wrong = checkers.settled(lives.disk / "events.db", machine, self._clock.now_ns())
                     if empty:
                         wrong += self._left(machine, lives)
-        self._outcome.wrong += [f"at rest: {each}" for each in wrong]
+        self._outcome.wrong += [f"at rest: {problem}" for problem in wrong]
 
     @staticmethod
     def _left(machine: Machine, lives: Lives) -> list[str]:
@@ -260,7 +266,7 @@ class Simulation:
             "namespaces": machine.living_namespaces(),
             "keys": lives.engine.reactor_context.vault.owners(),
         }
-        return [f"{what} are left: {list(left)}" for what, left in things.items() if left]
+        return [f"{what} are left: {list(leftovers)}" for what, leftovers in things.items() if leftovers]
 
     async def _remove_everything(self, lives: Lives) -> None:
         """Every request must succeed, because there are no more faults."""

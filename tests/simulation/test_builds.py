@@ -29,10 +29,10 @@ def test_a_build_does_not_lend_its_session_for_ever(tmp_path: Path) -> None:
         await world.ask("GET", "/networks", status=200)
         assert world.lives.engine is not None
         builds = await world.lives.engine._reactors.builds.load()
-        ours, theirs = trio.testing.memory_stream_pair()
+        client_stream, server_stream = trio.testing.memory_stream_pair()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(builds.serve_grpc, theirs, b"", CAUSE)
-            async with calling(ours) as caller:
+            nursery.start_soon(builds.serve_grpc, server_stream, b"", CAUSE)
+            async with calling(client_stream) as caller:
                 nursery.start_soon(caller.call, f"{CONTROL}/Solve", encode(pb.SolveRequest(ref="endless")))
                 request = encode(pb.BridgeSolveRequest(definition=borrowed.definition))
                 await caller.call(f"{SERVICE}/Solve", request, (("buildkit-controlapi-buildid", "endless"),))

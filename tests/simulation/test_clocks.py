@@ -32,11 +32,11 @@ def set_clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
 
 async def until(condition: Callable[[], Any], within_s: float) -> float:
     """Return the time that it took."""
-    began = trio.current_time()
+    started_at = trio.current_time()
     with trio.fail_after(within_s):
         while not condition():
             await trio.sleep(0.01)
-    return trio.current_time() - began
+    return trio.current_time() - started_at
 
 
 @jumps
@@ -138,15 +138,15 @@ def test_an_exec_can_be_asked_for_its_exit_code_when_the_clock_was_set_forward(
         await world.create("web")
         await world.ask("POST", "/containers/web/start", status=204)
         await trio.sleep(290)  # the next sweep is near
-        made = await world.ask("POST", "/containers/web/exec", {"Cmd": FAILS.words}, status=201)
-        await world.ask("POST", f"/exec/{made.json['Id']}/start", {"Detach": True}, status=200)
+        created = await world.ask("POST", "/containers/web/exec", {"Cmd": FAILS.words}, status=201)
+        await world.ask("POST", f"/exec/{created.json['Id']}/start", {"Detach": True}, status=200)
         await trio.sleep(1)
         set_clock(HOUR_NS)
         await trio.sleep(60)
-        found = await world.ask("GET", f"/exec/{made.json['Id']}/json", status=200)
-        assert found.json["ExitCode"] == 1
+        inspected = await world.ask("GET", f"/exec/{created.json['Id']}/json", status=200)
+        assert inspected.json["ExitCode"] == 1
         await trio.sleep(600)
-        await world.ask("GET", f"/exec/{made.json['Id']}/json", status=404)
+        await world.ask("GET", f"/exec/{created.json['Id']}/json", status=404)
 
     play(tmp_path, story)
 
@@ -156,13 +156,13 @@ async def test_retention_doubts_a_clock_that_jumps_forward_for_a_day(
 ) -> None:
     """Removed events cannot be restored when the clock is corrected."""
     clock = SimulatedClock()
-    steady, began = SteadyTime(clock), clock.now_ns()
-    assert steady.now_ns() == began
+    steady, started_at = SteadyTime(clock), clock.now_ns()
+    assert steady.now_ns() == started_at
     set_clock(400 * DAY_NS)
     for _ in range(23):
         await trio.sleep(3600)
-        assert steady.now_ns() < began + 2 * DAY_NS
+        assert steady.now_ns() < started_at + 2 * DAY_NS
     await trio.sleep(2 * 3600)
-    assert steady.now_ns() > began + 400 * DAY_NS, "it was wrong before, and is right now"
+    assert steady.now_ns() > started_at + 400 * DAY_NS, "it was wrong before, and is right now"
     set_clock(0)
     assert steady.now_ns() == clock.now_ns(), "back is believed at once: then more is kept"

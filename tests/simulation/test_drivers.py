@@ -37,11 +37,11 @@ async def test_a_simulated_driver_has_the_verbs_of_its_port(name: str) -> None:
     async with trio.open_nursery() as nursery:
         machine = Machine(Random(1), nursery, lambda: 1)
         driver: Any = getattr(simulated_drivers(machine, Gate(), Faults(Random(1))), name)
-    late = {each.__name__: each for each in (SwarmDrivers, NetworkPlugins, NriPlugins)}
+    late = {interface.__name__: interface for interface in (SwarmDrivers, NetworkPlugins, NriPlugins)}
     port = get_type_hints(Drivers, localns=late)[name]
     for verb, definition in inspect.getmembers(port, inspect.isfunction):
         if verb.startswith("_"):
             continue
-        there = getattr(type(driver), verb)
-        wanted = inspect.signature(definition).parameters
-        assert list(inspect.signature(there).parameters) == list(wanted), verb
+        implementation = getattr(type(driver), verb)
+        expected = inspect.signature(definition).parameters
+        assert list(inspect.signature(implementation).parameters) == list(expected), verb

@@ -27,10 +27,10 @@ def test_reads_do_not_wait_for_a_driver_that_does_not_answer(tmp_path: Path, ver
             nursery.start_soon(world.ask, "POST", f"/containers/web/{'kill' if ends else 'start'}")
             for _ in range(60):
                 await trio.sleep(1)
-                began = trio.current_time()
+                started_at = trio.current_time()
                 for path in READS:
                     await world.ask("GET", path, status=200)
-                    assert trio.current_time() == began, path
+                    assert trio.current_time() == started_at, path
             go_on.set()
         await world.wait_until_settled()
         assert world.state("web").status is (Status.EXITED if ends else Status.RUNNING)

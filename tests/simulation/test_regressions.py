@@ -61,15 +61,15 @@ class World:
         """Let the next calls of a driver's method fail, before or after their effect."""
         faults = self.lives._faults
         perform = faults.perform
-        left = times
+        remaining = times
 
-        async def refusing(gate: Any, asked: str, effect: Callable[[], Any], **options: Any) -> Any:
-            nonlocal left
-            if asked != verb or not left:
-                return await perform(gate, asked, effect, **options)
-            left -= 1
+        async def refusing(gate: Any, called_verb: str, effect: Callable[[], Any], **options: Any) -> Any:
+            nonlocal remaining
+            if called_verb != verb or not remaining:
+                return await perform(gate, called_verb, effect, **options)
+            remaining -= 1
             if after:
-                await perform(gate, asked, effect, **options)
+                await perform(gate, called_verb, effect, **options)
             raise DriverError(verb, f"simulated fault of {verb}", errno=5)
 
         faults.perform = refusing  # type: ignore[method-assign, assignment]
@@ -81,14 +81,14 @@ class World:
         perform = faults.perform
         calls, go_on = 0, trio.Event()
 
-        async def holding(gate: Any, asked: str, effect: Callable[[], Any], **options: Any) -> Any:
+        async def holding(gate: Any, called_verb: str, effect: Callable[[], Any], **options: Any) -> Any:
             nonlocal calls
-            calls += asked == verb
-            if asked != verb or calls != calls_before + 1:
-                return await perform(gate, asked, effect, **options)
+            calls += called_verb == verb
+            if called_verb != verb or calls != calls_before + 1:
+                return await perform(gate, called_verb, effect, **options)
             if not after:
                 await go_on.wait()
-            done = await perform(gate, asked, effect, **options)
+            done = await perform(gate, called_verb, effect, **options)
             await go_on.wait()
             return done
 
@@ -382,12 +382,12 @@ def test_a_volume_that_is_removed_while_its_creation_fails_leaves_no_directory(t
 
     async def story(world: World) -> None:
         world.refuse("create volume", times=9, after=True)
-        made = world.hold("create volume")
+        creation = world.hold("create volume")
         async with trio.open_nursery() as clients:
             clients.start_soon(partial(world.ask, "POST", "/volumes/create", {"Name": "logs"}, status=500))
             await trio.sleep(0.05)
             await world.ask("DELETE", "/volumes/logs", status=204)
-            made.set()
+            creation.set()
         await world.wait_until_settled()
 
     play(tmp_path, story)
@@ -398,14 +398,14 @@ def test_a_volume_that_is_removed_while_it_is_made_leaves_no_directory(tmp_path:
     """Both the request and the reactor create it. The removal must win over the later one."""
 
     async def story(world: World) -> None:
-        made = world.hold("create volume", calls_before=calls_before)
+        creation = world.hold("create volume", calls_before=calls_before)
         removed = world.hold("remove volume", after=True)
         async with trio.open_nursery() as clients:
             clients.start_soon(partial(world.ask, "POST", "/volumes/create", {"Name": "logs"}))
             await trio.sleep(1)
             clients.start_soon(partial(world.ask, "DELETE", "/volumes/logs", status=204))
             await trio.sleep(1)
-            made.set()
+            creation.set()
             await trio.sleep(1)
             removed.set()
         await world.wait_until_settled()
@@ -417,13 +417,13 @@ def test_a_volume_that_is_removed_before_it_is_made_needs_no_directory_removed(t
     """VOL-01, VOL-04: the disk may refuse to remove a directory that should not have been created."""
 
     async def story(world: World) -> None:
-        made = world.hold("create volume")
+        creation = world.hold("create volume")
         async with trio.open_nursery() as clients:
             clients.start_soon(partial(world.ask, "POST", "/volumes/create", {"Name": "logs"}, status=201))
             await trio.sleep(1)
             await world.ask("DELETE", "/volumes/logs", status=204)
             world.refuse("remove volume", times=9)
-            made.set()
+            creation.set()
         assert world.machine.volumes == {}
         await world.wait_until_settled()
 
@@ -455,7 +455,7 @@ def test_a_start_by_hand_leaves_a_restart_to_the_policy_and_a_restart_begins_ane
 
 def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp_path: Path) -> None:
     context = layer_of({"Dockerfile": f"FROM {IMAGE}\nRUN {json.dumps(Behaviour(after_s=0.01).words)}\n".encode()})
-    wish = ArchiveBuild(options={"filename": "Dockerfile", "no-cache": ""})
+    build = ArchiveBuild(options={"filename": "Dockerfile", "no-cache": ""})
 
     async def story(world: World) -> None:
         await world.ask("GET", "/networks", status=200)
@@ -463,7 +463,7 @@ def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp
         builds = await world.lives.engine._reactors.builds.load()
         assert (
             await cancel_everywhere(
-                lambda: builds.build_archive(wish, once(context), ignore, CAUSE), world.wait_until_settled
+                lambda: builds.build_archive(build, once(context), ignore, CAUSE), world.wait_until_settled
             )
             > 8
         )
@@ -472,8 +472,8 @@ def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp
 
 
 def test_a_start_drops_the_results_on_a_step_that_an_interrupted_build_ran_again(tmp_path: Path) -> None:
-    words = json.dumps(Behaviour(after_s=10).words)
-    context = layer_of({"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\nRUN {words}\n".encode(), "f": b"text"})
+    command = json.dumps(Behaviour(after_s=10).words)
+    context = layer_of({"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\nRUN {command}\n".encode(), "f": b"text"})
 
     async def die_in_the_process(world: World) -> None:
         await trio.sleep(5)

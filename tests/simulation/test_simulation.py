@@ -58,8 +58,8 @@ AT_ONCE = -(-SEEDS // 8)
 def test_whatever_goes_wrong_nothing_is_lost_leaked_or_stuck(first: int) -> None:
     """CTR-08 to CTR-18, SYS-10, WIN-12 and WIN-19 with faults: failing, wrong and slow calls, a full disk, deaths at
     any step, a lost supervisor, power failures."""
-    told = simulate("--first", str(first), "--count", str(min(AT_ONCE, SEEDS - first)))
-    assert "0 failed" in told
+    output = simulate("--first", str(first), "--count", str(min(AT_ONCE, SEEDS - first)))
+    assert "0 failed" in output
 
 
 def test_seeds_that_once_found_something_find_nothing() -> None:

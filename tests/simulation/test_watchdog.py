@@ -13,7 +13,7 @@ LIMIT_S = 1_000.0
 def run(*stuck: str, shields: int = 2, ends_after_s: float = 1.0) -> tuple[list[str], float]:
     """Run tasks that wait without end in shielded scopes, and one that ends. Return the reported names, and the time at
     the end."""
-    told: list[str] = []
+    complaints: list[str] = []
 
     async def wait(shields: int) -> None:
         if shields:
@@ -27,7 +27,7 @@ def run(*stuck: str, shields: int = 2, ends_after_s: float = 1.0) -> tuple[list[
 
     async def main() -> float:
         async with trio.open_nursery() as everything:
-            everything.start_soon(free_the_stuck, everything.cancel_scope, LIMIT_S, told.append, name="watchdog")
+            everything.start_soon(free_the_stuck, everything.cancel_scope, LIMIT_S, complaints.append, name="watchdog")
             async with trio.open_nursery() as work:
                 work.start_soon(trio.sleep, ends_after_s, name="ends")
                 for name in stuck:
@@ -35,7 +35,7 @@ def run(*stuck: str, shields: int = 2, ends_after_s: float = 1.0) -> tuple[list[
             everything.cancel_scope.cancel()
         return trio.current_time()
 
-    return told, trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    return complaints, trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_what_ends_in_time_is_not_told() -> None:
@@ -44,16 +44,16 @@ def test_what_ends_in_time_is_not_told() -> None:
 
 def test_what_waits_for_ever_behind_shields_is_named_and_ends() -> None:
     """Only the waiting tasks are reported, not their parents or tasks that have ended."""
-    told, ended = run("an exit", "a start")
-    assert len(told) == 1
-    assert "'a start'" in told[0]
-    assert "'an exit'" in told[0]
+    complaints, ended = run("an exit", "a start")
+    assert len(complaints) == 1
+    assert "'a start'" in complaints[0]
+    assert "'an exit'" in complaints[0]
     for nobody in ("parent", "ends", "watchdog"):
-        assert nobody not in told[0]
+        assert nobody not in complaints[0]
     assert ended == LIMIT_S
 
 
 def test_what_waits_without_a_shield_is_named_too() -> None:
-    told, ended = run("a client", shields=0)
-    assert "'a client'" in told[0]
+    complaints, ended = run("a client", shields=0)
+    assert "'a client'" in complaints[0]
     assert ended == LIMIT_S

@@ -12,8 +12,10 @@ import trio
 
 
 async def free_the_stuck(everything: trio.CancelScope, limit_s: float, tell: Callable[[str], None]) -> None:
-    """After `limit_s`, report the waiting tasks (except those that only wait for their children), cancel `everything`,
-    and remove every shield that would delay it."""
+    """After `limit_s`, report the waiting tasks and cancel `everything`, also through shields.
+
+    Tasks that only wait for their children are not reported.
+    """
     await trio.sleep(limit_s)
     root, myself = trio.lowlevel.current_root_task(), trio.lowlevel.current_task()
     assert root is not None

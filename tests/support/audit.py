@@ -62,31 +62,33 @@ def containers_of(world: StateAt) -> list[ContainerState]:
 
 def unsettled(world: StateAt) -> list[str]:
     """Return intents without an outcome."""
-    found = []
+    violations = []
     for state in containers_of(world):
         what = f"container {state.name} ({state.container_id[:12]})"
         if state.status not in SETTLED:
-            found.append(f"{what} is {state.status.value}")
+            violations.append(f"{what} is {state.status.value}")
         if state.alive and (state.kill_signal == 9 or state.connecting or state.disconnecting):
-            found.append(f"{what}: kill {state.kill_signal} {state.connecting} {state.disconnecting}")
+            violations.append(f"{what}: kill {state.kill_signal} {state.connecting} {state.disconnecting}")
         if state.alive and state.stop is not None:
-            found.append(f"{what} is being stopped")
+            violations.append(f"{what} is being stopped")
     for state in world.living("exec"):
         if state.status is ExecStatus.STARTING:
-            found.append(f"exec {state.exec_id[:12]} is starting")
+            violations.append(f"exec {state.exec_id[:12]} is starting")
         container = world.states.get(f"container:{state.container_id}")
         if container is None or container.status is Status.REMOVED:
-            found.append(f"exec {state.exec_id[:12]} ({state.status.value}) is of a container that is gone")
+            violations.append(f"exec {state.exec_id[:12]} ({state.status.value}) is of a container that is gone")
         elif state.status is ExecStatus.RUNNING and not container.alive:
-            found.append(f"exec {state.exec_id[:12]} runs in a container that does not")
+            violations.append(f"exec {state.exec_id[:12]} runs in a container that does not")
     for state in world.living("network"):
         if state.status not in (NetworkStatus.READY, NetworkStatus.FAILED):
-            found.append(f"network {state.settings.name} is {state.status.value}")
-    found += [f"volume {s.name} is removing" for s in world.living("volume") if s.status is VolumeStatus.REMOVING]
-    found += [f"image {s.image_id} is removing" for s in world.living("image") if s.status is ImageStatus.REMOVING]
-    found += [f"build {s.build_id[:12]} is running" for s in world.living("build")]
-    found += [f"transfer of {s.reference} is open" for s in world.living("transfer") if s.status is TransferStatus.OPEN]
-    return found
+            violations.append(f"network {state.settings.name} is {state.status.value}")
+    violations += [f"volume {s.name} is removing" for s in world.living("volume") if s.status is VolumeStatus.REMOVING]
+    violations += [f"image {s.image_id} is removing" for s in world.living("image") if s.status is ImageStatus.REMOVING]
+    violations += [f"build {s.build_id[:12]} is running" for s in world.living("build")]
+    violations += [
+        f"transfer of {s.reference} is open" for s in world.living("transfer") if s.status is TransferStatus.OPEN
+    ]
+    return violations
 
 
 def overdue(world: StateAt, now_ns: int) -> list[str]:
@@ -101,12 +103,14 @@ def overdue(world: StateAt, now_ns: int) -> list[str]:
 def leaks(engine: Engine, world: StateAt | None = None) -> list[str]:
     """Return everything that is not in the log, and everything in the log that does not exist."""
     world = world if world is not None else world_of(engine)
-    known = {stream.partition(":")[2] for stream in world.states if stream.startswith("container:")}
+    known_ids = {stream.partition(":")[2] for stream in world.states if stream.startswith("container:")}
     if any(stream.startswith("build:") for stream in world.states):
-        known |= {each.event.part for each in events_of(engine) if isinstance(each.event, BuildStepStarted)}
-    found = [
-        *_processes(engine, world, known),
-        *_cgroups(world, known),
+        known_ids |= {
+            recorded.event.part for recorded in events_of(engine) if isinstance(recorded.event, BuildStepStarted)
+        }
+    violations = [
+        *_processes(engine, world, known_ids),
+        *_cgroups(world, known_ids),
         *_mounts(engine, world),
         *ledgers(world),
         *_links(engine, world),
@@ -115,7 +119,7 @@ def leaks(engine: Engine, world: StateAt | None = None) -> list[str]:
         *_exec_root(engine, world),
         *_descriptors(engine, world),
     ]
-    return sorted(found)
+    return sorted(violations)
 
 
 def _alive(world: StateAt) -> dict[str, ContainerState]:
@@ -127,31 +131,31 @@ def _alive(world: StateAt) -> dict[str, ContainerState]:
 
 def members() -> dict[str, set[int]]:
     """Return pids by container id, from the cgroups of all processes of the machine."""
-    found: dict[str, set[int]] = {}
+    pids: dict[str, set[int]] = {}
     for pid, groups in everybody("cgroup"):
         match = re.search(rb"/docker[/-]([0-9a-f]{64})", groups)
         if match:
             with contextlib.suppress(OSError):
                 if content(pid, "stat").rpartition(b")")[2].split()[0] not in b"ZX":
-                    found.setdefault(match[1].decode(), set()).add(pid)
-    return found
+                    pids.setdefault(match[1].decode(), set()).add(pid)
+    return pids
 
 
 def _processes(engine: Engine, world: StateAt, known: set[str]) -> Iterator[str]:
-    """known: the ids of all containers and build steps in the log."""
-    here = members()
+    """Compare the processes with the log. `known` has the ids of all its containers and build steps."""
+    present = members()
     alive = _alive(world)
-    for container_id in known & here.keys() - alive.keys():
-        yield f"processes {sorted(here[container_id])} run in container {container_id[:12]}, which does not"
+    for container_id in known & present.keys() - alive.keys():
+        yield f"processes {sorted(present[container_id])} run in container {container_id[:12]}, which does not"
     execs = {state.pid for state in world.living("exec") if state.status is ExecStatus.RUNNING}
     for container_id, state in alive.items():
-        if not state.starting and state.pid not in here.get(container_id, ()):
-            yield f"container {state.name} runs as {state.pid} by the log: its cgroup has {here.get(container_id)}"
+        if not state.starting and state.pid not in present.get(container_id, ()):
+            yield f"container {state.name} runs as {state.pid} by the log: its cgroup has {present.get(container_id)}"
     firsts = {state.pid for state in alive.values()}
     supervisors = {*engine.supervisors(), runner_of(engine)}
     for pid in supervisors:
         for child in _children(pid):
-            if child not in firsts | execs | supervisors and child not in set().union(*here.values(), ()):
+            if child not in firsts | execs | supervisors and child not in set().union(*present.values(), ()):
                 yield f"process {child} ({_title(child)}) is a child of the supervisor and nobody's"
 
 
@@ -172,14 +176,16 @@ def _title(pid: int) -> str:
 
 def _hierarchies() -> list[Path]:
     root = Path("/sys/fs/cgroup")
-    found = [root] if (root / "cgroup.controllers").exists() else [path for path in root.iterdir() if path.is_dir()]
-    return [path / "docker" for path in found if (path / "docker").is_dir()]
+    hierarchies = (
+        [root] if (root / "cgroup.controllers").exists() else [path for path in root.iterdir() if path.is_dir()]
+    )
+    return [path / "docker" for path in hierarchies if (path / "docker").is_dir()]
 
 
-def _cgroups(world: StateAt, known: set[str]) -> Iterator[str]:
+def _cgroups(world: StateAt, known_ids: set[str]) -> Iterator[str]:
     alive = _alive(world)
     for hierarchy in _hierarchies():
-        for name in known.intersection(os.listdir(hierarchy)) - alive.keys():
+        for name in known_ids.intersection(os.listdir(hierarchy)) - alive.keys():
             yield f"cgroup {hierarchy}/{name} is of a container that does not run"
 
 
@@ -218,7 +224,7 @@ def _bridge(state: Any) -> str:
 def _firewall(engine: Engine, world: StateAt) -> Iterator[str]:
     listed = json.loads(engine.in_namespace("nft", "-j", "list", "table", "ip", "ishmael").stdout)["nftables"]
     kinds = ("set", "map")
-    sets = {each[kind]["name"]: each[kind].get("elem", []) for each in listed for kind in kinds if kind in each}
+    sets = {entry[kind]["name"]: entry[kind].get("elem", []) for entry in listed for kind in kinds if kind in entry}
     ports = {
         (p.protocol, p.host_port, p.host_ip)
         for state in _alive(world).values() for p in state.ports if ":" not in p.host_ip
@@ -228,10 +234,10 @@ def _firewall(engine: Engine, world: StateAt) -> Iterator[str]:
     yield from (f"published port {port} is nobody's" for port in sorted(published - ports))
     yield from (f"published port {port} is missing" for port in sorted(ports - published))
     networks = [s for s in world.living("network") if s.settings.driver == "bridge" and s.status is NetworkStatus.READY]
-    wanted = {_bridge(state) for state in networks}
+    expected = {_bridge(state) for state in networks}
     have = set(sets.get("bridges", ()))
-    yield from (f"bridge {name} of the firewall is nobody's" for name in sorted(have - wanted))
-    yield from (f"bridge {name} is not in the firewall" for name in sorted(wanted - have))
+    yield from (f"bridge {name} of the firewall is nobody's" for name in sorted(have - expected))
+    yield from (f"bridge {name} is not in the firewall" for name in sorted(expected - have))
 
 
 # -- the log against itself --------------------------------------------------------------------------------------------
@@ -245,7 +251,9 @@ def ledgers(world: StateAt) -> Iterator[str]:
             yield f"an address on {network.settings.name} is held by {container_id[:12]}, which does not run"
     ports = world.states.get("ports:host")
     if ports is not None:
-        yield from (f"ports are held by {each[:12]}, which does not run" for each in ports.held.keys() - alive.keys())
+        yield from (
+            f"ports are held by {holder[:12]}, which does not run" for holder in ports.held.keys() - alive.keys()
+        )
     for volume in world.living("volume"):
         for container_id in volume.references - existing:
             yield f"volume {volume.name} is referenced by {container_id[:12]}, which is gone"
@@ -267,7 +275,7 @@ def _names(path: Path) -> set[str]:
 
 
 def hexadecimal(digests: Iterable[str]) -> set[str]:
-    return {each.partition(":")[2] for each in digests}
+    return {digest.partition(":")[2] for digest in digests}
 
 
 def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
@@ -280,13 +288,13 @@ def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
     for image in world.living("image"):
         layers.update(image.chain)
         blobs.update(image.blobs)
-    leased = {each for state in world.living("transfer") for each in (*state.blobs, *state.layers)}
-    have, wanted, spared = _names(root / "layers") - {"init"}, hexadecimal(layers), hexadecimal(leased)
-    yield from _strange("layer", have - wanted - spared)
-    yield from (f"layer {name} is missing" for name in sorted(wanted - have))
-    have, wanted = _names(root / "content" / "sha256"), hexadecimal(blobs)
-    yield from _strange("blob", have - wanted - spared)
-    yield from (f"blob {name} is missing" for name in sorted(wanted - have))
+    leased = {digest for state in world.living("transfer") for digest in (*state.blobs, *state.layers)}
+    have, expected, spared = _names(root / "layers") - {"init"}, hexadecimal(layers), hexadecimal(leased)
+    yield from _strange("layer", have - expected - spared)
+    yield from (f"layer {name} is missing" for name in sorted(expected - have))
+    have, expected = _names(root / "content" / "sha256"), hexadecimal(blobs)
+    yield from _strange("blob", have - expected - spared)
+    yield from (f"blob {name} is missing" for name in sorted(expected - have))
     yield from _strange("part of a blob", _names(root / "content" / "partial") - spared)
     received = {path.parent.name for path in root.glob("builds/*/received")}
     parts = {name for name in _names(root / "builds") if len(name) == 64}
@@ -302,14 +310,14 @@ def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
 
 def results_of_steps(events: Iterable[Recorded]) -> set[str]:
     """Parts that the newest results of build steps consist of."""
-    kept: dict[str, Step] = {}
+    steps: dict[str, Step] = {}
     for recorded in events:
         if isinstance(recorded.event, BuildStepDone) and not recorded.event.found:
-            kept[recorded.event.step.key] = recorded.event.step
+            steps[recorded.event.step.key] = recorded.event.step
         elif isinstance(recorded.event, ResultsDiscarded):
-            gone = set(recorded.event.parts)
-            kept = {key: step for key, step in kept.items() if gone.isdisjoint(step.parts)}
-    return {part for step in kept.values() if step.parts for tree in (step.parts, *step.outputs) for part in tree}
+            removed = set(recorded.event.parts)
+            steps = {key: step for key, step in steps.items() if removed.isdisjoint(step.parts)}
+    return {part for step in steps.values() if step.parts for tree in (step.parts, *step.outputs) for part in tree}
 
 
 def _exec_root(engine: Engine, world: StateAt) -> Iterator[str]:
@@ -342,12 +350,12 @@ def _descriptors(engine: Engine, world: StateAt) -> Iterator[str]:
 
 
 def _open_files(pid: int) -> list[str]:
-    found = []
+    targets = []
     with contextlib.suppress(OSError):
         for entry in os.listdir(f"/proc/{pid}/fd"):
             with contextlib.suppress(OSError):
-                found.append(os.readlink(f"/proc/{pid}/fd/{entry}"))
-    return found
+                targets.append(os.readlink(f"/proc/{pid}/fd/{entry}"))
+    return targets
 
 
 TRASH = "piece of trash"
@@ -355,8 +363,10 @@ TRASH = "piece of trash"
 
 
 def settled_without_leaks(engine: Engine, timeout_s: float = 30.0, *, besides: str = "") -> StateAt:
-    """Wait until every intent has its outcome and nothing is left over. Return the state then, or fail with the
-    findings. besides: the prefix of findings that are ignored."""
+    """Wait until every intent has its outcome and nothing is left over, and return the state then.
+
+    Fails with the findings after `timeout_s`. Findings that begin with `besides` are ignored.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         world = world_of(engine)

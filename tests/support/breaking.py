@@ -29,8 +29,13 @@ class UnexpectedError(Exception):
 
 
 class SeenTask(msgspec.Struct, frozen=True):
-    """name: of its parents and itself. waits: the positions where it waits, innermost last. number: for
-    `break_task`."""
+    """A task of a running engine.
+
+    Attributes:
+        name: The names of its parents and itself.
+        waits: The positions where it waits, innermost last.
+        number: Identifies it for `break_task`.
+    """
 
     number: int
     name: str
@@ -76,12 +81,12 @@ async def _serve(main: trio.lowlevel.Task) -> None:
             client, _ = await listening.accept()
             with client:
                 verb, _, number = (await client.recv(100)).decode().partition(" ")
-                found = {id(task): (task, name) for task, name in _below(main, "")}
+                tasks = {id(task): (task, name) for task, name in _below(main, "")}
                 answer: object
                 if verb.strip() == "tasks":
-                    answer = [(key, name, list(_waits(task))) for key, (task, name) in found.items()]
+                    answer = [(key, name, list(_waits(task))) for key, (task, name) in tasks.items()]
                 else:
-                    answer = int(number) in found and _break(found[int(number)][0])
+                    answer = int(number) in tasks and _break(tasks[int(number)][0])
                 await trio.SocketStream(client).send_all(json.dumps(answer).encode())
 
 

@@ -23,8 +23,8 @@ class _Canceller(trio.abc.Instrument):
         if self.place or task.coro.cr_frame is None:
             return
         lines = [(frame.f_code.co_filename, line) for frame, line in task.iter_await_frames() if frame]
-        own = [number for number, (file, _) in enumerate(lines) if any(folder in file for folder in _FOLDERS)]
-        if own and (place := tuple(lines[own[0] : own[-1] + 2])) not in self._seen:
+        engine_frames = [number for number, (file, _) in enumerate(lines) if any(folder in file for folder in _FOLDERS)]
+        if engine_frames and (place := tuple(lines[engine_frames[0] : engine_frames[-1] + 2])) not in self._seen:
             self._seen.add(place)
             self.place = place
             self.scope.cancel()

@@ -17,7 +17,7 @@ from cryptography.x509.oid import NameOID
 
 
 class Authority:
-    """Signs with its own key; its files are in a folder. crt: its certificate."""
+    """A certificate authority with its files in a folder. `crt` is its own certificate."""
 
     def __init__(self, directory: Path, name: str = "authority") -> None:
         self._directory = directory
@@ -32,9 +32,9 @@ class Authority:
         """Return (certificate, key) for a client, or for a server at an address."""
         key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        made = self._signed(subject, key.public_key(), address or None, ca=False, days_left=days_left)
+        certificate = self._signed(subject, key.public_key(), address or None, ca=False, days_left=days_left)
         crt, pem = self._directory / f"{name}.cert", self._directory / f"{name}.key"
-        crt.write_bytes(made.public_bytes(serialization.Encoding.PEM))
+        crt.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
         kinds = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         pem.write_bytes(key.private_bytes(*kinds))
         return crt, pem

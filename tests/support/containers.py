@@ -76,7 +76,7 @@ class RuntimeFixture:
             (place / name).mkdir(parents=True)
         stdio = stdio or Stdio()
         config = config or ContainerConfig()
-        given = oci.SpecInput(
+        spec_input = oci.SpecInput(
             container_id=container_id,
             config=msgspec.structs.replace(config, cmd=args, hostname=container_id[:12], tty=stdio.tty),
             env=env,
@@ -96,7 +96,7 @@ class RuntimeFixture:
         return Launch(
             container_id=container_id,
             run=1,
-            spec=oci.build_spec(given),
+            spec=oci.build_spec(spec_input),
             rootfs=RootFilesystem(lowers=(str(self.layer),), upper=str(place / "upper"), work=str(place / "work")),
             stdio=stdio,
             log=self.log_of(container_id, log_driver, log or {}),
@@ -106,11 +106,11 @@ class RuntimeFixture:
     def log_of(self, container_id: str, driver: str, options: Mapping[str, str]) -> LogSpec:
         file = log_file(driver, cached=True, folder=str(self.directory), container_id=container_id)
         assert file is not None
-        own = driver in ("json-file", "local")
+        writes_file = driver in ("json-file", "local")
         return LogSpec(
             driver=driver,
-            path=file.path if own else "",
-            cache_path="" if own else file.path,
+            path=file.path if writes_file else "",
+            cache_path="" if writes_file else file.path,
             subject=LogSubject(config=options, container_id=container_id, name="boat", hostname="harbour"),
         )
 
@@ -159,7 +159,10 @@ async def runtime_fixture(
     engine_dies: bool = False,
     kind: type[H] = RuntimeFixture,  # type: ignore[assignment]
 ) -> AsyncIterator[H]:
-    """engine_dies: leave the supervisor and its containers running, for the next runtime in the same directory."""
+    """Run a Linux runtime with its supervisor.
+
+    With `engine_dies`, the supervisor and its containers keep running, for the next runtime in the same directory.
+    """
     place = kind(directory, layer)
     async with trio.open_nursery() as nursery:
         await nursery.start(place.runtime.run)
@@ -200,12 +203,12 @@ class Client:
 
 def frames(data: bytes) -> list[tuple[int, bytes]]:
     """Split Docker's multiplexed stream into frames."""
-    found = []
+    frames = []
     while data:
         size = int.from_bytes(data[4:8], "big")
-        found.append((data[0], data[8 : 8 + size]))
+        frames.append((data[0], data[8 : 8 + size]))
         data = data[8 + size :]
-    return found
+    return frames
 
 
 def cgroups_of(container_id: str) -> list[str]:

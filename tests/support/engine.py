@@ -48,8 +48,14 @@ class Engine:
     """The module for `python -m`."""
 
     def __init__(self, *flags: str, etc: Path | None = None, owner: str = "", beside: Engine | None = None) -> None:
-        """etc: the folder that it sees as /etc. owner: `<uid>.<gid>` of its containers' root, if it is not the host's.
-        beside: another engine whose network namespace it uses."""
+        """Prepare an engine, without starting it.
+
+        Args:
+            *flags: Its command line.
+            etc: The folder that it sees as /etc.
+            owner: `<uid>.<gid>` of its containers' root, if that is not the host's.
+            beside: Another engine whose network namespace it uses.
+        """
         self.name = beside.name if beside is not None else f"ishmael-{secrets.token_hex(4)}"
         self._is_guest = beside is not None
         self.root = Path(tempfile.mkdtemp(prefix="ishmael-test-"))
@@ -268,8 +274,7 @@ class Engine:
             shutil.rmtree(self.root, ignore_errors=True)
 
     def leaks(self) -> list[str]:
-        """Return sentences about what is left after `close`, and about errors of its supervisor; none if everything is
-        right."""
+        """Return a sentence for each thing that is left after `close`, and for each error of the supervisor."""
         return leaks(self.name, self.root, self.containers) + self.failures
 
     def supervisor_failures(self) -> list[str]:
@@ -287,9 +292,11 @@ class Engine:
         """Return what removed containers still use while the engine runs."""
         return leaks("no-such-namespace", self.root, container_ids(self.data_root / "events.db"))
 
-    def last_words(self) -> str:
-        """Return the ends of the engine's log and of its supervisor's, to show with a failure, because `close` deletes
-        them."""
+    def log_tails(self) -> str:
+        """Return the ends of the engine's log and of its supervisor's.
+
+        They are shown with a failure, because `close` deletes the files.
+        """
         logs = [self.log, self.exec_root / "supervisor.log"]
         return "\n".join(f"{log.name}:\n{log.read_text(errors='replace')[-4000:]}" for log in logs if log.exists())
 
@@ -297,7 +304,9 @@ class Engine:
         """Return the pids of the supervisor and of its own child processes."""
         root = str(self.exec_root).encode()
         titles = ((pid, title.split(b"\0")) for pid, title in everybody("cmdline") if root in title)
-        return [pid for pid, words in titles if root in words and any(b"supervisor" in word for word in words)]
+        return [
+            pid for pid, arguments in titles if root in arguments and any(b"supervisor" in word for word in arguments)
+        ]
 
     def end_supervisor(self) -> None:
         for pid in self.supervisors():
@@ -331,7 +340,7 @@ def running_engine(*flags: str, etc: Path | None = None, owner: str = "") -> Ite
         engine.load_busybox()
         yield engine
     except BaseException:
-        print(engine.last_words())
+        print(engine.log_tails())
         raise
     finally:
         engine.close()

@@ -21,7 +21,12 @@ def digest(data: bytes) -> str:
 
 @dataclass
 class TestImage:
-    """layers: uncompressed tars, lowest first; config: its JSON."""
+    """An image in memory.
+
+    Attributes:
+        layers: Uncompressed tars, lowest first.
+        config: Its JSON.
+    """
 
     __test__ = False
 
@@ -153,7 +158,7 @@ def busybox_layer() -> bytes:
 
 
 def image_of(*layers: bytes, compress: str = "gzip", oci: bool = False, **config: object) -> TestImage:
-    """Return an image with the given layers. config: fields of its container configuration (Cmd=[...], Env=[...])."""
+    """Return an image with the given layers. Keywords such as `Cmd=[...]` go into its container configuration."""
     document = {
         "architecture": "amd64",
         "os": "linux",

@@ -71,8 +71,11 @@ class Memory:
         return self._states.get(f"{name}:{key}", self._deciders[name].initial(key))
 
     def check(self) -> None:
-        """Check that the fold of stored events equals the current state, that a state survives its snapshot, and that
-        an ended stream stays ended or starts again."""
+        """Check the invariants of all streams.
+
+        The fold of the stored events equals the current state, a state survives its snapshot, and an ended stream stays
+        ended or starts again.
+        """
         folded: dict[str, Any] = {}
         for recorded in self.log:
             decider = self._deciders[recorded.kind]
@@ -112,16 +115,18 @@ class Story:
             self.state = self._decider.evolve(self.state, saved(event))
         return self.state
 
-    def rejected(self, reason: Reason, words: str) -> None:
+    def rejected(self, reason: Reason, message: str) -> None:
         assert self._command is not None
         with pytest.raises(Rejected) as caught:
             self._decider.decide(self.state, self._command)
-        assert (caught.value.reason, caught.value.message) == (reason, words)
+        assert (caught.value.reason, caught.value.message) == (reason, message)
 
 
 def outcome(decider: Decider[Any], state: Any, command: Command) -> str:
-    """Return the result of a command in one word: names of events, `nothing`, or `no: <reason>`. For tables of (status,
-    command). Events must evolve."""
+    """Return the result of a command for a table: the names of its events, `nothing`, or `no: <reason>`.
+
+    Also checks that the events can be applied.
+    """
     try:
         events = decider.decide(state, command)
     except Rejected as error:

@@ -25,7 +25,11 @@ def resolvers(exec_root: os.PathLike[str]) -> list[int]:
 
 
 def content(pid: int, name: str) -> bytes:
-    """Raises OSError for an exited process."""
+    """Read a file of /proc/<pid>.
+
+    Raises:
+        OSError: The process has exited.
+    """
     fd = os.open(f"/proc/{pid}/{name}", os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.read(fd, SIZE_MAX)

@@ -28,7 +28,7 @@ in [tests/support/rows.txt](../../tests/support/rows.txt). Written by `python -m
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
-    """missing: why there is no test yet, "" if there should be one."""
+    """One row of Docker's behaviour. `missing` says why it has no test yet, and is empty if it should have one."""
 
     id: str
     title: str
@@ -36,40 +36,40 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def rows() -> tuple[Row, ...]:
-    found = []
+    rows = []
     for line in LIST.read_text().splitlines():
         if line and not line.startswith("#"):
             text, _, missing = line.partition(" -- ")
             name, _, title = text.partition(" ")
-            found.append(Row(id=name, title=title, missing=missing))
-    return tuple(found)
+            rows.append(Row(id=name, title=title, missing=missing))
+    return tuple(rows)
 
 
 def named_in(text: str) -> Iterator[str]:
     """Yield the rows in a docstring: `CTR-07`, `CTR-30..33`, `EXE-01, 03`."""
     for family, number, more, last in _NAMED.findall(text):
-        for each in range(int(number), int(last or number) + 1):
-            yield f"{family}-{each:02}"
-        yield from (f"{family}-{each}" for each in re.findall(r"\d\d", more))
+        for index in range(int(number), int(last or number) + 1):
+            yield f"{family}-{index:02}"
+        yield from (f"{family}-{digits}" for digits in re.findall(r"\d\d", more))
 
 
 def tests_by_row() -> Mapping[str, list[str]]:
     """Return row -> `path::test`, in the order of files and lines."""
-    found: dict[str, list[str]] = {}
+    tests: dict[str, list[str]] = {}
     for path in sorted((ROOT / "tests").rglob("test_*.py")):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
                 for row in dict.fromkeys(named_in(ast.get_docstring(node) or "")):
-                    found.setdefault(row, []).append(f"{path.relative_to(ROOT)}::{node.name}")
-    return found
+                    tests.setdefault(row, []).append(f"{path.relative_to(ROOT)}::{node.name}")
+    return tests
 
 
 def render() -> str:
     tests = tests_by_row()
     lines = []
     for row in rows():
-        shown = "<br>".join(f"`{test.removeprefix('tests/')}`" for test in tests.get(row.id, ()))
-        lines.append(f"| {row.id} | {row.title} | {shown or row.missing} |")
+        links = "<br>".join(f"`{test.removeprefix('tests/')}`" for test in tests.get(row.id, ()))
+        lines.append(f"| {row.id} | {row.title} | {links or row.missing} |")
     return HEAD + "\n".join(lines) + "\n"
 
 

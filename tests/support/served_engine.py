@@ -63,9 +63,15 @@ CAUSE = Cause(actor="test", correlation="test")
 
 
 class MemoryRegistry:
-    """The Registry port with dictionaries. `breaks`: blob digest -> offsets at which the connection breaks once;
-    `gates`: blobs that wait before their first byte; `holdings`: repository -> blobs that were pushed or mounted;
-    `repositories`: domain -> the results of a search; `refuse`: the message of the next error for a manifest."""
+    """A registry driver in memory.
+
+    Attributes:
+        breaks: For a blob's digest, the offsets at which the connection breaks once.
+        gates: Blobs that wait before their first byte.
+        holdings: For a repository, the blobs that were pushed or mounted.
+        repositories: For a domain, the results of a search.
+        refuse: The message of the next error for a manifest.
+    """
 
     def __init__(self) -> None:
         self.manifests: dict[str, tuple[str, bytes]] = {}
@@ -80,20 +86,20 @@ class MemoryRegistry:
 
     def push(self, name: str, tag: str, image: TestImage) -> str:
         self.blobs |= image.blobs
-        found = digest(image.manifest)
-        for key in (tag, found):
+        manifest_digest = digest(image.manifest)
+        for key in (tag, manifest_digest):
             self.manifests[f"{name}:{key}"] = (image.media_type, image.manifest)
-        return found
+        return manifest_digest
 
     def push_index(self, name: str, tag: str, pushed: dict[str, TestImage]) -> str:
         entries = []
         for platform, image in pushed.items():
-            found = self.push(name, digest(image.manifest), image)
+            manifest_digest = self.push(name, digest(image.manifest), image)
             os_name, architecture = platform.split("/")
             entries.append(
                 {
                     "mediaType": image.media_type,
-                    "digest": found,
+                    "digest": manifest_digest,
                     "size": len(image.manifest),
                     "platform": {"os": os_name, "architecture": architecture},
                 }
@@ -110,22 +116,22 @@ class MemoryRegistry:
         await trio.lowlevel.checkpoint()
         key = f"{reference.repository}:{reference.digest or reference.tag or 'latest'}"
         if key not in self.manifests:
-            words = f"manifest for {reference.familiar} not found: " if to_pull else ""
-            words += "manifest unknown: manifest unknown"
-            raise DriverError("pull manifest", words, kind=ErrorKind.NOT_FOUND)
+            message = f"manifest for {reference.familiar} not found: " if to_pull else ""
+            message += "manifest unknown: manifest unknown"
+            raise DriverError("pull manifest", message, kind=ErrorKind.NOT_FOUND)
         kind, body = self.manifests[key]
         descriptor = Descriptor(media_type=kind, digest=Digest(digest(body)), size=len(body))
         return RemoteManifest(descriptor=descriptor, body=body)
 
     async def blob(
-        self, reference: Reference, wanted: Digest, credentials: Credentials | None, offset: int = 0
+        self, reference: Reference, blob_digest: Digest, credentials: Credentials | None, offset: int = 0
     ) -> AsyncIterator[bytes]:
-        self.begun.append((wanted, offset))
+        self.begun.append((blob_digest, offset))
         try:
-            if wanted in self.gates:
-                await self.gates[wanted].wait()
-            data = self.blobs[wanted]
-            breaks = self.breaks.get(wanted, [])
+            if blob_digest in self.gates:
+                await self.gates[blob_digest].wait()
+            data = self.blobs[blob_digest]
+            breaks = self.breaks.get(blob_digest, [])
             stop = breaks.pop(0) if breaks else len(data)
             for start in range(offset, stop, 65536):
                 await trio.lowlevel.checkpoint()
@@ -133,18 +139,18 @@ class MemoryRegistry:
             if stop < len(data):
                 raise DriverError("pull blob", "connection reset by peer", retriable=True)
         finally:
-            self.ended.append(wanted)
+            self.ended.append(blob_digest)
 
     async def blob_range(
-        self, reference: Reference, wanted: Digest, credentials: Credentials | None, start: int, end: int
+        self, reference: Reference, blob_digest: Digest, credentials: Credentials | None, start: int, end: int
     ) -> AsyncIterator[bytes]:
         await trio.lowlevel.checkpoint()
-        yield self.blobs[wanted][start:end]
+        yield self.blobs[blob_digest][start:end]
 
     async def tags(self, reference: Reference, credentials: Credentials | None) -> tuple[str, ...]:
         prefix = f"{reference.repository}:"
-        found = (key.removeprefix(prefix) for key in self.manifests if key.startswith(prefix))
-        return tuple(sorted(tag for tag in found if not tag.startswith("sha256:")))
+        tags = (key.removeprefix(prefix) for key in self.manifests if key.startswith(prefix))
+        return tuple(sorted(tag for tag in tags if not tag.startswith("sha256:")))
 
     async def has_blob(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> bool:
         await trio.lowlevel.checkpoint()
@@ -181,8 +187,8 @@ class MemoryRegistry:
     ) -> None:
         await trio.lowlevel.checkpoint()
         if self.refuse:
-            words, self.refuse = self.refuse, ""
-            raise DriverError("push", words, kind=ErrorKind.FORBIDDEN)
+            message, self.refuse = self.refuse, ""
+            raise DriverError("push", message, kind=ErrorKind.FORBIDDEN)
         for key in (reference.tag, digest(body)):
             self.manifests[f"{reference.repository}:{key}"] = (descriptor.media_type, body)
 
@@ -212,8 +218,8 @@ class RememberedNetworks:
     async def create(self, spec: NetworkSpec) -> None:
         await trio.lowlevel.checkpoint()
         if self.refuse:
-            words, self.refuse = self.refuse, ""
-            raise DriverError("create network", words)
+            message, self.refuse = self.refuse, ""
+            raise DriverError("create network", message)
         self.made[spec.network_id] = spec
 
     async def prepare(self) -> None:
@@ -249,8 +255,8 @@ class DirectoryVolumes:
 
     async def remove(self, name: VolumeName) -> None:
         if self.refuse:
-            words, self.refuse = self.refuse, ""
-            raise DriverError("remove volume", words)
+            message, self.refuse = self.refuse, ""
+            raise DriverError("remove volume", message)
         for path in sorted((self.root / name).rglob("*"), reverse=True):
             path.rmdir() if path.is_dir() else path.unlink()
         (self.root / name).rmdir()
@@ -301,8 +307,8 @@ class TestEngine:
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body).encode()
             headers.setdefault("Content-Type", "application/json")
-        status, told, answer = await self.served.ask(method, path, body=body, headers=headers)
-        if told.get("content-type", "").startswith("application/json") and answer.count(b"\n") <= 1:
+        status, response_headers, answer = await self.served.ask(method, path, body=body, headers=headers)
+        if response_headers.get("content-type", "").startswith("application/json") and answer.count(b"\n") <= 1:
             return status, json.loads(answer) if answer else None
         return status, answer
 
@@ -347,7 +353,7 @@ async def running_engine(
     prepare: Callable[[TestEngine], Any] | None = None,
     also: Callable[[EngineApp, LiveSettings], None] | None = None,
 ) -> AsyncIterator[TestEngine]:
-    """Run and serve it. prepare: awaited before the reactors start (first start, recovery)."""
+    """Run an engine in this process. `prepare` is awaited before the reactors start."""
     data_root.mkdir(parents=True, exist_ok=True)
     config = config or DaemonConfig(data_root=str(data_root))
     views = empty_views()

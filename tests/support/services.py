@@ -32,22 +32,22 @@ def create(engine: Engine, name: str, *flags: str, script: str = WEB) -> str:
 
 
 def tasks(engine: Engine, service: str, state: str = "") -> list[dict[str, Any]]:
-    found = engine.json("/tasks?filters=" + quote(json.dumps({"service": [service]})))
-    return [task for task in found if state in ("", task["Status"]["State"])]
+    tasks = engine.json("/tasks?filters=" + quote(json.dumps({"service": [service]})))
+    return [task for task in tasks if state in ("", task["Status"]["State"])]
 
 
 def running(engine: Engine, service: str, count: int, without: str = "") -> list[dict[str, Any]]:
     """Wait until this many tasks run and should run, none of them on the node `without`. Return them."""
 
-    def found() -> list[dict[str, Any]]:
+    def current_tasks() -> list[dict[str, Any]]:
         time.sleep(0.05)
         now = [task for task in tasks(engine, service, "running") if task["DesiredState"] == "running"]
         return now if len(now) == count and all(task["NodeID"] != without for task in now) else []
 
     try:
-        return engine.wait_for(found, 60)
+        return engine.wait_for(current_tasks, 60)
     except AssertionError as error:
-        raise AssertionError(engine.out("service", "ps", "--no-trunc", service) + engine.last_words()) from error
+        raise AssertionError(engine.out("service", "ps", "--no-trunc", service) + engine.log_tails()) from error
 
 
 def container(task: dict[str, Any]) -> str:
@@ -99,6 +99,6 @@ def remove_all(manager: Engine, *engines: Engine) -> None:
     for engine in engines:
         with contextlib.suppress(AssertionError):
             engine.wait_for(lambda: not leftovers(engine))
-        assert leftovers(engine) == [], engine.last_words()
-        assert "Traceback" not in engine.log.read_text(), engine.last_words()
+        assert leftovers(engine) == [], engine.log_tails()
+        assert "Traceback" not in engine.log.read_text(), engine.log_tails()
     manager.wait_for(lambda: not manager.json("/tasks"))

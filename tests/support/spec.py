@@ -24,7 +24,13 @@ DEFINITIONS: dict[str, Any] = TABLE["definitions"]
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):
-    """query: parameter -> type. statuses: documented ones. body: its schema."""
+    """One operation of Docker's API specification.
+
+    Attributes:
+        query: The type of each parameter.
+        statuses: The documented ones.
+        body: Its schema.
+    """
 
     method: str
     path: str
@@ -84,18 +90,18 @@ def fields_of(schema: dict[str, Any]) -> dict[str, Any]:
     """Return every field of an object, including those of its parts."""
     if "$ref" in schema:
         return fields_of(DEFINITIONS[schema["$ref"]])
-    found = dict(schema.get("properties", {}))
+    properties = dict(schema.get("properties", {}))
     for part in schema.get("allOf", ()):
-        found |= fields_of(part)
-    return found
+        properties |= fields_of(part)
+    return properties
 
 
 def bodies(operation: Operation) -> st.SearchStrategy[bytes]:
     """JSON that matches the schema, truncated and damaged JSON, invalid text, and no body."""
-    wanted = operation.body or {}
-    if wanted.get("type") == "string":
+    expected = operation.body or {}
+    if expected.get("type") == "string":
         return st.binary(max_size=2000)
-    written = values(wanted).map(lambda value: json.dumps(value).encode())
+    written = values(expected).map(lambda value: json.dumps(value).encode())
     broken = st.tuples(
         written, st.integers(0, 100), st.sampled_from((b"", b"\xff", b"\0", b'"', b"[[[[[[", b"}{"))
     ).map(lambda parts: parts[0][: parts[1]] + parts[2] + parts[0][parts[1] + 1 :])
@@ -105,8 +111,8 @@ def bodies(operation: Operation) -> st.SearchStrategy[bytes]:
 
 def queries(operation: Operation) -> st.SearchStrategy[str]:
     """A query string: declared parameters with valid and other values, sometimes repeated or unknown."""
-    known = sorted(operation.query)
-    names = st.sampled_from(known) if known else st.just("nosuch")
+    query_names = sorted(operation.query)
+    names = st.sampled_from(query_names) if query_names else st.just("nosuch")
 
     def value(name: str) -> st.SearchStrategy[bytes]:
         fitting: st.SearchStrategy[Any] = {

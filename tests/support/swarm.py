@@ -54,7 +54,7 @@ class Hosts:
 
     @contextlib.contextmanager
     def partition(self, *side: Engine, one_way: bool = False) -> Iterator[None]:
-        """Drop all packets between some hosts and the others, by nftables. one_way: only those to these hosts."""
+        """Drop all packets between some hosts and the others. With `one_way`, only those to these hosts."""
         others = [engine for engine in self.engines if engine not in side]
         deaf = dict.fromkeys(side, others) | ({} if one_way else dict.fromkeys(others, side))
         with contextlib.ExitStack() as mend:
@@ -91,7 +91,7 @@ class Hosts:
             for node in nodes(engine):
                 if node.get("ManagerStatus", {}).get("Leader"):
                     address = node["ManagerStatus"]["Addr"].partition(":")[0]
-                    return next(each for each in self.engines if self.address(each) == address)
+                    return next(engine for engine in self.engines if self.address(engine) == address)
         raise AssertionError("there is no leader")
 
 
@@ -117,7 +117,7 @@ def node_id(engine: Engine) -> str:
 
 @contextlib.contextmanager
 def running_hosts(count: int, *flags: str, named: bool = False) -> Iterator[Hosts]:
-    """Start the engines, and yield them. named: their hosts are called host1, host2 and so on."""
+    """Start the engines, and yield them. With `named`, their hosts are called host1, host2 and so on."""
     hosts = Hosts(count, *flags)
     try:
         for number, engine in enumerate(hosts.engines, 1):
@@ -126,7 +126,7 @@ def running_hosts(count: int, *flags: str, named: bool = False) -> Iterator[Host
         yield hosts
     except BaseException:
         for engine in hosts.engines:
-            print(f"== {hosts.address(engine)}\n{engine.last_words()}")
+            print(f"== {hosts.address(engine)}\n{engine.log_tails()}")
         raise
     finally:
         hosts.close()

@@ -22,11 +22,11 @@ OWN_FILES = ("pipe:", "socket:", "/dev/null", "/dev/pts/", "/dev/tty", "/dev/con
 
 def main(mark: str, seconds: float, drow: str = "") -> None:
     end, seen, looks = time.monotonic() + seconds, set[str](), 0
-    own = {str(os.getpid()), "1"}
+    own_pids = {str(os.getpid()), "1"}
     print("watching", flush=True)
     while time.monotonic() < end and not os.path.exists("/stop"):
         for pid in os.listdir("/proc"):
-            if pid.isdecimal() and pid not in own:
+            if pid.isdecimal() and pid not in own_pids:
                 looks += 1
                 if drow and has_in_memory(int(pid), drow[::-1].encode()):
                     print("found memory of the host", flush=True)
@@ -102,13 +102,13 @@ def read(path: str) -> str:
 
 
 def links(folder: str) -> list[str]:
-    found = []
+    targets = []
     try:
         for name in os.listdir(folder):
-            found.append(os.readlink(f"{folder}/{name}"))
+            targets.append(os.readlink(f"{folder}/{name}"))
     except OSError:
         pass
-    return found
+    return targets
 
 
 if __name__ == "__main__":

@@ -43,11 +43,11 @@ class Control:
 
     # -- for the test ------------------------------------------------------------------------------------------------
 
-    def arm(self, wanted: str = "") -> None:
+    def arm(self, point: str = "") -> None:
         """From now on, record points, and stop a program at the wanted one."""
         for at in (_HIT, _GO, _COUNT):
             self._set(at, 0)
-        self._page[_WANTED : _WANTED + NAME_BYTES] = wanted.encode().ljust(NAME_BYTES, b"\0")
+        self._page[_WANTED : _WANTED + NAME_BYTES] = point.encode().ljust(NAME_BYTES, b"\0")
         self._set(_EPOCH, time.monotonic_ns())
 
     def disarm(self) -> None:
@@ -63,17 +63,18 @@ class Control:
         self._set(_GO, 1)
 
     def names(self) -> list[str]:
-        """Return the points that were passed since `arm`, each once. If two programs used the same line, one is
-        lost."""
+        """Return the points that were passed since `arm`, each once.
+
+        If two programs used the same line, one is lost.
+        """
         lines = range(min(self._get(_COUNT), _LAST))
-        found = [bytes(self._page[_NAMES + n * NAME_BYTES : _NAMES + (n + 1) * NAME_BYTES]) for n in lines]
-        return sorted({name.rstrip(b"\0").decode() for name in found} - {""})
+        names = [bytes(self._page[_NAMES + n * NAME_BYTES : _NAMES + (n + 1) * NAME_BYTES]) for n in lines]
+        return sorted({name.rstrip(b"\0").decode() for name in names} - {""})
 
     # -- for programs ------------------------------------------------------------------------------------------------
 
     def point(self, what: str, times: int = 1) -> None:
-        """Pass a point. times: the number of passes with the same name that are recorded separately; later ones are
-        ignored."""
+        """Pass a point. The first `times` passes with the same name are recorded separately, later ones are ignored."""
         epoch = self._get(_EPOCH)
         if not epoch:
             return

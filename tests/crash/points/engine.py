@@ -51,10 +51,10 @@ class Pointed:
 
 
 def with_points(control: Control) -> None:
-    made, insert = bootstrap._drivers, LogRecorder.insert_events
+    real_drivers, insert = bootstrap._drivers, LogRecorder.insert_events
 
     def drivers(*arguments: Any, **options: Any) -> Drivers:
-        real = made(*arguments, **options)
+        real = real_drivers(*arguments, **options)
         fields = asdict(real)
         return replace(real, **{port: Pointed(fields[port], port, control) for port in EFFECTS})
 

@@ -22,8 +22,10 @@ from typing import IO
 
 
 class Forked:
-    """An engine that another process forked, with the part of Popen's interface that tests use. Its exit code is not
-    known: 0."""
+    """An engine that another process forked, with the part of Popen's interface that tests use.
+
+    Its exit code is not known, and is reported as 0.
+    """
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -65,12 +67,12 @@ class Nursery:
 
     def fork(self, arguments: Sequence[str], log: Path) -> Forked:
         """Start an engine with these arguments, which writes to `log`."""
-        asked, told = self._process.stdin, self._process.stdout
-        assert asked is not None
-        assert told is not None
-        asked.write(json.dumps([list(arguments), str(log)]) + "\n")
-        asked.flush()
-        return Forked(int(told.readline()))
+        requests, replies = self._process.stdin, self._process.stdout
+        assert requests is not None
+        assert replies is not None
+        requests.write(json.dumps([list(arguments), str(log)]) + "\n")
+        requests.flush()
+        return Forked(int(replies.readline()))
 
     def close(self) -> None:
         self._process.communicate(timeout=30)
@@ -85,8 +87,8 @@ def serve(all_asked: IO[str]) -> None:
     importlib.import_module("engine.builder.facade")
     with_points(Control(os.environ[VARIABLE]))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    for asked in all_asked:
-        arguments, log = json.loads(asked)
+    for request_line in all_asked:
+        arguments, log = json.loads(request_line)
         pid = os.fork()
         if pid == 0:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)

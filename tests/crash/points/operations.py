@@ -138,8 +138,8 @@ def update(place: Place) -> Call:
 
 def execute(place: Place) -> Call:
     place.start()
-    made = place.do("POST", "/containers/victim/exec", {"Cmd": ["sleep", "0.2"], "AttachStdout": True})
-    return Call("POST", f"/exec/{json.loads(made)['Id']}/start", {"Detach": False})
+    created = place.do("POST", "/containers/victim/exec", {"Cmd": ["sleep", "0.2"], "AttachStdout": True})
+    return Call("POST", f"/exec/{json.loads(created)['Id']}/start", {"Detach": False})
 
 
 def commit(place: Place) -> Call:

@@ -27,8 +27,8 @@ def main(path: str) -> None:
     page = PAGE.read_text()
     before, _, rest = page.partition(BEGIN)
     _, _, behind = rest.partition(END)
-    made = table(Path(path).read_text().splitlines())
-    PAGE.write_text(f"{before}{BEGIN}\n{made}\n{END}{behind}")
+    rendered = table(Path(path).read_text().splitlines())
+    PAGE.write_text(f"{before}{BEGIN}\n{rendered}\n{END}{behind}")
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ class Activated(Engine):
             command = ["sh", "-c", script, "sh", *self.command("-H", "fd://")]
             self.process = subprocess.Popen(command, stdin=self.listener, stderr=log, cwd=ROOT)
         while not (select.select([self.manager], [], [], 0.1)[0] and self.manager.recv(100) == b"READY=1"):
-            assert self.process.poll() is None, self.last_words()
+            assert self.process.poll() is None, self.log_tails()
         assert self.manager.recv(100) == b"WATCHDOG=1"
 
     def command(self, *words: str) -> list[str]:

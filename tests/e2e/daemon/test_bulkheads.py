@@ -41,7 +41,7 @@ def engine() -> Iterator[BreakableEngine]:
         engine.load_busybox()
         yield engine
     except BaseException:
-        print(engine.last_words())
+        print(engine.log_tails())
         raise
     finally:
         engine.close()

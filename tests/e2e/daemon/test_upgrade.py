@@ -27,7 +27,7 @@ def engine() -> Iterator[Engine]:
         engine.start()
         yield engine
     except BaseException:
-        print(engine.last_words())
+        print(engine.log_tails())
         raise
     finally:
         engine.close()

@@ -90,7 +90,7 @@ def site() -> Iterator[Site]:
                 yield Site(host, outside.name)
         assert "Traceback" not in host.log.read_text()
     finally:
-        print(host.last_words())
+        print(host.log_tails())
         host.close()
 
 

@@ -42,7 +42,7 @@ def own() -> Iterator[RootlessEngine]:
         made.cli("run", "-d", "--name", "web", "-h", "web", "--network", "shop", "-p", "8080:80", *WEB)
         yield made
     finally:
-        print(made.last_words())
+        print(made.log_tails())
         made.close()
 
 

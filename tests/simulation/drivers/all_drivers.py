@@ -54,7 +54,7 @@ class NoPluginFiles:
 
 def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
     runtime = SimulatedRuntime(machine, gate, faults)
-    given = (machine, gate, faults)
+    common = (machine, gate, faults)
 
     async def begin(nursery: trio.Nursery) -> None:
         await nursery.start(runtime.run)
@@ -70,20 +70,20 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         meter=runtime,
         identities=SimulatedIdentities(),
         devices=NoDevices(),
-        blobs=cast(Any, SimulatedBlobs(*given)),
-        layers=cast(Any, SimulatedLayers(*given)),
+        blobs=cast(Any, SimulatedBlobs(*common)),
+        layers=cast(Any, SimulatedLayers(*common)),
         archives=absent,
-        rootfs=cast(Any, SimulatedRootFilesystems(*given)),
-        build_trees=SimulatedBuildTrees(*given),
+        rootfs=cast(Any, SimulatedRootFilesystems(*common)),
+        build_trees=SimulatedBuildTrees(*common),
         files=absent,
-        folders=SimulatedFolders(*given),
-        volumes=SimulatedVolumes(*given),
-        host_paths=SimulatedHostPaths(*given),
-        networks=SimulatedNetworks(*given),
-        sandboxes=SimulatedSandboxes(*given),
+        folders=SimulatedFolders(*common),
+        volumes=SimulatedVolumes(*common),
+        host_paths=SimulatedHostPaths(*common),
+        networks=SimulatedNetworks(*common),
+        sandboxes=SimulatedSandboxes(*common),
         resolver=SimulatedResolver(gate, faults),
         logs=absent,
-        inspectors=(SimulatedNetworkInspector(*given),),
+        inspectors=(SimulatedNetworkInspector(*common),),
         process_table=absent,
         registry=cast(Any, NoRegistry()),
         repositories=absent,

@@ -116,8 +116,8 @@ class SimulatedBuildTrees(Port):
 
     async def digests(self, tree: Tree, selections: Sequence[Selection]) -> tuple[str, ...]:
         def digest(selection: Selection) -> str:
-            found = self._selected(tree, selection.path)
-            return "sha256:" + hashlib.sha256(repr(sorted(found.items())).encode()).hexdigest() if found else ""
+            selected = self._selected(tree, selection.path)
+            return "sha256:" + hashlib.sha256(repr(sorted(selected.items())).encode()).hexdigest() if selected else ""
 
         self._check(tree)
         return tuple(digest(selection) for selection in selections)
@@ -125,15 +125,15 @@ class SimulatedBuildTrees(Port):
     async def read(self, tree: Tree, paths: Sequence[str], offset: int = 0, length: int = 0) -> Mapping[str, bytes]:
         self._check(tree)
         files = self._files(tree)
-        found = {path: files[path.strip("/")] for path in paths if path.strip("/") in files}
-        return {path: body[offset : offset + length if length else None] for path, body in found.items()}
+        selected = {path: files[path.strip("/")] for path in paths if path.strip("/") in files}
+        return {path: body[offset : offset + length if length else None] for path, body in selected.items()}
 
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
         files = self._selected(tree, path)
         if not files:
             raise DriverError("list", f"lstat {path}: no such file or directory", kind=ErrorKind.NOT_FOUND)
-        found = (Stat(path=name.rpartition("/")[2], size=len(body)) for name, body in sorted(files.items()))
-        return tuple(one for one in found if fnmatch.fnmatch(one.path, pattern or "*"))
+        entries = (Stat(path=name.rpartition("/")[2], size=len(body)) for name, body in sorted(files.items()))
+        return tuple(entry for entry in entries if fnmatch.fnmatch(entry.path, pattern or "*"))
 
     async def attest(self, snapshot: SnapshotID, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
         subjects = ",".join(
@@ -200,21 +200,21 @@ class SimulatedBuildTrees(Port):
         return {path: body for snapshot in tree for path, body in self.machine.parts.get(snapshot, {}).items()}
 
     def _selected(self, tree: Tree, path: str) -> dict[str, bytes]:
-        wanted = path.strip("/")
+        prefix = path.strip("/")
         return {
             name: body
             for name, body in self._files(tree).items()
-            if not wanted or fnmatch.fnmatch(name, wanted) or name.startswith(f"{wanted}/")
+            if not prefix or fnmatch.fnmatch(name, prefix) or name.startswith(f"{prefix}/")
         }
 
     def _copied(self, copy: Copy, source: Tree) -> dict[str, bytes]:
-        found, wanted = self._selected(source, copy.src), copy.src.strip("/")
-        if not found and not copy.empty_wildcard:
+        selected, prefix = self._selected(source, copy.src), copy.src.strip("/")
+        if not selected and not copy.empty_wildcard:
             raise DriverError("edit tree", f"lstat {copy.src}: no such file or directory", kind=ErrorKind.NOT_FOUND)
         place = copy.dest.strip("/")
-        if list(found) == [wanted] and not copy.dest.endswith("/"):
-            return {place: found[wanted]}
+        if list(selected) == [prefix] and not copy.dest.endswith("/"):
+            return {place: selected[prefix]}
         return {
-            f"{place}/{name.removeprefix(wanted).strip('/') or name.rpartition('/')[2]}".strip("/"): body
-            for name, body in found.items()
+            f"{place}/{name.removeprefix(prefix).strip('/') or name.rpartition('/')[2]}".strip("/"): body
+            for name, body in selected.items()
         }

@@ -15,7 +15,14 @@ PLUGIN = "san:latest"
 
 
 class DiskArray:
-    """attached, mounted: (volume, node). failing: the calls that fail now. wrong: calls that would have lost data."""
+    """The storage behind a CSI plugin.
+
+    Attributes:
+        attached: Pairs of volume and node.
+        mounted: Pairs of volume and node.
+        failing: The calls that fail now.
+        wrong: The calls that would have lost data.
+    """
 
     def __init__(self) -> None:
         self.volumes: set[str] = set()
@@ -35,7 +42,7 @@ class SimulatedStorage:
         self._array, self._node, self._call_s = array, node, call_s
 
     def reboot(self) -> None:
-        self._array.mounted = {each for each in self._array.mounted if each[1] != self._node}
+        self._array.mounted = {mount for mount in self._array.mounted if mount[1] != self._node}
 
     def plugins(self) -> Sequence[str]:
         return [PLUGIN] if self._node else []

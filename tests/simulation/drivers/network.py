@@ -88,13 +88,13 @@ class SimulatedNetworkInspector:
 
     def _look(self, ledger: Ledger) -> list[Difference]:
         machine = self._machine
-        known = {spec.network_id[:12] for spec in (*ledger.networks, *ledger.changing)}
-        wanted = {spec.network_id[:12]: spec for spec in ledger.networks if spec.driver in BRIDGED}
-        absent = [spec for name, spec in wanted.items() if name not in machine.bridges]
+        known_ids = {spec.network_id[:12] for spec in (*ledger.networks, *ledger.changing)}
+        expected = {spec.network_id[:12]: spec for spec in ledger.networks if spec.driver in BRIDGED}
+        absent = [spec for name, spec in expected.items() if name not in machine.bridges]
         ports = {str(port) for port in ledger.ports}
         return [
             *(_missing("bridge", spec.network_id[:12], spec.network_id) for spec in absent),
-            *(_stray("bridge", name) for name in machine.bridges if name not in known),
+            *(_stray("bridge", name) for name in machine.bridges if name not in known_ids),
             *(_stray("veth", endpoint) for endpoint in machine.veths() if endpoint not in ledger.leased),
             *(_stray("published port", str(port)) for port in machine.published if str(port) not in ports),
         ]
@@ -140,9 +140,9 @@ class SimulatedSandboxes:
     ) -> int:
         def make() -> int:
             namespace = self._machine.unshare()
-            given = namespace.descriptor()
+            descriptor = namespace.descriptor()
             namespace.opened()
-            return given
+            return descriptor
 
         return await self._faults.perform(self._gate, "open sandbox", make, prompt=True)
 
@@ -163,8 +163,10 @@ class SimulatedSandboxes:
             process = self._machine.processes.get(pid)
             if process is None or process.namespace is None:
                 raise DriverError("network", "the container is not running", errno=3)
-            taken = process.namespace.interfaces
-            return next(name for number in range(len(taken) + 1) if (name := f"{prefix}{number}") not in taken)
+            interfaces = process.namespace.interfaces
+            return next(
+                name for number in range(len(interfaces) + 1) if (name := f"{prefix}{number}") not in interfaces
+            )
 
         return await self._faults.perform(self._gate, "free interface", find)
 
@@ -174,8 +176,8 @@ class SimulatedSandboxes:
             namespace = namespace_of(machine, netns_fd)
             for join in joins:
                 if join.network.network_id[:12] not in machine.bridges:
-                    words = f"network {join.network.network_id} has no bridge"
-                    raise DriverError("join", words, kind=ErrorKind.NOT_FOUND)
+                    message = f"network {join.network.network_id} has no bridge"
+                    raise DriverError("join", message, kind=ErrorKind.NOT_FOUND)
                 if join.interface in namespace.interfaces:
                     raise DriverError("join", "failed to set up container networking: file exists", errno=17)
             for join in joins:

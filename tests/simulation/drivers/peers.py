@@ -27,8 +27,14 @@ RETRANSMIT_S = 0.4
 
 
 class Switch:
-    """blocked: pairs of addresses between which nothing passes. delay_s: the mean time of a message. reset, double: the
-    probabilities that a message ends its connection, and that an earlier one of Raft's arrives again."""
+    """The network between simulated hosts.
+
+    Attributes:
+        blocked: Pairs of addresses between which nothing passes.
+        delay_s: The mean time of a message.
+        reset: The probability that a message ends its connection.
+        double: The probability that an earlier Raft message arrives again.
+    """
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -41,8 +47,8 @@ class Switch:
         """Addresses at which a firewall drops new connections."""
         self.delay_s = self.reset = self.double = 0.0
 
-    def passes(self, one: str, other: str) -> bool:
-        return not self.blocked or frozenset((one, other)) not in self.blocked
+    def passes(self, source: str, other: str) -> bool:
+        return not self.blocked or frozenset((source, other)) not in self.blocked
 
 
 class SimulatedPeers:
@@ -54,9 +60,11 @@ class SimulatedPeers:
         self._dead = False
 
     def die(self, *, silently: bool = False) -> None:
-        """The process ends. silently: so does its machine, and nobody is told."""
+        """End the process. With `silently`, its machine stops too, and no peer is notified."""
         self._dead = True
-        self.switch.listeners = {at: one for at, one in self.switch.listeners.items() if one.owner is not self}
+        self.switch.listeners = {
+            at: listener for at, listener in self.switch.listeners.items() if listener.owner is not self
+        }
         for end in tuple(self.ends):
             end.close(silently=silently)
 
@@ -91,14 +99,14 @@ class _Listener:
 
     async def aclose(self) -> None:
         switch = self.owner.switch
-        switch.listeners = {at: one for at, one in switch.listeners.items() if one is not self}
+        switch.listeners = {at: listener for at, listener in switch.listeners.items() if listener is not self}
         with contextlib.suppress(trio.WouldBlock):
             while True:
                 self._callers.receive_nowait().close()
 
 
 class _End(trio.abc.Stream):
-    """One end of a connection. host: of the other end."""
+    """One end of a connection. `host` is the address of the other end."""
 
     other: _End
 
@@ -115,7 +123,7 @@ class _End(trio.abc.Stream):
         try:
             await self.send_all(b"hello " + credentials.certificate)
             hello = await self.receive_some()
-            shown, begin_s, end_s = _verified(hello[6:], credentials.roots)
+            presented, begin_s, end_s = _verified(hello[6:], credentials.roots)
             if not hello or not begin_s <= self._owner.clock.now_ns() / 1e9 <= end_s:
                 raise trio.BrokenResourceError("certificate verify failed" if hello else "closed")  # noqa: TRY301
         except BaseException as error:
@@ -123,7 +131,7 @@ class _End(trio.abc.Stream):
             if isinstance(error, trio.BrokenResourceError):
                 raise PeerGone(f"no secure connection: {error}") from error
             raise
-        return Channel(self, shown, self._owner.address, self.host)
+        return Channel(self, presented, self._owner.address, self.host)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -200,14 +208,14 @@ def _verified(pem: bytes, roots: tuple[str, ...]) -> tuple[bytes, float, float]:
     if not pem:
         return b"", -math.inf, math.inf
     leaf, *intermediates = x509.load_pem_x509_certificates(pem)
-    shown = leaf.public_bytes(Encoding.DER)
+    presented = leaf.public_bytes(Encoding.DER)
     if not roots:
-        return shown, -math.inf, math.inf
+        return presented, -math.inf, math.inf
     trusted = x509.load_pem_x509_certificates("".join(roots).encode())
-    trusted += [one for one in intermediates if _signed(one, trusted)]
+    trusted += [issuer for issuer in intermediates if _signed(issuer, trusted)]
     if not _signed(leaf, trusted):
-        return shown, math.inf, -math.inf
-    return shown, leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
+        return presented, math.inf, -math.inf
+    return presented, leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
 
 
 def _signed(certificate: x509.Certificate, signers: list[x509.Certificate]) -> bool:

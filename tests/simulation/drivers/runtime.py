@@ -112,15 +112,15 @@ class SimulatedRuntime:
             if running is not None and running.key == key:
                 return running.pid
             if running is not None:
-                words = f"run {launch.run} of {launch.container_id[:12]} was asked for beside run {running.key[1]}"
+                message = f"run {launch.run} of {launch.container_id[:12]} was asked for beside run {running.key[1]}"
                 # The real driver refuses it, and an engine should not request it
-                self._machine.violations.append(words)
+                self._machine.violations.append(message)
                 raise DriverError("start", f"{PREFIX}container {launch.container_id} runs already", errno=17)
             namespace = self._namespace(launch)
             arguments = list(launch.spec["process"]["args"])
             if arguments[:1] == ["nosuchcmd"]:
-                words = 'exec: "nosuchcmd": executable file not found in $PATH'
-                raise DriverError("start", PREFIX + words, kind=ErrorKind.INVALID, exit_code=127)
+                message = 'exec: "nosuchcmd": executable file not found in $PATH'
+                raise DriverError("start", PREFIX + message, kind=ErrorKind.INVALID, exit_code=127)
             if launch.container_id not in self._machine.rootfs | self._machine.parts.keys():
                 self._machine.violations.append(f"{launch.container_id[:12]} starts without a read-write layer")
             process = self._machine.spawn(key, Behaviour.of(arguments), namespace)
@@ -132,12 +132,14 @@ class SimulatedRuntime:
     def _namespace(self, launch: Launch) -> Namespace | None:
         if launch.netns_fd >= 0:
             return self._machine_namespace(launch.netns_fd)
-        for each in launch.spec["linux"]["namespaces"]:
-            if each["type"] == "network" and (found := re.fullmatch(r"/proc/(\d+)/ns/net", each.get("path", ""))):
-                donor = self._machine.processes.get(int(found[1]))
-                if donor is None:
+        for namespace in launch.spec["linux"]["namespaces"]:
+            if namespace["type"] == "network" and (
+                match := re.fullmatch(r"/proc/(\d+)/ns/net", namespace.get("path", ""))
+            ):
+                owner = self._machine.processes.get(int(match[1]))
+                if owner is None:
                     raise DriverError("start", PREFIX + "no such process", exit_code=128)
-                return donor.namespace
+                return owner.namespace
         return None
 
     def _machine_namespace(self, fd: int) -> Namespace:
@@ -147,12 +149,12 @@ class SimulatedRuntime:
         def begin() -> int:
             first = self._machine.find(launch.container_id)
             if first is None:
-                words = f"{EXEC_PREFIX}container {launch.container_id} is not running"
-                raise DriverError("execute", words, exit_code=128)
+                message = f"{EXEC_PREFIX}container {launch.container_id} is not running"
+                raise DriverError("execute", message, exit_code=128)
             arguments = list(launch.process["args"])
             if arguments[:1] == ["nosuchcmd"]:
-                words = EXEC_PREFIX + 'exec: "nosuchcmd": executable file not found in $PATH'
-                raise DriverError("execute", words, kind=ErrorKind.INVALID, exit_code=127)
+                message = EXEC_PREFIX + 'exec: "nosuchcmd": executable file not found in $PATH'
+                raise DriverError("execute", message, kind=ErrorKind.INVALID, exit_code=127)
             key = (launch.container_id, first.key[1], launch.exec_id)
             process = self._machine.spawn(key, Behaviour.of(arguments), None)
             self._held[key] = process.pid
@@ -183,11 +185,11 @@ class SimulatedRuntime:
     async def _turn(self, container_id: str, *, frozen: bool) -> None:
         """The kernel freezes the cgroup, without the supervisor."""
 
-        def turn() -> None:
+        def apply() -> None:
             if not self._machine.freeze(container_id, frozen=frozen):
                 raise DriverError("freeze", f"container {container_id} is not running", kind=ErrorKind.CONFLICT)
 
-        await self._faults.perform(self._gate, "freeze" if frozen else "thaw", turn)
+        await self._faults.perform(self._gate, "freeze" if frozen else "thaw", apply)
 
     async def update(self, container_id: str, resources: Mapping[str, Any]) -> None:
         def write() -> None:
@@ -200,8 +202,8 @@ class SimulatedRuntime:
         def look() -> Inventory:
             running = tuple(_running(p) for p in self._machine.processes.values() if p.held)
             exits = tuple(self._machine.journal.values())
-            known = {each.container_id for each in (*running, *exits)}
-            return Inventory(running=running, exits=exits, orphans=tuple(sorted(self._machine.cgroups - known)))
+            known_ids = {process.container_id for process in (*running, *exits)}
+            return Inventory(running=running, exits=exits, orphans=tuple(sorted(self._machine.cgroups - known_ids)))
 
         return await self._ask("list", look)
 
@@ -256,7 +258,7 @@ class SimulatedRuntime:
     ) -> StreamEnd:
         """A process writes one word when it ends."""
         registered()
-        mine = os.dup(client_fd)
+        own_fd = os.dup(client_fd)
         before = len(self._machine.begun)
         try:
             while (process := self._machine.find(container_id, exec_id)) is None:
@@ -265,11 +267,11 @@ class SimulatedRuntime:
                 await trio.sleep(0.01)
             if process is not None:
                 await process.ending.wait()
-            os.write(mine, b"ahoy\n")
+            os.write(own_fd, b"ahoy\n")
         except OSError:
             return StreamEnd(reason="gone")
         finally:
-            os.close(mine)
+            os.close(own_fd)
         return StreamEnd(reason="eof")
 
     async def resize(self, container_id: str, height: int, width: int, *, exec_id: str = "") -> None:

@@ -62,7 +62,7 @@ class SimulatedLayers(Part):
 
     async def inventory(self) -> StorageInventory:
         def look() -> StorageInventory:
-            containers = tuple(ContainerID(each) for each in sorted(self.machine.rootfs))
+            containers = tuple(ContainerID(container_id) for container_id in sorted(self.machine.rootfs))
             return StorageInventory(blobs=tuple(Digest(d) for d in self.machine.blobs), containers=containers)
 
         return await self.perform("storage inventory", look)  # type: ignore[no-any-return]
@@ -119,8 +119,8 @@ class SimulatedFolders(Part):
         await self.perform("discard folder", lambda: self.machine.folders.pop(container_id, None))
 
     async def list_folders(self) -> tuple[ContainerID, ...]:
-        found = await self.perform("list folders", lambda: tuple(sorted(self.machine.folders)))
-        return tuple(ContainerID(each) for each in found)
+        folders = await self.perform("list folders", lambda: tuple(sorted(self.machine.folders)))
+        return tuple(ContainerID(container_id) for container_id in folders)
 
 
 class SimulatedVolumes(Part):
@@ -152,8 +152,8 @@ class SimulatedVolumes(Part):
         return dict.fromkeys(names, 0)
 
     async def list(self) -> tuple[VolumeName, ...]:
-        found = await self.perform("list volumes", lambda: tuple(sorted(self.machine.volumes)))
-        return tuple(VolumeName(each) for each in found)
+        names = await self.perform("list volumes", lambda: tuple(sorted(self.machine.volumes)))
+        return tuple(VolumeName(name) for name in names)
 
     def may_fill(
         self, name: VolumeName, options: Mapping[str, str], lowers: tuple[str, ...], path: str, *, subpath: str = ""

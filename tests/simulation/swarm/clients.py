@@ -68,11 +68,19 @@ class Clients:
     def judge(self, log: Sequence[Recorded]) -> Iterator[str]:
         """The log shows which of the writes without a response have happened."""
         yield from self._wrong
-        logged = Counter(one.event.labels["value"] for one in log if isinstance(one.event, ConfigUpdated))
-        logged.update(one.event.name for one in log if isinstance(one.event, SecretCreated))
-        asked = self._writes | self._secrets
+        logged = Counter(
+            recorded.event.labels["value"] for recorded in log if isinstance(recorded.event, ConfigUpdated)
+        )
+        logged.update(recorded.event.name for recorded in log if isinstance(recorded.event, SecretCreated))
+        operations = self._writes | self._secrets
         yield from (f"{value} happened {times} times" for value, times in logged.items() if times > 1)
-        yield from (f"{value} was refused, and happened" for value in logged if value not in asked)
-        yield from (f"{value} is lost" for value, one in asked.items() if one.answered < NEVER and value not in logged)
-        if not is_linearizable([*self._reads, *(one for one in self._writes.values() if one.value in logged)], ""):
+        yield from (f"{value} was refused, and happened" for value in logged if value not in operations)
+        yield from (
+            f"{value} is lost"
+            for value, operation in operations.items()
+            if operation.answered < NEVER and value not in logged
+        )
+        if not is_linearizable(
+            [*self._reads, *(operation for operation in self._writes.values() if operation.value in logged)], ""
+        ):
             yield NOT_LINEARIZABLE

@@ -49,7 +49,12 @@ CURRENT: ContextVar[Host | None] = ContextVar("host", default=None)
 
 
 class Host(Lives):
-    """One machine. down_s: how long its engine stays down after an end. disk_s: the mean time of work in a thread."""
+    """One machine of a swarm.
+
+    Attributes:
+        down_s: How long its engine stays down after it has ended.
+        disk_s: The mean time of work in a thread.
+    """
 
     def __init__(self, root: Path, number: int, switch: Switch, nursery: trio.Nursery) -> None:
         self.name, self.address, self.clock = f"host{number}", f"10.9.0.{number}", SimulatedClock()

@@ -130,20 +130,20 @@ class ServiceSimulation(SwarmSimulation):
             ("job", 4, Phase.COMPLETE),
         ):
             service = views.services.find(name)
-            found = [
+            states = [
                 (task.seen.phase, Freshness(views, service).is_current(task))
                 for task in views.tasks.of(service.id)
                 if task.is_wanted
             ]
-            if found != [(phase, True)] * count:
-                yield f"{name} has {found}, {service.update}"
+            if states != [(phase, True)] * count:
+                yield f"{name} has {states}, {service.update}"
         for host in (host for host in self._swarm.hosts if host.status.node_id):
-            wanted = {
+            expected = {
                 container_of(task.id)
                 for task in views.tasks.of(host.status.node_id)
                 if task.is_wanted and task.is_running
             }
-            if wanted != {process.key[0] for process in host.machine.processes.values()}:
+            if expected != {process.key[0] for process in host.machine.processes.values()}:
                 yield f"the processes of {host.name} are not its tasks"
             mesh = host.machine.swarm.overlays.path.mesh
             if mesh is None or [len(port.local) + sum(port.remote.values()) for port in mesh.ports] != [3]:
@@ -164,12 +164,12 @@ class ServiceSimulation(SwarmSimulation):
 
 
 async def _update(host: Host, path: str, changes: dict[str, Any]) -> None:
-    found = await must(host, "GET", path)
-    await must(host, "POST", f"{path}/update?version={found['Version']['Index']}", found["Spec"] | changes)
+    answer = await must(host, "GET", path)
+    await must(host, "POST", f"{path}/update?version={answer['Version']['Index']}", answer["Spec"] | changes)
 
 
 async def _until_none(complaints: Callable[[], Iterator[object]]) -> None:
     deadline = trio.current_time() + SETTLE_S
-    while found := list(complaints()):
-        assert trio.current_time() < deadline, found
+    while problems := list(complaints()):
+        assert trio.current_time() < deadline, problems
         await trio.sleep(0.5)

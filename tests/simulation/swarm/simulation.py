@@ -63,11 +63,13 @@ class SwarmSimulation:
                 outcome.lives = sum(host.number for host in self._swarm.hosts)
                 outcome.wrong += self._complaints.found
             for host in managers:
-                outcome.wrong += [f"{host.name}: {one}" for one in verify(host.disk / "cluster/events.db").findings]
+                outcome.wrong += [
+                    f"{host.name}: {finding}" for finding in verify(host.disk / "cluster/events.db").findings
+                ]
             nursery.cancel_scope.cancel()
 
-    def _tell(self, words: str) -> None:
-        self._outcome.story.append(f"{trio.current_time():.3f} {words}")
+    def _tell(self, message: str) -> None:
+        self._outcome.story.append(f"{trio.current_time():.3f} {message}")
 
     async def _begin(self, managers: int, workers: int) -> None:
         r, swarm = self._random, self._swarm
@@ -141,8 +143,8 @@ class SwarmSimulation:
                 case "loses its power":
                     host.cut_power()
                 case "and all others lose their power":
-                    for each in swarm.hosts:
-                        each.cut_power()
+                    for member in swarm.hosts:
+                        member.cut_power()
                 case "is stopped":
                     with trio.CancelScope(shield=True):
                         await host.stop_in_order()
@@ -173,8 +175,8 @@ class SwarmSimulation:
         while True:
             await trio.sleep(1)
             if (leader := swarm.leader) and all(host.up.is_set() for host in swarm.hosts):
-                known = {host.status.node_id for host in swarm.hosts}
-                for node_id in sorted(set(leader.manager.views.nodes.keys()) - known):
+                known_ids = {host.status.node_id for host in swarm.hosts}
+                for node_id in sorted(set(leader.manager.views.nodes.keys()) - known_ids):
                     with contextlib.suppress(Refused):
                         await swarm.set_role(node_id, "worker", leader)
                         await must(leader, "DELETE", f"/nodes/{node_id}")
@@ -187,7 +189,7 @@ class SwarmSimulation:
             log += more
         self._outcome.events = len(log)
         wrong += self._clients.judge(log)
-        if [one.time_ns for one in log] != sorted(one.time_ns for one in log):
+        if [recorded.time_ns for recorded in log] != sorted(recorded.time_ns for recorded in log):
             wrong.append("time went back")
         managers = [host for host in self._swarm.hosts if host.manager is not None]
         for host in managers:

@@ -60,7 +60,7 @@ class Swarm:
         await must(by, "POST", path, {**node["Spec"], "Role": role})
 
     async def rotate(self, what: str, by: Host) -> None:
-        """what: `root`, `WorkerToken`, `ManagerToken` or `ManagerUnlockKey`."""
+        """Rotate `root`, `WorkerToken`, `ManagerToken` or `ManagerUnlockKey`."""
         cluster = await must(by, "GET", "/swarm")
         version, spec = cluster["Version"]["Index"], cluster["Spec"]
         if what == "root":
@@ -68,8 +68,8 @@ class Swarm:
         await must(by, "POST", f"/swarm/update?version={version}&rotate{what}=1", spec)
 
     def isolate(self, *side: Host) -> None:
-        pairs = ((one, other) for one in side for other in self.hosts if other not in side)
-        self.switch.blocked = {frozenset((one.address, other.address)) for one, other in pairs}
+        pairs = ((first, other) for first in side for other in self.hosts if other not in side)
+        self.switch.blocked = {frozenset((first.address, other.address)) for first, other in pairs}
 
     def heal(self) -> None:
         self.switch.heal()
@@ -92,14 +92,14 @@ class Swarm:
         if set(leader.log.node.configuration.members) != {node.peer for node in leader.views.nodes if node.peer}:
             yield "Raft's members are not the managers"
         for host in (host for host in hosts if host.status.node_id):
-            status, node, own = host.status, leader.views.nodes.get(host.status.node_id), host.manager
+            status, node, manager = host.status, leader.views.nodes.get(host.status.node_id), host.manager
             if status.state is not LocalState.ACTIVE or status.error or node is None:
                 yield f"{host.name} is {status.state.value}: {status.error}"
             elif node.status is not NodeStatus.READY or (node.spec.role is Role.MANAGER) != status.manages:
                 yield f"{host.name} is {node.status.value}, and should be a ready {node.spec.role.value}"
-            elif own is None and (host.disk / "cluster/events.db").exists():
+            elif manager is None and (host.disk / "cluster/events.db").exists():
                 yield f"{host.name} is a worker and has the log"
-            elif own is not None and (own.log.application.position, own.log.leader, own.log.id) != (
+            elif manager is not None and (manager.log.application.position, manager.log.leader, manager.log.id) != (
                 leader.log.application._recorder.tail.position, leader.log.id, node.peer,
             ):  # fmt: skip
                 yield f"{host.name} is behind"

@@ -25,14 +25,16 @@ ROOT, NEXT = certificates.new_root(NOW), certificates.new_root(NOW)
 
 
 class Cfssl:
-    """damage: changes each response."""
+    """An external CA. `damage` changes each of its responses."""
 
     damage: Callable[[bytes], bytes] = bytes
 
     def __init__(self) -> None:
         key = certificates.new_key()
-        own = self._sign(certificates.request_of(key), {"CN": "ca", "names": [{"O": "ca"}], "SerialNumber": "0"})
-        self._credentials = Credentials((), key, own)
+        certificate = self._sign(
+            certificates.request_of(key), {"CN": "ca", "names": [{"O": "ca"}], "SerialNumber": "0"}
+        )
+        self._credentials = Credentials((), key, certificate)
 
     @staticmethod
     def _sign(request: bytes, subject: dict) -> bytes:
@@ -45,11 +47,11 @@ class Cfssl:
     async def answer(self, caller: Caller) -> None:
         with contextlib.suppress(PeerGone, ValueError):  # the manager has hung up
             async with (await caller.handshake(self._credentials)).stream as stream:
-                asked = json.loads((await stream.receive_some()).partition(b"\r\n\r\n")[2])
-                if "extensions" in asked:
+                request = json.loads((await stream.receive_some()).partition(b"\r\n\r\n")[2])
+                if "extensions" in request:
                     signed = certificates.cross_signed(ROOT, NEXT.trust)
                 else:
-                    signed = self._sign(asked["certificate_request"].encode(), asked["subject"]).decode()
+                    signed = self._sign(request["certificate_request"].encode(), request["subject"]).decode()
                 body = json.dumps({"success": True, "result": {"certificate": signed}})
                 await stream.send_all(self.damage(f"HTTP/1.0 200 OK\r\n\r\n{body}".encode()))
 

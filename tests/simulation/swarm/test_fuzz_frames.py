@@ -70,16 +70,16 @@ def damaged(message: object, random: Random) -> msgspec.Raw:
 
 
 async def deploy(swarm: Swarm) -> None:
-    first, each = swarm.hosts[0], database() | {"Name": "each", "Mode": {"Global": {}}}
+    first, global_service = swarm.hosts[0], database() | {"Name": "each", "Mode": {"Global": {}}}
     install_storage(swarm)
     await swarm.found(1, 1)
     await must(first, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Attachable": True})
     await must(first, "POST", "/volumes/create", VOLUME)
     await must(first, "POST", "/services/create", database("node.role==worker"))
-    each["TaskTemplate"]["ContainerSpec"] |= {"Mounts": [], "Hostname": "{{.Node.Hostname}}"}
-    each["TaskTemplate"]["LogDriver"] = {"Name": "none"}
-    each |= {"Networks": [{"Target": "net"}], "EndpointSpec": {"Ports": [{"TargetPort": 80}]}}
-    await must(first, "POST", "/services/create", each)
+    global_service["TaskTemplate"]["ContainerSpec"] |= {"Mounts": [], "Hostname": "{{.Node.Hostname}}"}
+    global_service["TaskTemplate"]["LogDriver"] = {"Name": "none"}
+    global_service |= {"Networks": [{"Target": "net"}], "EndpointSpec": {"Ports": [{"TargetPort": 80}]}}
+    await must(first, "POST", "/services/create", global_service)
     await until(lambda: all_run(swarm))
 
 
@@ -109,7 +109,7 @@ def conversation(manager: Host, worker: Host, random: Random) -> list[object]:
 async def from_a_worker(swarm: Swarm) -> None:
     (first, worker), random = swarm.hosts, Random(FRAMES)
     await deploy(swarm)
-    own = list(first.manager.views.tasks.of(first.status.node_id))
+    local_tasks = list(first.manager.views.tasks.of(first.status.node_id))
     worker.freeze()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.ask, "GET", "/services/each/logs?stdout=1&follow=1&timestamps=1&details=1")
@@ -129,7 +129,7 @@ async def from_a_worker(swarm: Swarm) -> None:
             first.manager.sessions._allowance._full_at.clear()
         nursery.cancel_scope.cancel()
     worker.thaw()
-    assert list(first.manager.views.tasks.of(first.status.node_id)) == own
+    assert list(first.manager.views.tasks.of(first.status.node_id)) == local_tasks
     await until(lambda: all_run(swarm))
 
 

@@ -46,13 +46,13 @@ def identity_of(host: Host) -> NodeIdentity:
 @given(2, 1)
 async def test_a_worker_does_not_obey_a_former_manager(swarm: Swarm) -> None:
     first, former, worker = swarm.hosts
-    kept = identity_of(former).credentials
+    old_credentials = identity_of(former).credentials
     await swarm.set_role(former.status.node_id, "worker", first)
     await swarm.come_to_rest()
     listener = await former.peers.listen(former.address, 2377)
 
     async def pose(caller) -> None:
-        await (await caller.handshake(kept)).stream.aclose()
+        await (await caller.handshake(old_credentials)).stream.aclose()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(listener.serve, lambda caller: nursery.start_soon(pose, caller))
@@ -64,8 +64,10 @@ async def test_a_worker_does_not_obey_a_former_manager(swarm: Swarm) -> None:
 @given(1, 1)
 async def test_a_certificate_of_a_manager_that_the_log_does_not_have_gives_no_commands(swarm: Swarm) -> None:
     first, worker = swarm.hosts
-    own = identity_of(worker).credentials
-    forged = own._replace(certificate=await first.manager.authority.sign("nobody", 7, certificates.request_of(own.key)))
+    credentials = identity_of(worker).credentials
+    forged = credentials._replace(
+        certificate=await first.manager.authority.sign("nobody", 7, certificates.request_of(credentials.key))
+    )
     frames = (await dial(worker.peers, (first.address, 2377), forged)).frames
     await frames.send(CallsHello(""))
     assert "is no manager" in (await frames.receive(CALL_REPLY)).message
@@ -76,19 +78,19 @@ async def test_a_certificate_of_a_manager_that_the_log_does_not_have_gives_no_co
 async def test_a_worker_fills_neither_the_log_nor_the_port_and_takes_no_other_id(swarm: Swarm) -> None:
     first, worker = swarm.hosts
     before, short_id = first.manager.log.application.position, first.status.node_id[:6]
-    held = [(await identity_of(worker).dial(first.address)).frames]
-    await held[0].send(SessionHello())
+    connections = [(await identity_of(worker).dial(first.address)).frames]
+    await connections[0].send(SessionHello())
     for number in range(10 * BURST):
-        await held[0].send(Report(NodeDescription(hostname=short_id, nano_cpus=number), worker.address))
+        await connections[0].send(Report(NodeDescription(hostname=short_id, nano_cpus=number), worker.address))
     await trio.sleep(0.5)
     assert before < first.manager.log.application.position <= before + BURST
     with pytest.raises(Refused, match="is ambiguous"):
         await must(first, "GET", f"/nodes/{short_id}")
     for _ in range(CONNECTIONS_MAX):
-        held.append((await identity_of(worker).dial(first.address)).frames)
-        await held[-1].send(SessionHello())
-    assert isinstance(await held[-1].receive(SESSION_MESSAGE), Refusal)
-    for frames in held:
+        connections.append((await identity_of(worker).dial(first.address)).frames)
+        await connections[-1].send(SessionHello())
+    assert isinstance(await connections[-1].receive(SESSION_MESSAGE), Refusal)
+    for frames in connections:
         await frames.aclose()
 
 
@@ -97,13 +99,15 @@ async def test_nobody_stores_what_clients_cannot_read(swarm: Swarm) -> None:
     (first, worker), huge = swarm.hosts, 2**64 - 1
     frames = (await identity_of(worker).dial(first.address)).frames
     csi = (CsiNode(plugin="p", node_id="n", volumes_max=huge),)
-    said = NodeDescription(hostname="a\nb", nano_cpus=huge, memory_bytes=huge, generic_resources={"x": huge}, csi=csi)
+    description = NodeDescription(
+        hostname="a\nb", nano_cpus=huge, memory_bytes=huge, generic_resources={"x": huge}, csi=csi
+    )
     await frames.send(SessionHello())
-    await frames.send(Report(said, worker.address))
+    await frames.send(Report(description, worker.address))
     await trio.sleep(0.05)
-    shown = (await must(first, "GET", f"/nodes/{worker.status.node_id}"))["Description"]
-    assert shown["Hostname"] == r"a\nb"
-    assert str(huge) not in str(shown)
+    reported = (await must(first, "GET", f"/nodes/{worker.status.node_id}"))["Description"]
+    assert reported["Hostname"] == r"a\nb"
+    assert str(huge) not in str(reported)
     await frames.aclose()
     with pytest.raises(Refused, match=r"400 .* cannot be negative"):
         await must(first, "POST", "/swarm/update?version=1", {"Raft": {"SnapshotInterval": -1}})
@@ -114,7 +118,7 @@ async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: 
     """Without a majority, a request to join waits for seconds before its token is looked at."""
     first, second, stranger = swarm.hosts
     nowhere = NodeAddresses(listen="", advertise="", local="")
-    own = identity_of(second).credentials
+    credentials = identity_of(second).credentials
     second.freeze()
 
     async def ask() -> None:
@@ -134,7 +138,7 @@ async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: 
         nursery.start_soon(flood)
         await trio.sleep(2 * UNAUTHENTICATED_MAX * 0.005)
         for _ in range(5):
-            frames = (await dial(second.peers, (first.address, 2377), own)).frames
+            frames = (await dial(second.peers, (first.address, 2377), credentials)).frames
             async with contextlib.aclosing(frames):
                 await trio.sleep(0.02)  # the handshake of a manager that is further away
                 await frames.send(SessionHello())

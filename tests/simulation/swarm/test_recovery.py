@@ -63,8 +63,8 @@ async def listed(host: Host) -> dict[str, str]:
 
 
 def recoveries(host: Host) -> list[bool]:
-    own = host.engine.reactor_context.application.history("membership:self")
-    return [recorded.event.recovering for recorded in own if recorded.event.NAME == "membership.recovery_changed"]
+    history = host.engine.reactor_context.application.history("membership:self")
+    return [recorded.event.recovering for recorded in history if recorded.event.NAME == "membership.recovery_changed"]
 
 
 @given(3)
@@ -113,8 +113,8 @@ async def test_a_manager_whose_port_is_closed_is_unreachable_everywhere_and_runs
     await trio.sleep(1)
     await deploy(leader, "each", GLOBAL)
     await trio.sleep(15)
-    shown = {"host1": "ready reachable", "host2": "ready reachable", "host3": "ready unreachable"}
-    assert await listed(leader) == await listed(other) == shown
+    statuses = {"host1": "ready reachable", "host2": "ready reachable", "host3": "ready unreachable"}
+    assert await listed(leader) == await listed(other) == statuses
     assert [len(host.machine.processes) for host in swarm.hosts] == [1, 1, 1]
     with pytest.raises(Refused, match=r"503 .* does not answer the leader at 10\.9\.0\.3:2377"):
         await listed(closed)
@@ -286,7 +286,7 @@ async def successes(*requests: tuple) -> int:
 
 @given(3)
 async def test_of_two_conflicting_requests_to_different_managers_one_is_refused(swarm: Swarm) -> None:
-    leader, one, other = swarm.hosts
+    leader, first, other = swarm.hosts
     secret = await must(leader, "POST", "/secrets/create", {"Name": "key", "Data": "eA=="})
     await must(leader, "POST", "/networks/create", {"Name": "net", "Driver": "overlay"})
     swarm.switch.delay_s, leader.disk_s = 0.01, 0.1
@@ -308,10 +308,10 @@ async def test_of_two_conflicting_requests_to_different_managers_one_is_refused(
 
     secrets = {"Secrets": [{"SecretID": secret["ID"], "SecretName": "key", "File": {"Name": "key"}}]}
     port = {"Ports": [{"TargetPort": 80, "PublishedPort": 80}]}
-    assert await successes(service(one, "a", secrets), (other, "DELETE", "/secrets/key")) == 1
-    assert await successes(service(one, "b", Networks=[{"Target": "net"}]), (other, "DELETE", "/networks/net")) == 1
-    assert await successes(service(one, "c", EndpointSpec=port), service(other, "d", EndpointSpec=port)) == 1
-    assert await successes(network(one, "7"), network(other, "8")) == 1
+    assert await successes(service(first, "a", secrets), (other, "DELETE", "/secrets/key")) == 1
+    assert await successes(service(first, "b", Networks=[{"Target": "net"}]), (other, "DELETE", "/networks/net")) == 1
+    assert await successes(service(first, "c", EndpointSpec=port), service(other, "d", EndpointSpec=port)) == 1
+    assert await successes(network(first, "7"), network(other, "8")) == 1
 
 
 def test_nodes_that_reboot_with_other_addresses_are_followed(tmp_path: Path) -> None:
@@ -491,9 +491,9 @@ async def test_a_rotation_of_the_root_replaces_the_keys_of_encrypted_networks(sw
 
     async def keys() -> set[bytes]:
         await trio.sleep(10)
-        here, there = (host.machine.swarm.overlays.path for host in swarm.hosts)
-        assert (here.peers, there.peers) == ((there.own,), (here.own,))
-        return {here.own.key, there.own.key}
+        first_path, second_path = (host.machine.swarm.overlays.path for host in swarm.hosts)
+        assert (first_path.peers, second_path.peers) == ((second_path.own,), (first_path.own,))
+        return {first_path.own.key, second_path.own.key}
 
     before = await keys()
     await swarm.rotate("root", manager)
@@ -502,7 +502,9 @@ async def test_a_rotation_of_the_root_replaces_the_keys_of_encrypted_networks(sw
 
 
 async def conditions(host: Host) -> dict[str, str]:
-    return {each["Kind"]: each["Cause"] for each in (await host.ask("GET", "/health")).json["Conditions"]}
+    return {
+        condition["Kind"]: condition["Cause"] for condition in (await host.ask("GET", "/health")).json["Conditions"]
+    }
 
 
 @given(3)

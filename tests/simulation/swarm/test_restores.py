@@ -164,9 +164,9 @@ async def test_the_only_manager_reports_new_events_after_its_log_went_back(swarm
     await swarm.come_to_rest()
     await create(only, "after")
     await trio.sleep(1)
-    own = [recorded.event for recorded in only.engine.reactor_context.application.history("membership:self")]
-    assert [event.NAME for event in own].count("membership.log_rewound") == 1
-    assert own[-1].attributes == {"name": "after"}
+    local_events = [recorded.event for recorded in only.engine.reactor_context.application.history("membership:self")]
+    assert [event.NAME for event in local_events].count("membership.log_rewound") == 1
+    assert local_events[-1].attributes == {"name": "after"}
 
 
 @given(1, others=2)

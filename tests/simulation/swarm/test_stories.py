@@ -36,13 +36,13 @@ def given(managers: int, workers: int = 0, others: int = 0) -> Callable[[Story],
     """Make a test of a story that begins with a swarm at rest, led by the first host."""
 
     def decorate(story: Story) -> Callable[[Path], None]:
-        async def whole(swarm: Swarm) -> None:
+        async def wait_until_recovered(swarm: Swarm) -> None:
             await swarm.found(managers, workers)
             await swarm.come_to_rest()
             await story(swarm)
 
         def test(tmp_path: Path) -> None:
-            play(tmp_path, managers + workers + others, whole)
+            play(tmp_path, managers + workers + others, wait_until_recovered)
 
         return test
 
@@ -102,20 +102,22 @@ async def test_a_frozen_leader_costs_no_node_and_has_no_effect_when_it_wakes(swa
     with pytest.raises(NotLeaderError):
         await old.manager.duties.execute(ReportNodeDown(node_id=swarm.hosts[3].status.node_id, at=1, message="late"))
     await swarm.come_to_rest()
-    assert {one.key for one in events(old) if isinstance(one.event, NodeWentDown)} == {old.status.node_id}
+    assert {recorded.key for recorded in events(old) if isinstance(recorded.event, NodeWentDown)} == {
+        old.status.node_id
+    }
 
 
 @given(3)
 async def test_the_next_leader_comes_in_time(swarm: Swarm) -> None:
     """SWM-19. The times are virtual."""
     for number, (end, limit_s) in enumerate([("stop", 0.1), ("kill", 0.5)] * 2 + [("power", 2.5)]):
-        old, began = swarm.leader, trio.current_time()
+        old, started_at = swarm.leader, trio.current_time()
         old.down_s = 60
         await old.stop_in_order() if end == "stop" else old.die() if end == "kill" else old.cut_power()
         while swarm.leader is None:
             await trio.sleep(0.01)
         await create(swarm.leader, f"c{number}")
-        assert trio.current_time() - began < limit_s, end
+        assert trio.current_time() - started_at < limit_s, end
         swarm.heal()
         await swarm.come_to_rest()
 
@@ -232,10 +234,10 @@ async def test_a_backup_restores_the_swarm_as_it_was_at_a_position(swarm: Swarm)
 async def test_a_refused_join_leaves_no_node(swarm: Swarm) -> None:
     """SWM-02: a taken port, a wrong clock, and a rotated token, also on a manager that has not heard of the new one."""
     first, _, cut_off, new = swarm.hosts
-    taken = await new.peers.listen(new.address, 2377)
+    listener = await new.peers.listen(new.address, 2377)
     with pytest.raises(Refused, match="address already in use"):
         await swarm.join(new, "Manager", first)
-    await taken.aclose()
+    await listener.aclose()
     new.clock.set_by_ns = -7200 * 10**9
     with pytest.raises(Refused, match="certificate verify failed"):
         await swarm.join(new, "Worker", first)
@@ -279,7 +281,7 @@ async def test_a_fork_that_a_crash_interrupts_is_finished_and_names_its_uncertai
     with pytest.raises(EngineGoneError):
         await go_on_alone(survivor)
     await swarm.come_to_rest(lost)
-    [fork] = [one.event for one in events(survivor) if isinstance(one.event, ClusterForked)]
+    [fork] = [recorded.event for recorded in events(survivor) if isinstance(recorded.event, ClusterForked)]
     assert (fork.uncertain_from, fork.position, await configs(survivor)) == (end + 1, end + 2, {"uncertain"})
 
 
@@ -357,7 +359,7 @@ async def test_a_busy_leader_serves_only_the_workers_that_reach_no_other_manager
         return {host.name for host in swarm.hosts[3:] if host.status.node_id in ids}
 
     async def cut_from_followers(*hosts: Host) -> None:
-        swarm.switch.blocked = {frozenset((one.address, other.address)) for one in hosts for other in followers}
+        swarm.switch.blocked = {frozenset((first.address, other.address)) for first in hosts for other in followers}
         await trio.sleep(30)
 
     await cut_from_followers(*workers, lonely)
@@ -372,8 +374,8 @@ async def test_a_busy_leader_serves_only_the_workers_that_reach_no_other_manager
 async def test_a_worker_knows_its_managers_by_id(swarm: Swarm) -> None:
     """SWM-28."""
     manager, worker = swarm.hosts
-    (known,) = local_info(worker.status, None, ())["RemoteManagers"]
-    assert known == {"NodeID": manager.status.node_id, "Addr": worker.status.managers[0]}
+    (remote_manager,) = local_info(worker.status, None, ())["RemoteManagers"]
+    assert remote_manager == {"NodeID": manager.status.node_id, "Addr": worker.status.managers[0]}
 
 
 @given(1, others=1)
@@ -431,8 +433,8 @@ async def test_only_the_node_that_holds_up_a_rotation_needs_one(swarm: Swarm) ->
     away.stay_down()
     await swarm.rotate("root", leader)
     await trio.sleep(10)
-    wanted, listed = (await must(leader, "GET", "/swarm"))["TLSInfo"], await must(leader, "GET", "/nodes")
-    assert [node["ID"] for node in listed if node["Description"]["TLSInfo"] != wanted] == [node_id]
+    expected, listed = (await must(leader, "GET", "/swarm"))["TLSInfo"], await must(leader, "GET", "/nodes")
+    assert [node["ID"] for node in listed if node["Description"]["TLSInfo"] != expected] == [node_id]
 
 
 @given(2)

@@ -93,17 +93,17 @@ async def test_a_node_unmounts_a_volume_that_is_removed_by_force_and_when_it_lea
 async def test_bad_requests_and_volumes_that_were_never_ready_leave_nothing(swarm: Swarm) -> None:
     first, array, spec = swarm.hosts[0], install_storage(swarm), VOLUME["ClusterVolumeSpec"]
     await must(first, "POST", "/volumes/create", VOLUME | {"DriverOpts": {"un": "known"}})
-    for change, words in (
+    for change, message in (
         ({}, "409 .* volume data already exists"),
         ({"Driver": "local"}, '404 CSI plugin "local" not found'),
         ({"ClusterVolumeSpec": {}}, "400 .* AccessMode must not be nil"),
         ({"ClusterVolumeSpec": spec | {"Availability": "on"}}, "400 invalid availability"),
         ({"ClusterVolumeSpec": spec | {"Secrets": [{"Secret": "x"}]}}, "400 .* secret not found: x"),
     ):
-        with pytest.raises(Refused, match=words):
+        with pytest.raises(Refused, match=message):
             await must(first, "POST", "/volumes/create", VOLUME | change)
-    for version, change, words in ((7, {}, "out of sequence"), (1, {"Group": "new"}, "Group cannot be updated")):
-        with pytest.raises(Refused, match=words):
+    for version, change, message in ((7, {}, "out of sequence"), (1, {"Group": "new"}, "Group cannot be updated")):
+        with pytest.raises(Refused, match=message):
             await must(first, "PUT", f"/volumes/data?version={version}", {"Spec": change})
     await must(first, "DELETE", "/volumes/data")
     await must(first, "POST", "/volumes/create", VOLUME)

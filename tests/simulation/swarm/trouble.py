@@ -178,9 +178,9 @@ class TroubleSimulation:
         hosts = {host.status.node_id: host for host in self._swarm.hosts}
         complaints = []
         for node in (node for node in nodes if node["Status"]["State"] == "ready"):
-            own = [task for task in tasks if task.get("NodeID") == node["ID"]]
+            node_tasks = [task for task in tasks if task.get("NodeID") == node["ID"]]
             host = hosts.get(node["ID"])
-            complaints += _of_ready_node(host, node, own) if host else [f"{node['ID']} is ready and off"]
+            complaints += _of_ready_node(host, node, node_tasks) if host else [f"{node['ID']} is ready and off"]
         for node in (node for node in nodes if _reachability(node) == "reachable"):
             complaints += await self._of_reachable_manager(hosts.get(node["ID"]), nodes)
         completed = {_container(task) for task in await self._job_tasks() if task["Status"]["State"] == "complete"}

@@ -105,8 +105,8 @@ class Browser:
 
     def type(self, text: str) -> None:
         """Type into the focused element."""
-        for each in text:
-            self._ask("Input.insertText", text=each)
+        for character in text:
+            self._ask("Input.insertText", text=character)
         self.settle()
 
     def press(self, key: str, times: int = 1) -> None:

@@ -28,11 +28,11 @@ class Cli:
             "DOCKER_CONFIG": str(home / "docker"),
         }
 
-    async def __call__(self, *words: str, fails: bool = False) -> str:
+    async def __call__(self, *arguments: str, fails: bool = False) -> str:
         """Return standard output; with `fails`, the error output."""
         run = partial(
             subprocess.run,
-            [self._program, *words],
+            [self._program, *arguments],
             env=self._environment,
             stdin=subprocess.DEVNULL,  # the CLI asks for a password if it has a terminal
             capture_output=True,
@@ -41,7 +41,7 @@ class Cli:
         )
         with trio.fail_after(90):
             done = await trio.to_thread.run_sync(run)
-        assert (done.returncode != 0) is fails, f"docker {' '.join(words)}: {done.stdout}{done.stderr}"
+        assert (done.returncode != 0) is fails, f"docker {' '.join(arguments)}: {done.stdout}{done.stderr}"
         return done.stderr if fails else done.stdout.strip()
 
 
@@ -49,7 +49,7 @@ class Cli:
 async def session(
     tmp_path: Path, users: dict[str, str] | None = None
 ) -> AsyncIterator[tuple[Cli, TestRegistry, TestEngine]]:
-    """users: of the registry, name -> password."""
+    """Run an engine and a registry for the docker CLI. `users` maps the registry's user names to passwords."""
 
     async def prepare(engine: TestEngine) -> None:
         await ensure_default_networks(engine.reactor_context, host_routes=())

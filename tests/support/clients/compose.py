@@ -32,7 +32,7 @@ def install_plugin(engine: Engine) -> None:
 
 
 class Project:
-    """A compose file and the files beside it. name: of the project, and the prefix of all its objects."""
+    """A compose file and the files beside it. `name` is also the prefix of all its objects."""
 
     def __init__(self, engine: Engine, folder: Path, name: str = "shop") -> None:
         self.engine = engine
@@ -85,9 +85,9 @@ class Project:
 
     def leftovers(self) -> list[str]:
         """Return the engine's objects with the project's label."""
-        wanted = f"label=com.docker.compose.project={self.name}"
+        label_filter = f"label=com.docker.compose.project={self.name}"
         return [
             line
             for kind in (("ps", "-a"), ("network", "ls"), ("volume", "ls"))
-            for line in self.engine.out(*kind, "-q", "--filter", wanted).splitlines()
+            for line in self.engine.out(*kind, "-q", "--filter", label_filter).splitlines()
         ]

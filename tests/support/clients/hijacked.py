@@ -38,22 +38,22 @@ class HijackedClient:
             chunk = self._sock.recv(65536)
             assert chunk, f"the stream ended before {text!r}: {self._data!r}"
             self._data += chunk
-        found, _, self._data = self._data.partition(text)
-        return found + text
+        received, _, self._data = self._data.partition(text)
+        return received + text
 
     def read_all(self) -> bytes:
         """Return everything up to the end."""
         while chunk := self._sock.recv(65536):
             self._data += chunk
-        found, self._data = self._data, b""
-        return found
+        received, self._data = self._data, b""
+        return received
 
     def read_streams(self) -> dict[int, bytes]:
         """Return everything up to the end, by the streams of its frames."""
-        found: dict[int, bytes] = {}
+        streams: dict[int, bytes] = {}
         for stream, data in frames(self.read_all()):
-            found[stream] = found.get(stream, b"") + data
-        return found
+            streams[stream] = streams.get(stream, b"") + data
+        return streams
 
 
 @contextlib.contextmanager

@@ -28,7 +28,11 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
 def ask(
     engine: Engine, method: str, target: str, headers: dict[str, str], body: bytes | None, *, stream: bool
 ) -> Answer:
-    """stream: the response may be endless, so only its beginning is read. Raises TimeoutError if there is none."""
+    """Send one request. With `stream`, the response may be endless, and only its beginning is read.
+
+    Raises:
+        TimeoutError: There is no response.
+    """
     lines = [f"{method} {target} HTTP/1.1", "Host: engine", "Connection: close"]
     lines += [f"{name}: {value}" for name, value in headers.items()]
     if body is not None:

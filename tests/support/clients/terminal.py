@@ -20,7 +20,7 @@ DETACH = "\x10\x11"
 
 
 class Terminal:
-    """seen: everything shown so far."""
+    """A program in a pseudo-terminal. `seen` is everything that it has shown so far."""
 
     def __init__(self, process: subprocess.Popen[bytes], master: int) -> None:
         self._process = process
@@ -32,16 +32,18 @@ class Terminal:
         os.write(self._master, text.encode())
 
     def expect(self, text: str, *, meanwhile: Callable[[], None] | None = None) -> str:
-        """Read until the text appears after the previously expected one. Return the text before it. meanwhile: called
-        twice a second until then."""
+        """Read until the text appears after the previously expected one, and return the text before it.
+
+        `meanwhile` is called twice a second until then.
+        """
         deadline = time.monotonic() + DEADLINE_S
-        while (found := self.seen.find(text, self._read)) < 0:
+        while (index := self.seen.find(text, self._read)) < 0:
             if meanwhile is not None and time.monotonic() < deadline and not self._readable(MEANWHILE_S):
                 meanwhile()
             elif not self._more(deadline):
                 raise AssertionError(f"the terminal closed before {text!r}: {self.seen!r}")
-        before = self.seen[self._read : found]
-        self._read = found + len(text)
+        before = self.seen[self._read : index]
+        self._read = index + len(text)
         return before
 
     def resize(self, rows: int, columns: int) -> None:

@@ -29,7 +29,7 @@ from engine.planning.swarm.specs import checked_spec
 
 
 def spec_of(name: str = "web", image: str = "v1", replicas: int = 1, **fields: Any) -> ServiceSpec:
-    """fields: Docker's, of the spec or of its task template."""
+    """Return a service's spec. Keywords are Docker's fields, of the spec or of its task template."""
     body = {"Name": name, "Mode": {"Replicated": {"Replicas": replicas}}, **fields}
     return checked_spec(
         msgspec.convert({**body, "TaskTemplate": {"ContainerSpec": {"Image": image}, **fields}}, ServiceSpec)
@@ -56,7 +56,7 @@ class ModelSwarm(ClusterModel):
             self.up(number)
 
     def up(self, number: int) -> None:
-        said = NodeDescription(
+        description = NodeDescription(
             hostname=f"n{number}",
             architecture="x86_64",
             nano_cpus=2 * 10**9,
@@ -65,7 +65,7 @@ class ModelSwarm(ClusterModel):
             generic_resources={"GPU=a": 1, "GPU=b": 1},
         )
         address = f"192.168.{number >> 8}.{number & 255}"
-        self.execute(ReportNodeReady(node_id=node_key(number), at=self.now, description=said, address=address))
+        self.execute(ReportNodeReady(node_id=node_key(number), at=self.now, description=description, address=address))
 
     def down(self, number: int, message: str = "heartbeat failure") -> None:
         self.execute(ReportNodeDown(node_id=node_key(number), at=self.now, message=message))
@@ -80,11 +80,11 @@ class ModelSwarm(ClusterModel):
 
     def submit(self, spec: ServiceSpec) -> None:
         """Create or update a service, whose name is its id."""
-        known, common = (
+        existing, common = (
             self.views.services.get(spec.name),
             {"service_id": spec.name, "at": self.now, "revision": Revision(spec=spec)},
         )
-        self.execute(UpdateService(version=known.version, **common) if known else CreateService(**common))
+        self.execute(UpdateService(version=existing.version, **common) if existing else CreateService(**common))
 
     def deploy(self, wait_s: float = 60, **fields: Any) -> None:
         self.submit(spec_of(**fields))

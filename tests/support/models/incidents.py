@@ -41,7 +41,7 @@ class MemoryLog:
         return len(self._log)
 
     def history(self, stream: str, *, upto: int | None = None) -> Iterator[Recorded]:
-        return (one for one in self._log[:upto] if one.stream == stream)
+        return (recorded for recorded in self._log[:upto] if recorded.stream == stream)
 
     def events(self, *, after: int = 0, upto: int | None = None) -> Iterator[Recorded]:
         return iter(self._log[after:upto])
@@ -99,7 +99,7 @@ class Incident:
         created = c.CreateContainer(
             container_id=key, at=self.now, name=name, image_id=f"sha256:{image.encode().hex():0<64.64}", layers=(),
             config=ContainerConfig(image=image), env=None, host=host, mounts=(), platform="linux", runtime="native",
-            networks=tuple(NetworkAttachment(name=each, network_id=NETWORKS[each]) for each in networks),
+            networks=tuple(NetworkAttachment(name=network, network_id=NETWORKS[network]) for network in networks),
         )  # fmt: skip
         self._tell(by, names.ReserveName(kind=NameKind.CONTAINER, name=name, owner=key), created)
 
@@ -110,8 +110,8 @@ class Incident:
     def started(self, name: str = "web") -> None:
         state = self._state(name)
         endpoints = tuple(
-            Endpoint(endpoint_id=f"{n:064x}", network_id=each.network_id, container_id=self.ids[name])
-            for n, each in enumerate(state.networks)
+            Endpoint(endpoint_id=f"{n:064x}", network_id=attachment.network_id, container_id=self.ids[name])
+            for n, attachment in enumerate(state.networks)
         )
         report = c.ReportStarted(
             container_id=self.ids[name], run=state.run, at=self.now, pid=4711, endpoints=endpoints, ports=()
@@ -177,7 +177,7 @@ class Incident:
     def exit(
         self, code: int, name: str = "web", *, signal: int | None = 0, oom: bool = False, lost: bool = False
     ) -> None:
-        """signal: 0 for an exit without a signal; None as in older logs."""
+        """Record an exit. `signal` is 0 for an exit without a signal, and None as in older logs."""
         report = c.ReportExited(
             container_id=self.ids[name], run=self._state(name).run, at=self.now, exit_code=code, oom_killed=oom,
             lost=lost, signal=signal,

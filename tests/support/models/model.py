@@ -32,7 +32,7 @@ def program(*, ignores_term: bool) -> list[str]:
 
 @dataclass
 class Container:
-    """One container as clients see it. mode: `bridge`, a network's name, `host`, `none`, or `container:<key>`."""
+    """One container as clients see it. `mode` is `bridge`, a network's name, `host`, `none`, or `container:<key>`."""
 
     key: str
     name: str
@@ -102,10 +102,10 @@ class Model:
 
     def prune(self) -> list[str]:
         """Return the keys of the removed containers."""
-        gone = [c for c in self.containers.values() if not c.running]
-        for container in gone:
+        stopped = [c for c in self.containers.values() if not c.running]
+        for container in stopped:
             self._goes(container)
-        return [container.key for container in gone]
+        return [container.key for container in stopped]
 
     def rename(self, name: str, new: str) -> int:
         container = self.named(name)
@@ -160,11 +160,11 @@ class Model:
 
     def _refusal(self, container: Container) -> int:
         if container.mode.startswith("container:"):
-            donor = self.containers.get(container.mode.partition(":")[2])
-            if donor is None:
+            owner = self.containers.get(container.mode.partition(":")[2])
+            if owner is None:
                 return FAILED  # not 404, because it is not the requested container
-            return 0 if donor.running else CONFLICT
-        return 0 if all(self._found(*asked) for asked in container.networks.items()) else MISSING
+            return 0 if owner.running else CONFLICT
+        return 0 if all(self._found(*attachment) for attachment in container.networks.items()) else MISSING
 
     def _found(self, network: str, which: int) -> bool:
         """A container that was connected to a network needs that one, not another with its name (getNetworkID)."""
@@ -264,8 +264,8 @@ class Model:
         if container.manually_stopped:
             return False
         if container.policy == "on-failure":
-            left = container.retries == 0 or container.restart_count < container.retries
-            return container.exit_code != 0 and left
+            has_retries = container.retries == 0 or container.restart_count < container.retries
+            return container.exit_code != 0 and has_retries
         return container.policy in ("always", "unless-stopped")
 
     def _removes_itself(self, container: Container) -> None:
@@ -325,8 +325,8 @@ class Model:
             return MISSING
         if container.mode == "host" or container.mode.startswith("container:") or "none" in container.networks:
             return BAD
-        known = network in container.networks and self._found(network, container.networks[network])
-        if known:
+        is_attached = network in container.networks and self._found(network, container.networks[network])
+        if is_attached:
             return FORBIDDEN if container.running else OK
         container.networks[network] = self.networks[network] if container.running else ANY
         return OK

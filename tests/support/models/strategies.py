@@ -41,7 +41,7 @@ def structs(type_: type[msgspec.Struct]) -> st.SearchStrategy[Any]:
     required, optional = {}, {}
     for field in msgspec.structs.fields(type_):
         (required if field.required else optional)[field.name] = st.deferred(lambda field=field: values(field.type))
-    return st.fixed_dictionaries(required, optional=optional).map(lambda given: type_(**given))
+    return st.fixed_dictionaries(required, optional=optional).map(lambda fields: type_(**fields))
 
 
 def _composed(type_: Any, origin: Any, arguments: tuple[Any, ...]) -> st.SearchStrategy[Any]:

@@ -126,7 +126,7 @@ class World:
             config=ContainerConfig(cmd=("x",), hostname=container_id[:12]),
             env=None,
             host=host,
-            networks=tuple(NetworkAttachment(name=each, network_id=id_) for each, id_ in NETWORKS.items()),
+            networks=tuple(NetworkAttachment(name=network, network_id=id_) for network, id_ in NETWORKS.items()),
             mounts=(MountPoint(type="volume", destination="/data", name="data"),),
             platform="linux",
             runtime="native",
@@ -156,9 +156,9 @@ class World:
     def started(self, container_id: str) -> bool:
         state = self.container(container_id)
         endpoints = tuple(
-            held
+            endpoint
             for network_id in NETWORKS.values()
-            if (held := self.memory.state("network", network_id).endpoints.get(container_id)) is not None
+            if (endpoint := self.memory.state("network", network_id).endpoints.get(container_id)) is not None
         )
         held_ports = self.memory.state("ports", "host").held.get(container_id, ())
         return state.starting and self.tell(
@@ -207,10 +207,10 @@ class World:
 
     def exec_ended(self, number: int, *, swept: bool) -> bool:
         """End the oldest of this many execs (modulo), and optionally sweep it."""
-        known = [recorded.key for recorded in self.memory.log if isinstance(recorded.event, exec_.ExecCreated)]
-        if not known:
+        exec_ids = [recorded.key for recorded in self.memory.log if isinstance(recorded.event, exec_.ExecCreated)]
+        if not exec_ids:
             return False
-        exec_id = known[number % len(known)]
+        exec_id = exec_ids[number % len(exec_ids)]
         sweep = (exec_.RemoveExec(exec_id=exec_id),) if swept else ()
         return self.tell(exec_.ReportExecExited(exec_id=exec_id, at=9, exit_code=0), *sweep)
 

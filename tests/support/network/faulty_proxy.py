@@ -32,7 +32,12 @@ class Fault:
 
 
 class FaultyProxy:
-    """address: `127.0.0.1:<port>`. rate: the share of connections with a fault; 0 turns faults off."""
+    """A TCP proxy that breaks connections.
+
+    Attributes:
+        address: `127.0.0.1:<port>`.
+        rate: The share of connections with a fault; 0 turns faults off.
+    """
 
     def __init__(self, target: str, seed: str, rate: float) -> None:
         self.rate = rate
@@ -50,8 +55,8 @@ class FaultyProxy:
 
     def cut(self) -> None:
         """End every connection."""
-        for each in list(self._open):
-            _end(each)
+        for connection in list(self._open):
+            _end(connection)
 
     def _accept(self) -> None:
         while True:
@@ -72,11 +77,11 @@ class FaultyProxy:
         with contextlib.suppress(OSError):
             server = socket.create_connection((host, int(port)))
             self._open |= {client, server}
-            there = threading.Thread(target=_carry, args=(client, server, None), daemon=True)
-            there.start()
+            upstream = threading.Thread(target=_carry, args=(client, server, None), daemon=True)
+            upstream.start()
             _carry(server, client, fault)
             _end(server)
-            there.join()
+            upstream.join()
             self._open -= {client, server}
         _end(client)
 

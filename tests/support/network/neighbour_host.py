@@ -21,18 +21,18 @@ HOST_ADDRESS, OUTSIDE_ADDRESS = "198.51.100.1", "198.51.100.2"
 def standing_in(namespace: str) -> Iterator[None]:
     """Move the calling thread, and the processes that it starts, to a named network namespace during the block."""
     home = namespaces.open_current()
-    there = os.open(f"/run/netns/{namespace}", os.O_RDONLY | os.O_CLOEXEC)
+    namespace_fd = os.open(f"/run/netns/{namespace}", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        namespaces._set_namespace(there)
+        namespaces._set_namespace(namespace_fd)
         yield
     finally:
         namespaces._set_namespace(home)
         os.close(home)
-        os.close(there)
+        os.close(namespace_fd)
 
 
 class Neighbour:
-    """address: the engine's host as the neighbour sees it."""
+    """Another host on the same link. `address` is that of the engine's host, as the neighbour sees it."""
 
     address = HOST_ADDRESS
 
@@ -109,5 +109,5 @@ def _fetch(namespace: str, url: str) -> str:
     return done.stdout if done.returncode == 0 else ""
 
 
-def _ip(*words: str, check: bool = True) -> None:
-    subprocess.run(["ip", *words], check=check, capture_output=True, timeout=20)
+def _ip(*arguments: str, check: bool = True) -> None:
+    subprocess.run(["ip", *arguments], check=check, capture_output=True, timeout=20)

@@ -315,14 +315,14 @@ def published(
 
 async def mended(networking: LinuxNetworking, *owned: NetworkSpec | Container) -> list[str]:
     """Repair the kernel's state for a log that contains only these objects. Return the keys of the differences."""
-    containers = [each for each in owned if isinstance(each, Container)]
+    containers = [item for item in owned if isinstance(item, Container)]
     ledger = Ledger(
-        networks=tuple(each for each in owned if isinstance(each, NetworkSpec)),
-        leased=frozenset(join.endpoint.endpoint_id for each in containers for join in each.joins),
-        ports=frozenset(port for each in containers for join in each.joins for port in join.ports),
+        networks=tuple(item for item in owned if isinstance(item, NetworkSpec)),
+        leased=frozenset(join.endpoint.endpoint_id for container in containers for join in container.joins),
+        ports=frozenset(port for container in containers for join in container.joins for port in join.ports),
         recovering=True,
     )
-    found = await networking.inspector.inspect(ledger)
-    for difference in found:
+    differences = await networking.inspector.inspect(ledger)
+    for difference in differences:
         await networking.inspector.repair(difference, ledger)
-    return [each.key for each in found]
+    return [difference.key for difference in differences]

@@ -19,13 +19,16 @@ from engine.rpc.proto import csi_pb2 as pb
 PASSWORD = "open-sesame"
 
 
-def expect(holds: object, words: str, code: int = grpc.PRECONDITION) -> None:
+def expect(holds: object, message: str, code: int = grpc.PRECONDITION) -> None:
     if not holds:
-        raise grpc.Status(code, words)
+        raise grpc.Status(code, message)
 
 
 class FolderPlugin:
-    """root: precedes the paths in requests. `<volume>@<node>` in the store says that a volume is attached."""
+    """A CSI plugin whose volumes are folders.
+
+    `root` precedes the paths in requests. A file `<volume>@<node>` in the store marks a volume as attached.
+    """
 
     def __init__(self, store: Path, node: str, root: str = "") -> None:
         self._store, self._node, self._root = store, node, root
@@ -45,7 +48,7 @@ class FolderPlugin:
             "Node/NodeStageVolume": (pb.NodeStageVolume, self._stage),
             "Node/NodePublishVolume": (pb.NodePublishVolume, self._publish),
             "Node/NodeUnpublishVolume": (pb.VolumeAtPath, self._unpublish),
-            "Node/NodeUnstageVolume": (pb.VolumeAtPath, lambda asked: Path(root + asked.path, "on").unlink(True)),
+            "Node/NodeUnstageVolume": (pb.VolumeAtPath, lambda request: Path(root + request.path, "on").unlink(True)),
         }
 
     async def serve(self, path: str, task_status: trio.TaskStatus = trio.TASK_STATUS_IGNORED) -> None:
@@ -62,51 +65,53 @@ class FolderPlugin:
 
     async def _answer(self, call: grpc.Call) -> bytes:
         kind, method = self.methods[call.method.removeprefix("/csi.v1.")]
-        asked = decode(await call.messages.one(), kind)
-        if hasattr(asked, "secrets"):
+        request = decode(await call.messages.one(), kind)
+        if hasattr(request, "secrets"):
             expect(
-                dict(asked.secrets) == {"password": PASSWORD.encode()}, f"wrong: {asked.secrets}", grpc.UNAUTHENTICATED
+                dict(request.secrets) == {"password": PASSWORD.encode()},
+                f"wrong: {request.secrets}",
+                grpc.UNAUTHENTICATED,
             )
-        answer = method(asked) or b""
+        answer = method(request) or b""
         return answer if isinstance(answer, bytes) else encode(answer)
 
-    def _create(self, asked: pb.CreateVolume) -> pb.Created:
-        expect(not asked.parameters, "unknown parameter", grpc.INVALID)
-        (self._store / asked.name).mkdir(exist_ok=True)
+    def _create(self, request: pb.CreateVolume) -> pb.Created:
+        expect(not request.parameters, "unknown parameter", grpc.INVALID)
+        (self._store / request.name).mkdir(exist_ok=True)
         volume = pb.Volume(
-            capacity_bytes=asked.capacity.required_bytes, volume_id=asked.name, topology=asked.topology.requisite
+            capacity_bytes=request.capacity.required_bytes, volume_id=request.name, topology=request.topology.requisite
         )
         return pb.Created(volume=volume)
 
-    def _delete(self, asked: pb.DeleteVolume) -> None:
-        expect(not any(self._store.glob(f"{asked.volume_id}@*")), "still attached")
-        shutil.rmtree(self._store / asked.volume_id, ignore_errors=True)
+    def _delete(self, request: pb.DeleteVolume) -> None:
+        expect(not any(self._store.glob(f"{request.volume_id}@*")), "still attached")
+        shutil.rmtree(self._store / request.volume_id, ignore_errors=True)
 
-    def _attach(self, asked: pb.ControllerPublishVolume) -> pb.Published:
-        mark = self._store / f"{asked.volume_id}@{asked.node_id}"
-        expect(set(self._store.glob(f"{asked.volume_id}@*")) <= {mark}, "attached to another node")
+    def _attach(self, request: pb.ControllerPublishVolume) -> pb.Published:
+        mark = self._store / f"{request.volume_id}@{request.node_id}"
+        expect(set(self._store.glob(f"{request.volume_id}@*")) <= {mark}, "attached to another node")
         mark.touch()
         return pb.Published(publish_context={"mark": mark.name})
 
-    def _detach(self, asked: pb.ControllerUnpublishVolume) -> None:
-        (self._store / f"{asked.volume_id}@{asked.node_id}").unlink(missing_ok=True)
+    def _detach(self, request: pb.ControllerUnpublishVolume) -> None:
+        (self._store / f"{request.volume_id}@{request.node_id}").unlink(missing_ok=True)
 
-    def _stage(self, asked: pb.NodeStageVolume) -> None:
-        expect(dict(asked.publish_context) == {"mark": f"{asked.volume_id}@{self._node}"}, "not attached")
-        Path(self._root + asked.staging_path, "on").touch()
+    def _stage(self, request: pb.NodeStageVolume) -> None:
+        expect(dict(request.publish_context) == {"mark": f"{request.volume_id}@{self._node}"}, "not attached")
+        Path(self._root + request.staging_path, "on").touch()
 
-    def _publish(self, asked: pb.NodePublishVolume) -> None:
-        expect(Path(self._root + asked.staging_path, "on").exists(), "not staged")
-        source, target = self._store / asked.volume_id, Path(self._root + asked.target_path)
+    def _publish(self, request: pb.NodePublishVolume) -> None:
+        expect(Path(self._root + request.staging_path, "on").exists(), "not staged")
+        source, target = self._store / request.volume_id, Path(self._root + request.target_path)
         if not target.exists():
-            if not asked.capability.HasField("block"):
+            if not request.capability.HasField("block"):
                 target.mkdir()
             else:
                 os.mknod(source := target, stat.S_IFBLK | 0o600, os.makedev(7, 0))
             libc.mount(str(source), str(target), "", libc.MS_BIND)
 
-    def _unpublish(self, asked: pb.VolumeAtPath) -> None:
-        target = Path(self._root + asked.path)
+    def _unpublish(self, request: pb.VolumeAtPath) -> None:
+        target = Path(self._root + request.path)
         expect(target.exists(), "not published", grpc.NOT_FOUND)
         libc.umount(str(target), 0)
         (target.rmdir if target.is_dir() else target.unlink)()

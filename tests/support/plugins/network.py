@@ -14,7 +14,10 @@ Message = dict[str, Any]
 
 
 class Wire(Stub):
-    """Each network is a bridge, and each endpoint a veth pair. joined: overrides fields of the answer to Join."""
+    """A network plugin that makes a bridge for each network, and a veth pair for each endpoint.
+
+    `joined` overrides fields of the answer to Join.
+    """
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(
@@ -23,17 +26,23 @@ class Wire(Stub):
             GetCapabilities=lambda _: {"Scope": "local", "RequiresMACAddress": True, "RequiresRequestReplay": True},
             GetDefaultAddressSpaces=lambda _: {"LocalDefaultAddressSpace": "here", "GlobalDefaultAddressSpace": "all"},
             RequestPool=self._request_pool,
-            ReleasePool=lambda it: self._drop("pool", self.pools.pop(it["PoolID"], "")),
+            ReleasePool=lambda request: self._drop("pool", self.pools.pop(request["PoolID"], "")),
             RequestAddress=self._request_address,
-            ReleaseAddress=lambda it: self._drop("address", it["PoolID"] in self.pools and it["Address"]),
+            ReleaseAddress=lambda request: self._drop(
+                "address", request["PoolID"] in self.pools and request["Address"]
+            ),
             CreateNetwork=self._create_network,
-            DeleteNetwork=lambda it: self._drop("network", it["NetworkID"]) or self._ip(it, "link del {bridge}"),
+            DeleteNetwork=lambda request: (
+                self._drop("network", request["NetworkID"]) or self._ip(request, "link del {bridge}")
+            ),
             CreateEndpoint=self._create_endpoint,
-            DeleteEndpoint=lambda it: self._drop("endpoint", it["EndpointID"]) or self._ip(it, "link del {outer}"),
+            DeleteEndpoint=lambda request: (
+                self._drop("endpoint", request["EndpointID"]) or self._ip(request, "link del {outer}")
+            ),
             Join=self._join,
-            Leave=lambda it: self._drop("join", it["EndpointID"]),
-            ProgramExternalConnectivity=lambda it: self._keep("ports", it["EndpointID"]),
-            RevokeExternalConnectivity=lambda it: self._drop("ports", it["EndpointID"]),
+            Leave=lambda request: self._drop("join", request["EndpointID"]),
+            ProgramExternalConnectivity=lambda request: self._keep("ports", request["EndpointID"]),
+            RevokeExternalConnectivity=lambda request: self._drop("ports", request["EndpointID"]),
         )
         self._engine, self._numbers = engine, itertools.count()
         self._gateways: dict[str, str] = {}
@@ -63,12 +72,12 @@ class Wire(Stub):
     def _ip(self, request: Message, *lines: str) -> None:
         end = request.get("EndpointID", "")[:8]
         for line in lines:
-            words = line.format(bridge=f"wire{request['NetworkID'][:8]}", outer=f"out{end}", inner=f"in{end}")
-            self._engine.in_namespace("ip", *words.split(), check=False)
+            command = line.format(bridge=f"wire{request['NetworkID'][:8]}", outer=f"out{end}", inner=f"in{end}")
+            self._engine.in_namespace("ip", *command.split(), check=False)
 
     def _request_pool(self, request: Message) -> Message:
         offers = ["fd77::/64"] if request["V6"] else ["172.17.0.0/24", "10.77.0.0/24", "10.78.0.0/24"]
-        subnet = request["Pool"] or next(each for each in offers if ("pool", each) not in self.kept)
+        subnet = request["Pool"] or next(offer for offer in offers if ("pool", offer) not in self.kept)
         if self._keep("pool", subnet):
             return {"Error": "the pool is taken"}
         self.pools[pool_id := f"pool-{next(self._numbers)}"] = subnet
@@ -77,7 +86,7 @@ class Wire(Stub):
     def _request_address(self, request: Message) -> Message:
         pool = ipaddress.ip_network(self.pools[request["PoolID"]])
         offers = (str(pool[number]) for number in range(100, 200))
-        address = request["Address"] or next(each for each in offers if ("address", each) not in self.kept)
+        address = request["Address"] or next(offer for offer in offers if ("address", offer) not in self.kept)
         return self._keep("address", address) or {"Address": f"{address}/{pool.prefixlen}"}
 
     def _create_network(self, request: Message) -> Message | None:
@@ -87,8 +96,10 @@ class Wire(Stub):
 
     def _create_endpoint(self, request: Message) -> Message:
         self._ip(request, "link add {outer} up master {bridge} type veth peer name {inner}")
-        own = {} if request["Interface"]["Address"] else {"Address": "10.99.0.9/24", "MacAddress": "02:00:00:00:00:09"}
-        return self._keep("endpoint", request["EndpointID"]) or {"Interface": own}
+        interface = (
+            {} if request["Interface"]["Address"] else {"Address": "10.99.0.9/24", "MacAddress": "02:00:00:00:00:09"}
+        )
+        return self._keep("endpoint", request["EndpointID"]) or {"Interface": interface}
 
     def _join(self, request: Message) -> Message:
         self._engine.in_namespace("nsenter", f"--net={request['SandboxKey']}", "true")

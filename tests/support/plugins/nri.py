@@ -12,7 +12,7 @@ from engine.rpc.proto import ttrpc_pb2
 
 
 def serve(sock: socket.socket, index: str, name: str, known: list[str]) -> None:
-    """Answer until the connection ends. known: gets the names of the existing containers."""
+    """Answer until the connection ends. `known` receives the names of the existing containers."""
     register = ttrpc_pb2.Request(method="RegisterPlugin", payload=encode(pb.Plugin(index=index, name=name)))
     sock.sendall(ttrpc.framed(ttrpc.INCOMING, 1, ttrpc.REQUEST, register))
     frames, config = ttrpc.Frames(), ""
@@ -24,7 +24,7 @@ def serve(sock: socket.socket, index: str, name: str, known: list[str]) -> None:
             if request.method == "Configure":
                 config = ttrpc.read(request.payload, pb.Configure).config
             elif request.method == "Synchronize":
-                known += [one.name for one in ttrpc.read(request.payload, pb.Synchronize).containers]
+                known += [container.name for container in ttrpc.read(request.payload, pb.Synchronize).containers]
             elif (order := ttrpc.read(request.payload, pb.Create).container.labels.get(name)) == "garbage":
                 sock.sendall(b"\xff" * 8)
                 return

@@ -18,7 +18,12 @@ from tests.support.engine import COMMAND_S, Engine
 
 
 class Stub:
-    """methods: by name, each from a request to a response; bytes are sent instead of HTTP. calls: (name, request)."""
+    """A plugin that answers from a table.
+
+    Attributes:
+        methods: By name, functions from a request to a response. Bytes are sent as they are, instead of HTTP.
+        calls: Pairs of name and request.
+    """
 
     def __init__(self, *kinds: str, **methods: Callable[[Any], Any]) -> None:
         self.methods: dict[str, Callable[[Any], Any]] = {"Activate": lambda _: {"Implements": kinds}, **methods}
@@ -30,7 +35,7 @@ class Stub:
 
     @contextlib.contextmanager
     def serving(self, place: Path | socket.socket) -> Iterator[Stub]:
-        """place: the path of a unix socket, or a bound socket."""
+        """Serve during the block, on the path of a unix socket or on a bound socket."""
         with socketserver.ThreadingUnixStreamServer(str(place), _Handler, isinstance(place, Path)) as server:
             if isinstance(place, socket.socket):
                 server.socket.close()
@@ -67,13 +72,13 @@ class _Handler(BaseHTTPRequestHandler):
 def socket_beside(engine: Engine) -> socket.socket:
     """Return a new TCP socket of the engine's host."""
 
-    def made() -> socket.socket:
+    def create() -> socket.socket:
         with open(f"/run/netns/{engine.name}") as namespace:
             assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
         return socket.socket()
 
     with ThreadPoolExecutor(1) as thread:
-        return thread.submit(made).result()
+        return thread.submit(create).result()
 
 
 def connected(engine: Engine, port: int) -> socket.socket:

@@ -27,17 +27,21 @@ def running_actions_cache() -> Iterator[str]:
             self.answer(b"", 201 if self.headers["x-ms-blob-type"] == "BlockBlob" else 400)
 
         def do_POST(self) -> None:
-            asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            key, status = asked["key"], 200 if self.headers["Authorization"] == f"Bearer {TOKEN}" else 401
+            request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            key, status = request["key"], 200 if self.headers["Authorization"] == f"Bearer {TOKEN}" else 401
             if self.path.endswith("/CreateCacheEntry"):
-                said = {"ok": key not in finalized, "signed_upload_url": url + quote(key)}
+                reply = {"ok": key not in finalized, "signed_upload_url": url + quote(key)}
             elif self.path.endswith("/FinalizeCacheEntryUpload"):
                 finalized.append(key)
-                said = {"ok": len(uploads[key]) == asked["size_bytes"]}
+                reply = {"ok": len(uploads[key]) == request["size_bytes"]}
             else:
-                found = [one for one in finalized if one == key or one.startswith(tuple(asked.get("restore_keys", ())))]
-                said = {"ok": True, "signed_download_url": url + quote(found[-1])} if found else {}
-            self.answer(json.dumps(said).encode(), status)
+                matches = [
+                    candidate
+                    for candidate in finalized
+                    if candidate == key or candidate.startswith(tuple(request.get("restore_keys", ())))
+                ]
+                reply = {"ok": True, "signed_download_url": url + quote(matches[-1])} if matches else {}
+            self.answer(json.dumps(reply).encode(), status)
 
         def answer(self, body: bytes, status: int = 200) -> None:
             self.send_response(status)

@@ -21,13 +21,13 @@ class Dockerd:
     def __init__(self, socket: Path, config: Path) -> None:
         self._host_profile = {**os.environ, "DOCKER_HOST": f"unix://{socket}", "DOCKER_CONFIG": str(config)}
 
-    def out(self, *words: str) -> str:
+    def out(self, *arguments: str) -> str:
         """Run the CLI with it, and return the output without the last newline."""
         done = subprocess.run(
-            [tool("docker"), *words], env=self._host_profile, capture_output=True, text=True, timeout=COMMAND_S,
+            [tool("docker"), *arguments], env=self._host_profile, capture_output=True, text=True, timeout=COMMAND_S,
             stdin=subprocess.DEVNULL, check=False,
         )  # fmt: skip
-        assert done.returncode == 0, f"docker {' '.join(words)}: {done.stderr}"
+        assert done.returncode == 0, f"docker {' '.join(arguments)}: {done.stderr}"
         return done.stdout.rstrip("\n")
 
     def answers(self) -> bool:
@@ -38,8 +38,10 @@ class Dockerd:
 
 @contextlib.contextmanager
 def running_dockerd(namespace: str, directory: Path, *flags: str) -> Iterator[Dockerd]:
-    """Run it during the block, in a named network namespace without an engine, because it deletes `docker0`. Its mounts
-    are not visible to other processes."""
+    """Run dockerd during the block, with mounts that other processes do not see.
+
+    Its network namespace must have no engine, because it deletes `docker0`.
+    """
     socket, log = directory / "docker.sock", directory / "log"
     directory.mkdir(parents=True, exist_ok=True)
     config = directory / "daemon.json"  # in place of the machine's, whose settings may conflict with the flags

@@ -21,7 +21,7 @@ DEADLINE_S = 30.0
 
 def socket_in(namespace: str, kind: socket.SocketKind, port: int = 0) -> socket.socket:
     """Return a socket bound to 127.0.0.1 in a named network namespace. It stays there, whatever process uses it."""
-    made: list[socket.socket] = []
+    sockets: list[socket.socket] = []
 
     def enter() -> None:
         fd = os.open(f"/run/netns/{namespace}", os.O_RDONLY)
@@ -33,17 +33,21 @@ def socket_in(namespace: str, kind: socket.SocketKind, port: int = 0) -> socket.
         sock = socket.socket(socket.AF_INET, kind)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(("127.0.0.1", port))
-        made.append(sock)
+        sockets.append(sock)
 
     thread = threading.Thread(target=enter)
     thread.start()
     thread.join()
-    return made[0]
+    return sockets[0]
 
 
 class LogServer:
-    """Receives all data, on all connections together, until it is closed. answer: what to send back. tls: whether
-    clients must use it."""
+    """Receives the data of all connections together, until it is closed.
+
+    Attributes:
+        answer: What to send back.
+        tls: Whether clients must use TLS.
+    """
 
     def __init__(
         self,
@@ -75,10 +79,10 @@ class LogServer:
     def _accept(self, sock: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while True:
-                taken, _ = sock.accept()
+                connection, _ = sock.accept()
                 self.connections += 1
-                self._taken.append(taken)
-                threading.Thread(target=self._read, args=(taken,)).start()
+                self._taken.append(connection)
+                threading.Thread(target=self._read, args=(connection,)).start()
 
     def _read(self, sock: socket.socket) -> None:
         with contextlib.suppress(OSError):
@@ -93,10 +97,10 @@ class LogServer:
 
     def until(self, fact: Callable[[LogServer], Any]) -> Any:
         deadline = time.monotonic() + DEADLINE_S
-        while not (found := fact(self)):
+        while not (result := fact(self)):
             assert time.monotonic() < deadline, self.received[-5:]
             time.sleep(0.01)
-        return found
+        return result
 
     def close(self) -> None:
         for sock in (self.socket, *self._taken):

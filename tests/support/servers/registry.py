@@ -67,7 +67,7 @@ def free_port() -> int:
 
 
 class TestRegistry:
-    """address: `<host>:<port>`. The test's own requests are not encrypted."""
+    """A running registry at `address` (`<host>:<port>`). The test's own requests to it are not encrypted."""
 
     __test__ = False
 
@@ -126,8 +126,16 @@ def running_registry(
     auth: dict[str, object] | None = None,
     port: int | None = None,
 ) -> Iterator[TestRegistry]:
-    """Run a registry that stores its data below `directory`. users: name -> password for basic authentication; tls,
-    auth: these parts of its configuration; port: any free one by default."""
+    """Run a registry during the block.
+
+    Args:
+        directory: Where it stores its data.
+        users: Names and passwords for basic authentication.
+        host: The address to listen on.
+        tls: That section of its configuration.
+        auth: That section of its configuration.
+        port: Any free one by default.
+    """
     binary = tool("docker-registry")
     directory.mkdir(parents=True, exist_ok=True)
     port = port or free_port()
