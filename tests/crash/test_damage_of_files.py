@@ -26,7 +26,7 @@ from tests.support.engine import Engine, running_engine
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
 SEEDS = int(os.environ.get("ISHMAEL_DAMAGE_SEEDS", "1"))
-SOCKET_TYPES = {
+KINDS = {
     "segment": "archive/*.segment",
     "snapshot": "archive/*.states",
     "blob": "content/sha256/*",
@@ -78,11 +78,11 @@ def restore(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-@pytest.mark.parametrize("kind", SOCKET_TYPES)
+@pytest.mark.parametrize("kind", KINDS)
 def test_an_engine_starts_whatever_file_is_damaged(engine: Engine, kind: str, seed: int) -> None:
     chance = random.Random(f"{kind}/{seed}")
     restore(engine)
-    path = chance.choice(sorted(engine.data_root.glob(SOCKET_TYPES[kind])))
+    path = chance.choice(sorted(engine.data_root.glob(KINDS[kind])))
     done = damage(path, chance)
     begun = len(engine.log.read_text())
     try:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 NEVER = 1 << 60
 """The time of the reply if the client does not know the outcome. The operation may have happened, or still happen."""
 
-SESSION_MESSAGE = 200_000
+ORDERINGS_MAX = 200_000
 
 
 class Operation(NamedTuple):
@@ -45,7 +45,7 @@ def is_linearizable(history: Iterable[Operation], first: object = None) -> bool:
         if (done, value) in seen:
             continue
         seen.add((done, value))
-        if len(seen) > SESSION_MESSAGE:
+        if len(seen) > ORDERINGS_MAX:
             raise TooManyOrdersError
         stack += [(done | 1 << n, operations[n].value) for n in _next(operations, done) if operations[n].writes]
     return False
