@@ -28,6 +28,7 @@ from engine.daemon.engine import Engine
 from engine.drivers.linux.peers import TlsNetwork
 from engine.entropy import SystemEntropy
 from engine.reactors.swarm.manager.manager import Manager
+from engine.reactors.swarm.node.membership import Membership
 from tests.simulation.drivers.all_drivers import HOST_PROFILE, simulated_drivers
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine
@@ -69,6 +70,7 @@ async def lead(root: str, address: str) -> None:
             SystemClock(),
             SystemEntropy(),
             load_builder=lambda: Builder,
+            load_swarm=lambda: Membership,
         )
         async with engine.running():
             swarm = engine._reactors.swarm

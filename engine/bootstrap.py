@@ -89,6 +89,7 @@ if TYPE_CHECKING:
     from engine.drivers.interfaces.swarm import SwarmDrivers
     from engine.monitoring.metrics import Metrics
     from engine.monitoring.traces import Tracer
+    from engine.reactors.swarm.node.membership import Membership
 
 logger = logging.getLogger("ishmael")
 GRACE_S = 1.0
@@ -275,6 +276,7 @@ async def _open_engine(config: DaemonConfig, id_map: IdMap | None, *, read_only:
             clock,
             entropy,
             load_builder=_load_builder,
+            load_swarm=_load_swarm,
             load_tracer=_load_tracer,
         )
 
@@ -284,6 +286,13 @@ def _load_builder() -> type[Builder]:
     from engine.builder.facade import Builder
 
     return Builder
+
+
+def _load_swarm() -> type[Membership]:
+    """Import the swarm, with Raft and the certificates. Only a node that is or becomes a member needs them."""
+    from engine.reactors.swarm.node.membership import Membership
+
+    return Membership
 
 
 def _check_requirements(config: DaemonConfig) -> None:

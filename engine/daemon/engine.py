@@ -68,6 +68,7 @@ from engine.reactors.conditions.monitor import ConditionMonitor
 from engine.reactors.conditions.swarm import swarm_conditions
 from engine.reactors.container.reactor import SURVIVORS_S
 from engine.reactors.container.shutdown import stop_containers
+from engine.reactors.swarm.reactor import LoadSwarm
 from engine.version import ENGINE_VERSION
 
 if TYPE_CHECKING:
@@ -105,9 +106,11 @@ class Engine:
         entropy: Entropy,
         *,
         load_builder: LoadBuilder,
+        load_swarm: LoadSwarm,
         load_tracer: Callable[[], type[Tracer]] | None = None,
     ) -> None:
         self._load_builder = load_builder
+        self._load_swarm = load_swarm
         self.config = config
         self._settings = LiveSettings(config, host_profile.rules)
         self._drivers = drivers
@@ -224,7 +227,9 @@ class Engine:
     def _create_reactors(self, nursery: trio.Nursery) -> None:
         context = self.reactor_context
         self._nri = NriManager(context, nursery, unix_listener)
-        self._reactors = Reactors(context, self._settings, nursery, self._nri, self._describe_node, self._load_builder)
+        self._reactors = Reactors(
+            context, self._settings, nursery, self._nri, self._describe_node, self._load_builder, self._load_swarm
+        )
         self.conditions = self._monitor_conditions(context)
 
     def _monitor_conditions(self, context: EngineContext) -> ConditionMonitor:
@@ -333,7 +338,7 @@ class Engine:
         await self._drivers.end_processes()
 
     async def restore_swarm(self, backup: Path, wishes: AddressRequest, unlock_key: bytes) -> list[str]:
-        """See `SwarmService.restore`."""
+        """See `SwarmRestorer.restore_backup`."""
         cause = Cause(actor="ishmaeld restore-swarm", correlation="restore")
         return await self._reactors.swarm.restore(backup, wishes, unlock_key, cause)
 

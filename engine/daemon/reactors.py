@@ -7,7 +7,6 @@ its name in `in_order`. Creating them has no effect on the machine, so a read-on
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Protocol
 
 import trio
@@ -32,7 +31,7 @@ from engine.reactors.recovery.drift import Drift
 from engine.reactors.recovery.inspectors import LeaseInspector, ProcessInspector, StorageInspector
 from engine.reactors.recovery.reconcile import Reconcile
 from engine.reactors.swarm.agent.task_support import TaskSupport
-from engine.reactors.swarm.node.membership import SwarmService
+from engine.reactors.swarm.reactor import LoadSwarm, SwarmReactor
 from engine.reactors.volume import VolumeReactor
 
 
@@ -56,6 +55,7 @@ class Reactors:
         adjuster: ContainerAdjuster,
         describe_node: Callable[[], NodeDescription],
         load_builder: LoadBuilder,
+        load_swarm: LoadSwarm,
     ) -> None:
         self._context = context
         self.mounts = VolumeMounts(context)
@@ -81,9 +81,7 @@ class Reactors:
             plugins=self.plugins,
             describe=describe_node,
         )
-        self.swarm: SwarmService = SwarmService(
-            context, Path(context.config.data_root), context.drivers.networks, support
-        )
+        self.swarm: SwarmReactor = SwarmReactor(context, support, load_swarm)
         self.in_order: tuple[Reactor, ...] = (
             self.images,
             self.builds,

@@ -244,6 +244,9 @@ class ExcludedError(DriverError):
         super().__init__("take part in the swarm", message, kind=ErrorKind.FORBIDDEN)
         self.exclusion = exclusion
 
+    def again(self) -> ExcludedError:
+        return ExcludedError(self.exclusion, self.message)
+
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="Refused"):
     """leader: the address to ask instead, "" when there is none. code: gRPC's word for the reason, which Docker's users

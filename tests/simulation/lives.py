@@ -34,6 +34,7 @@ from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon.engine import Engine
 from engine.errors import DriverError
 from engine.planning import transactions
+from engine.reactors.swarm.node.membership import Membership
 from tests.simulation.disk import Files
 from tests.simulation.drivers.all_drivers import HOST_PROFILE, simulated_drivers
 from tests.simulation.faults import Faults, Gate, SeededEntropy, SimulatedClock
@@ -191,6 +192,7 @@ class Lives:
             SimulatedClock(),
             self._entropy,
             load_builder=lambda: Builder,
+            load_swarm=lambda: Membership,
         )
 
     def die(self, *, views_lost: bool = False) -> None:

@@ -270,7 +270,7 @@ TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, 
 
 
 class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
-    """told: the position in the cluster's log up to which changes were reported to clients."""
+    """forwarded_position: the position in the cluster's log up to which changes were reported to clients."""
 
     status: MembershipStatus = MembershipStatus.NONE
     cluster_id: ClusterID = ClusterID("")
@@ -279,7 +279,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     addresses: NodeAddresses = NodeAddresses(listen="", advertise="", local="")
     managers: tuple[str, ...] = ()
     history: str = ""
-    told: int = 0
+    forwarded_position: int = 0
     quorum_lost_at: int = 0
     recovering: bool = False
     must_fork: bool = False
@@ -306,24 +306,24 @@ def evolve(state: MembershipState, event: MembershipEvent) -> MembershipState:
             )
         case MembershipForked():
             state = replace(state, peer=event.peer or state.peer, history=event.history, addresses=event.addresses)
-            return replace(state, told=0, must_fork=event.pending)
+            return replace(state, forwarded_position=0, must_fork=event.pending)
         case MembershipMoved():
             return replace(state, addresses=event.addresses)
         case MembershipLogForked():
             return replace(state, must_fork=False, fork=event.point)
         case MembershipRoleChanged():
-            state = replace(state, told=0, quorum_lost_at=0, recovering=False)
+            state = replace(state, forwarded_position=0, quorum_lost_at=0, recovering=False)
             return replace(state, peer=event.peer, history=event.history or state.history)
         case MembershipManagersChanged():
             return replace(state, managers=event.managers)
         case ClusterChanged():
-            return replace(state, told=event.position)
+            return replace(state, forwarded_position=event.position)
         case MembershipQuorumChanged():
             return replace(state, quorum_lost_at=0 if event.regained else event.lost_at)
         case MembershipRecoveryChanged():
             return replace(state, recovering=event.recovering)
         case MembershipLogRewound():
-            return replace(state, told=min(state.told, event.position))
+            return replace(state, forwarded_position=min(state.forwarded_position, event.position))
         case MembershipDiskRecovered():
             return state
         case MembershipLeft():
@@ -379,7 +379,7 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
         case LeaveCluster():
             return (MembershipLeft(at=command.at),)
         case ReportClusterChange():
-            if command.position <= state.told:
+            if command.position <= state.forwarded_position:
                 return ()
             return (
                 ClusterChanged(

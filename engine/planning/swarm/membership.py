@@ -33,6 +33,10 @@ ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - Docker's default, and what users mean by
 SUBNET_SIZE_MAX = 29
 DATA_PATH_PORTS = range(1024, 49152)
 
+NO_MANAGER = (
+    'This node is not a swarm manager. Use "docker swarm init" or "docker swarm join" to connect this node to swarm and'
+    " try again."
+)
 PREPARING = "This node is not a swarm manager. Manager is being prepared or has trouble connecting to the cluster."
 _MUST_LISTEN = (
     "must specify a listening address because the address to advertise is not recognized as a system address, and a"

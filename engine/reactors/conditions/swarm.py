@@ -12,13 +12,13 @@ from engine.planning.swarm.node_conditions import LEADER_KINDS, STUCK_REMEDY, is
 from engine.planning.swarm.orchestration.restarts import is_in_crash_loop
 from engine.projections.swarm.views import ClusterViews
 from engine.reactors.conditions.checks import is_near_expiry, listed
-from engine.reactors.swarm.node.membership import SwarmService
+from engine.reactors.swarm.reactor import SwarmReactor
 
 _OF_OTHER_NODES_MAX = 10
 _GUIDE = "See docs/swarm-in-trouble.md."
 
 
-def swarm_conditions(context: EngineContext, swarm: SwarmService) -> Iterator[Condition]:
+def swarm_conditions(context: EngineContext, swarm: SwarmReactor) -> Iterator[Condition]:
     """Yield the conditions of the swarm; none on a node that is in no swarm."""
     status = swarm.status
     now = context.clock.now_ns()
@@ -32,6 +32,11 @@ def swarm_conditions(context: EngineContext, swarm: SwarmService) -> Iterator[Co
         cause = "this node's swarm certificate has not been renewed, and is near its end"
         remedy = "Check that the node reaches a manager, and that the swarm's external CA answers if it has one."
         yield Condition(kind="certificate", subject="swarm", severity=Severity.WARNING, cause=cause, remedy=remedy)
+    if swarm.router is not None and (errors := swarm.router.errors):
+        others = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
+        cause = f"this node cannot apply the rules of the swarm's networks: {errors[0]}{others}"
+        remedy = "Some services cannot be reached through this node. The engine's log has each error; it keeps trying."
+        yield Condition(kind="routing", severity=Severity.WARNING, cause=cause, remedy=remedy)
     yield from (condition for condition in swarm.node_conditions if condition.kind in LEADER_KINDS)
     if status.manages and not status.error:
         manager = swarm.manager

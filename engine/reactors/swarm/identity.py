@@ -1,7 +1,6 @@
-"""This node's identity in its cluster: its key, its certificate, and the root that it trusts.
+"""This node's identity in its swarm: its key, its certificate, and the roots that it trusts.
 
-Owns: the key file, which is replaced as a whole, and encrypted with the unlock key if managers are locked. Does not
-know: messages, and how a certificate reaches a worker.
+They are in the key file, which is replaced as a whole, and is encrypted with the unlock key if managers are locked.
 """
 
 from __future__ import annotations
@@ -13,15 +12,16 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.values.swarm.cluster import ClusterID, ClusterSpec, NodeID, Role, TrustRoot
+from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.peers import Credentials
 from engine.entropy import Entropy
-from engine.errors import DriverError
+from engine.errors import DriverError, Reason, Rejected
 from engine.eventlog.cluster_keys import KEY_BYTES, KeyFile, NodeKeys, ValueCipher
 from engine.operations.context import EngineContext
 from engine.peers import certificates
 from engine.peers.frames import PeerGone
 from engine.peers.secure import SecureStream, dial
-from engine.planning.swarm.membership import PORT, split_address
+from engine.planning.swarm.membership import PORT, InitSwarm, split_address
 
 EXPIRED = "Swarm certificates have expired. To replace them, leave the swarm and join again."
 RENEWAL_PAUSE = datetime.timedelta(minutes=5)
@@ -34,8 +34,14 @@ def utc(time_ns: int) -> datetime.datetime:
 
 
 class NodeIdentity:
-    """unlock_key: what the file is locked with; b"" while it is not. peer: this node's Raft member, 0 for a
-    worker."""
+    """This node's keys, kept equal to its key file.
+
+    Attributes:
+        unlock_key: The key with which the file is locked, or b"".
+        peer: This node's Raft id, or 0 for a worker.
+        cipher: Encrypts the values of the swarm's log. None on a worker.
+        changed: Notified when the certificate or the roots have changed.
+    """
 
     def __init__(
         self, context: EngineContext, file: KeyFile, keys: NodeKeys, unlock_key: bytes = b"", *, peer: int
@@ -49,9 +55,8 @@ class NodeIdentity:
         self._next_key = b""
         self.keys = keys
         self.unlock_key = unlock_key
-        self.sealer = ValueCipher(keys.values, context.entropy) if keys.values else None
-        self.changed = trio.Event()
-        """Set and replaced when the certificate or the signing root has changed."""
+        self.cipher = ValueCipher(keys.values, context.entropy) if keys.values else None
+        self.changed = Notifier()
 
     @property
     def node_id(self) -> NodeID:
@@ -71,25 +76,29 @@ class NodeIdentity:
         return self._trust
 
     @property
-    def is_due(self) -> bool:
-        """Whether the certificate is to be renewed: for its age, because another root signs now, or because this node
-        has got another role."""
-        own = certificates.identity_of(self.keys.certificate)
+    def needs_renewal(self) -> bool:
+        """Whether the certificate is old, has another root than the one that signs now, or names another role."""
+        identity = certificates.identity_of(self.keys.certificate)
         now = utc(self._context.clock.now_ns())
-        issued = own.not_before + certificates.BACKDATED
+        issued = identity.not_before + certificates.BACKDATED
         # By a clock that is ahead, even a new certificate is old.
-        aged = now > max(issued + (own.not_after - issued) * RENEW_AT, (self._renewed_at or issued) + RENEWAL_PAUSE)
-        return aged or own.peer != self.peer or self.trust.certificate != self.keys.roots[0]
+        is_old = now > max(
+            issued + (identity.not_after - issued) * RENEW_AT, (self._renewed_at or issued) + RENEWAL_PAUSE
+        )
+        return is_old or identity.peer != self.peer or self.trust.certificate != self.keys.roots[0]
 
     def renewal_request(self) -> bytes:
-        """Return a request for a new key, the same until its certificate comes. A manager shows its certificate to
-        everybody, so a stolen key that was used again would outlast each rotation of the root."""
+        """Return a signing request for a new key, the same until its certificate arrives.
+
+        A manager shows its certificate to everybody, so a stolen key that was used again would outlast each rotation of
+        the root.
+        """
         if self._next_key in (b"", self.keys.node):
             self._next_key = certificates.new_key()
         return certificates.request_of(self._next_key)
 
     def check_expiry(self) -> None:
-        """Of a worker, which cannot renew an expired certificate. Raises DriverError in Docker's words."""
+        """Raise DriverError with Docker's message if the certificate has expired: a worker cannot renew it then."""
         if utc(self._context.clock.now_ns()) > certificates.identity_of(self.keys.certificate).not_after:
             raise DriverError("use the node's certificate", EXPIRED)
 
@@ -105,9 +114,17 @@ class NodeIdentity:
             raise PeerGone(f"{address} is no longer a manager")
         return connection
 
-    async def take(self, roots: tuple[str, ...], certificate: bytes = b"", retired: tuple[int, ...] = ()) -> None:
-        """Apply the leader's orders. certificate: the reply to `renewal_request`; anything else, such as b"", keeps
-        the current one. Raises DriverError."""
+    async def update(self, roots: tuple[str, ...], certificate: bytes = b"", retired: tuple[int, ...] = ()) -> None:
+        """Store what the leader has sent.
+
+        Args:
+            roots: The certificates to trust, the signing one first.
+            certificate: The reply to `renewal_request`. Anything else, such as b"", keeps the current one.
+            retired: The Raft ids of former managers. Empty keeps the stored ones.
+
+        Raises:
+            DriverError: The file cannot be written.
+        """
         async with self._lock:
             keys = replace(self.keys, roots=roots, retired=retired or self.keys.retired)
             if certificate and certificates.is_for_key(certificate, self._next_key):
@@ -117,11 +134,11 @@ class NodeIdentity:
             self._renewed_at = utc(self._context.clock.now_ns())
 
     async def lock_with(self, unlock_key: bytes) -> None:
-        """unlock_key: b"" leaves the file unlocked. Raises DriverError."""
+        """Encrypt the file with a key; b"" leaves it unlocked. Raises DriverError."""
         async with self._lock:
             await self._write(self.keys, unlock_key)
 
-    async def hold(self, values: bytes, unlock_key: bytes = b"") -> None:
+    async def store_value_key(self, values: bytes, unlock_key: bytes = b"") -> None:
         """Store the key of encrypted values for a new role; b"" for a worker. Raises DriverError."""
         async with self._lock:
             await self._write(replace(self.keys, values=values), unlock_key)
@@ -131,18 +148,29 @@ class NodeIdentity:
         if (keys, unlock_key) == (self.keys, self.unlock_key):
             return
         await trio.to_thread.run_sync(partial(self._file.write, keys, unlock_key))
-        renewed = (keys.certificate, keys.roots) != (self.keys.certificate, self.keys.roots)
-        self.keys, self.unlock_key, self._trust = keys, unlock_key, None
-        if renewed:
-            self.changed.set()
-            self.changed = trio.Event()
+        is_renewed = (keys.certificate, keys.roots) != (self.keys.certificate, self.keys.roots)
+        self.keys = keys
+        self.unlock_key = unlock_key
+        self._trust = None
+        if is_renewed:
+            self.changed.notify()
+
+
+def requested_root(request: InitSwarm, now_ns: int) -> certificates.Root:
+    """Return the root that the user has brought to `swarm init`, or a new one. Raises Rejected."""
+    try:
+        return certificates.root_of(request.signing_root.certificate, request.signing_root.key, utc(now_ns))
+    except certificates.InvalidCertificateError as error:
+        raise Rejected(Reason.INVALID, str(error)) from error
 
 
 def first_keys(
     entropy: Entropy, root: certificates.Root, node_id: NodeID, cluster_id: ClusterID, now: datetime.datetime
 ) -> NodeKeys:
-    """Return the keys of the first manager of a new cluster. Its certificate names no Raft member, so it is replaced at
-    once, by one with the lifetime in the cluster's settings."""
+    """Return the keys of the first manager of a new swarm.
+
+    Its certificate names no Raft member, so it is replaced at once, by one with the lifetime in the swarm's settings.
+    """
     key = certificates.new_key()
     certificate = certificates.sign(
         root,

@@ -1,4 +1,4 @@
-"""Random identifiers of a cluster and its nodes. An engine without a cluster loads this module, so it is small."""
+"""Random identifiers of a swarm and its nodes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from engine.entropy import Entropy
 
 HISTORY_BYTES = 8
 PEERS = 1 << 53
-"""Numbers of Raft's members are random, and at most this."""
+"""Raft ids are random, and at most this."""
 
 
 def new_cluster_id(entropy: Entropy) -> ClusterID:
@@ -24,5 +24,5 @@ def new_history(entropy: Entropy) -> str:
 
 
 def new_peer(entropy: Entropy) -> int:
-    """Return the number of a new member. An earlier member has it with a probability that is negligible."""
+    """Return the Raft id of a new member. The probability that an earlier member has had it is negligible."""
     return entropy.below(PEERS) + 1

@@ -38,6 +38,7 @@ from engine.planning.swarm.membership import SwarmStatus
 from engine.raft.storage import ClusterRecorder
 from engine.reactors.swarm.manager import high_water_mark
 from engine.reactors.swarm.manager.manager import Manager
+from engine.reactors.swarm.node.membership import Membership
 from tests.simulation.drivers.all_drivers import HOST_PROFILE, simulated_drivers
 from tests.simulation.drivers.host import SimulatedHost
 from tests.simulation.drivers.peers import SimulatedPeers, Switch
@@ -90,6 +91,7 @@ class Host(Lives):
             self.clock,
             self._entropy,
             load_builder=lambda: Builder,
+            load_swarm=lambda: Membership,
         )
 
     async def ask(self, method: str, path: str, body: Any = None) -> Answer:

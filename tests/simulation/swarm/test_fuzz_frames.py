@@ -94,7 +94,7 @@ def conversation(manager: Host, worker: Host, random: Random) -> list[object]:
     seen = Observation(
         phase=Phase.FAILED, error="no", has_container=True, pid=1, exit_code=1, ports=(PortConfig(target_port=1),)
     )
-    reading = next(iter(manager.manager.services.logs._subscriptions))
+    reading = next(iter(manager.manager.manager_access.logs._subscriptions))
     return random.choice(
         (
             [SessionHello(), Report(replace(node.description, generic_resources={"a": 1}), worker.address)],
@@ -136,7 +136,7 @@ async def from_a_worker(swarm: Swarm) -> None:
 async def from_a_manager(swarm: Swarm) -> None:
     (first, worker), random, send = swarm.hosts, Random(FRAMES), Frames.send
     await deploy(swarm)
-    links, node_id = first.manager.services.dispatcher._links, worker.status.node_id
+    links, node_id = first.manager.manager_access.dispatcher._links, worker.status.node_id
 
     async def send_damaged(frames: Frames, message: object) -> None:
         is_chosen = isinstance(message, ReportAck) or (node_id in links and frames is links[node_id].frames)

@@ -29,10 +29,10 @@ from engine.peers.secure import dial
 from engine.peers.server import CONNECTIONS_MAX, UNAUTHENTICATED_MAX
 from engine.peers.task_frames import TO_NODE, AttachmentReply, AttachmentReport
 from engine.planning.swarm.membership import JoinSwarm
+from engine.reactors.swarm.agent.manager_access import RemoteManagers
 from engine.reactors.swarm.identity import NodeIdentity
-from engine.reactors.swarm.manager.peer_requests import HOST_JOIN_S, HOST_JOINS
-from engine.reactors.swarm.manager.sessions import BURST
-from engine.reactors.swarm.manager.task_access import RemoteManagers
+from engine.reactors.swarm.manager.admission import HOST_JOIN_S, HOST_JOINS
+from engine.reactors.swarm.manager.leader.sessions import BURST
 from engine.reactors.swarm.node.joining import ask_to_join
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must
@@ -40,7 +40,7 @@ from tests.simulation.swarm.test_stories import given
 
 
 def identity_of(host: Host) -> NodeIdentity:
-    return host.engine._reactors.swarm._part.agent.identity
+    return host.engine._reactors.swarm.role.identity
 
 
 @given(2, 1)

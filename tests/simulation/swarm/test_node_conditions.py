@@ -99,7 +99,7 @@ async def test_a_manager_that_advances_but_stays_behind_is_reported(swarm: Swarm
 async def test_a_certificate_near_its_end_and_stuck_tasks_show_on_their_node(swarm: Swarm) -> None:
     manager, worker = swarm.hosts
     near_its_end = property(lambda _: (0, worker.clock.now_ns() + 10**9))
-    with patch("engine.reactors.swarm.node.membership.SwarmService.certificate_validity", near_its_end):
+    with patch("engine.reactors.swarm.reactor.SwarmReactor.certificate_validity", near_its_end):
         await worker.engine.conditions._record()  # Simulated engines do not probe their hosts.
         await trio.sleep(7)
         assert "certificate has not been renewed" in await message(manager, worker)
@@ -110,6 +110,26 @@ async def test_a_certificate_near_its_end_and_stuck_tasks_show_on_their_node(swa
         await trio.sleep(320)
     assert (await message(manager, worker)).startswith("tasks on host2 have not started")
     assert set(await conditions(worker)) == {"tasks"}
+
+
+@given(1, 1)
+async def test_a_node_that_cannot_apply_its_rules_says_so_until_it_can(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    with patch.object(worker.machine.swarm.overlays, "apply", return_value={"30000/tcp": "out of memory"}):
+        await share_network(manager)
+        await trio.sleep(2)
+        assert (await conditions(worker))["routing"].endswith("networks: out of memory")
+        await worker.engine.conditions._record()
+        await trio.sleep(7)
+        assert "cannot apply the rules" in await message(manager, worker)
+    await trio.sleep(15)
+    assert await conditions(worker) == {}
+
+    with patch.object(worker.engine._reactors.swarm.router._network, "rebalance", return_value={"web": "no table"}):
+        await trio.sleep(15)
+        assert (await conditions(worker))["routing"].endswith("container web: no table")
+    await trio.sleep(15)
+    assert await conditions(worker) == {}
 
 
 async def test_a_node_among_a_thousand_probes_few_at_a_time_and_is_not_held_up_by_dead_ones(

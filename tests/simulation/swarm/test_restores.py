@@ -82,7 +82,7 @@ async def test_a_refused_force_new_cluster_does_not_fork_later(swarm: Swarm) -> 
     restore()
     second.heal()
     await swarm.come_to_rest()
-    assert second.manager.history == first.manager.history
+    assert second.manager.replica.membership.history == first.manager.replica.membership.history
 
 
 @given(2)
@@ -193,4 +193,4 @@ async def test_a_manager_whose_port_is_taken_does_not_record_a_fork(swarm: Swarm
         with pytest.raises(Refused, match="address already in use"):
             await go_on_alone(only)
     await swarm.come_to_rest()
-    assert not only.manager.history
+    assert not only.manager.replica.membership.history

@@ -19,7 +19,7 @@ from engine.errors import DriverError
 from engine.eventlog.cluster_keys import KeyFile
 from engine.peers.frames import OLD_HISTORY
 from engine.raft.node import NotLeaderError
-from engine.reactors.swarm.agent.session import Agent
+from engine.reactors.swarm.agent.session import LeaderSession
 from engine.reactors.swarm.manager.manager import Manager
 from engine.reactors.swarm.node.worker import Worker
 from replay.cli.main import main as replay
@@ -100,7 +100,9 @@ async def test_a_frozen_leader_costs_no_node_and_has_no_effect_when_it_wakes(swa
     await trio.sleep(20)
     old.thaw()
     with pytest.raises(NotLeaderError):
-        await old.manager.duties.execute(ReportNodeDown(node_id=swarm.hosts[3].status.node_id, at=1, message="late"))
+        await old.manager.leadership.execute(
+            ReportNodeDown(node_id=swarm.hosts[3].status.node_id, at=1, message="late")
+        )
     await swarm.come_to_rest()
     assert {recorded.key for recorded in events(old) if isinstance(recorded.event, NodeWentDown)} == {
         old.status.node_id
@@ -190,7 +192,7 @@ async def test_a_fork_tries_its_port_first_and_takes_the_settings_that_it_is_giv
         await go_on_alone(only, ListenAddr=f"{only.address}:3000", AdvertiseAddr="")
     with pytest.raises(Refused, match="could not parse the desired CA"):
         await go_on_alone(only, Spec={"CAConfig": {"SigningCACert": "rubbish"}})
-    assert not only.manager.history
+    assert not only.manager.replica.membership.history
     await go_on_alone(only, AutoLockManagers=True)
     await go_on_alone(only, Spec={"Orchestration": {"TaskHistoryRetentionLimit": 9}})
     spec = only.manager.cluster.spec
@@ -355,7 +357,7 @@ async def test_a_busy_leader_serves_only_the_workers_that_reach_no_other_manager
     *workers, lonely = swarm.hosts[3:]
 
     def served_by(*hosts: Host) -> set[str]:
-        ids = {node_id for host in hosts for node_id in host.manager.services.dispatcher._links}
+        ids = {node_id for host in hosts for node_id in host.manager.manager_access.dispatcher._links}
         return {host.name for host in swarm.hosts[3:] if host.status.node_id in ids}
 
     async def cut_from_followers(*hosts: Host) -> None:
@@ -382,7 +384,7 @@ async def test_a_worker_knows_its_managers_by_id(swarm: Swarm) -> None:
 async def test_a_new_node_has_three_periods_for_its_first_heartbeat(swarm: Swarm) -> None:
     leader, new = swarm.hosts
     await trio.sleep(20)
-    with patch.object(Agent, "_session", AsyncMock()):  # The node is admitted, and does not report.
+    with patch.object(LeaderSession, "_session", AsyncMock()):  # The node is admitted, and does not report.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(swarm.join, new, "Worker", leader)
             await trio.sleep(5)

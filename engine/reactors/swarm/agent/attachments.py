@@ -1,4 +1,4 @@
-"""Plain containers on attachable networks (SWM-24).
+"""Standalone containers on attachable networks.
 
 A container gets its addresses when it is created or connected, and keeps them until it is removed or disconnected. They
 are part of its configuration, so it can restart without a manager.
@@ -36,80 +36,90 @@ _UNASSIGNED = Assigned({})
 
 
 class Guests:
-    """changed: notified when assignments or containers have changed, and by this class when it has reports."""
+    """Requests and releases the addresses of this node's standalone containers on the swarm's networks.
+
+    Args:
+        changed: Notified when assignments or containers have changed, and by this class when it has reports.
+    """
 
     def __init__(self, context: EngineContext, router: Router, node_id: NodeID, changed: Notifier) -> None:
         self._context = context
         self._router = router
         self._node_id = node_id
         self._changed = changed
-        self._asked: dict[AttachmentReport, AttachmentReply | None] = {}
+        self._requests: dict[AttachmentReport, AttachmentReply | None] = {}
         self.assigned = _UNASSIGNED
 
     @contextlib.asynccontextmanager
     async def attaching(
         self, container_id: str, network: str, config: EndpointConfig
     ) -> AsyncIterator[dict[str, EndpointConfig]]:
-        """Yield the endpoints that the container needs, by the names of their networks. Its addresses are released
-        after the block unless it has those endpoints then. Raises Rejected and DriverError."""
+        """Yield the endpoints that a container needs for a network, by the names of their networks.
+
+        Its addresses are released after the block unless it has those endpoints then. Raises Rejected and DriverError.
+        """
         ipam = config.ipam_config or EndpointIPAMConfig()
-        wanted = tuple(each[:ADDRESS_LENGTH_MAX] for each in (ipam.ipv4_address, ipam.ipv6_address) if each)
+        addresses = tuple(address[:ADDRESS_LENGTH_MAX] for address in (ipam.ipv4_address, ipam.ipv6_address) if address)
         config = replace(config, mac_address=config.mac_address and parse_mac_address(config.mac_address))
-        report = AttachmentReport(network[:NAME_LENGTH_MAX], container_id, wanted, mac_address=config.mac_address)
+        report = AttachmentReport(network[:NAME_LENGTH_MAX], container_id, addresses, mac_address=config.mac_address)
         with trio.move_on_after(RELEASE_S):
-            while any(each.has_left and each.container_id == container_id for each in self.reports()):
+            while any(pending.has_left and pending.container_id == container_id for pending in self.reports()):
                 await self._changed.next.wait()
-        self._asked[report] = None
+        self._requests[report] = None
         self._changed.notify()
         try:
             yield await self._endpoints(report, config)
         finally:
-            self._asked.pop(report, None)
+            self._requests.pop(report, None)
             self._changed.notify()
 
     async def _endpoints(self, report: AttachmentReport, config: EndpointConfig) -> dict[str, EndpointConfig]:
         with trio.move_on_after(ATTACH_S):
-            while (network := self._admitted(report)) is None:
+            while (network := self._granted_network(report)) is None:
                 await self._changed.next.wait()
             await self._router.ready([network.id])
             if not network.vni:
                 return {network.name: config}
             require(len(config.aliases or ()) <= ALIASES_MAX, f"at most {ALIASES_MAX} aliases are allowed")
-            guest = network.guests[report.container_id]
-            if guest.mac_address != config.mac_address or {*report.wanted} - {*guest.wanted, *guest.addresses}:
-                words = f"the container is already attached to network {network.name}, with other addresses"
-                raise Rejected(Reason.CONFLICT, words)
-            outward = {GATEWAY_NETWORK: EndpointConfig(gw_priority=-1)} if network.needs_gateway else {}
-            return {network.name: with_addresses(config, guest.addresses), **outward}
+            attachment = network.guests[report.container_id]
+            if attachment.mac_address != config.mac_address or {*report.wanted} - {
+                *attachment.wanted,
+                *attachment.addresses,
+            }:
+                message = f"the container is already attached to network {network.name}, with other addresses"
+                raise Rejected(Reason.CONFLICT, message)
+            gateway = {GATEWAY_NETWORK: EndpointConfig(gw_priority=-1)} if network.needs_gateway else {}
+            return {network.name: with_addresses(config, attachment.addresses), **gateway}
         raise Rejected(Reason.UNAVAILABLE, f"Could not attach to network {report.network}: no manager has answered")
 
-    def _admitted(self, report: AttachmentReport) -> SwarmNetworkState | None:
-        answer = self._asked.get(report)
+    def _granted_network(self, report: AttachmentReport) -> SwarmNetworkState | None:
+        answer = self._requests.get(report)
         if answer is not None and not answer.network_id:
             raise Rejected(answer.reason, answer.message)
         item = self.assigned.get(NetworkItem, answer.network_id) if answer is not None else None
-        guest = item.network.guests.get(report.container_id) if item is not None else None
-        if item is None or guest is None:
+        attachment = item.network.guests.get(report.container_id) if item is not None else None
+        if item is None or attachment is None:
             return None
-        if guest.error:
-            raise Rejected(Reason.FORBIDDEN, f"Could not attach to {guest.error}")
-        return item.network if guest.addresses or not item.network.vni else None
+        if attachment.error:
+            raise Rejected(Reason.FORBIDDEN, f"Could not attach to {attachment.error}")
+        return item.network if attachment.addresses or not item.network.vni else None
 
-    def take(self, answer: AttachmentReply) -> None:
-        if answer.report in self._asked:
-            self._asked[answer.report] = answer
+    def handle_answer(self, answer: AttachmentReply) -> None:
+        if answer.report in self._requests:
+            self._requests[answer.report] = answer
             self._changed.notify()
 
     def reports(self) -> list[AttachmentReport]:
-        """Return the open requests, and where the cluster's log differs from this node's."""
-        views, busy = self._context.views, {report.container_id for report in self._asked}
-        found = [report for report, answer in self._asked.items() if answer is None]
+        """Return the open requests, and where the swarm's log differs from this node's."""
+        views = self._context.views
+        busy = {report.container_id for report in self._requests}
+        reports = [report for report, answer in self._requests.items() if answer is None]
         for network_id, item in self.assigned.all(NetworkItem).items():
-            for key, guest in item.network.guests.items():
-                if guest.node_id != self._node_id or key in busy:
+            for key, attachment in item.network.guests.items():
+                if attachment.node_id != self._node_id or key in busy:
                     continue
                 container = self._context.newest(key)
-                attachments = (
+                connections = (
                     (*container.networks, *container.connecting) if container.status is not Status.REMOVED else ()
                 )
                 local = views.networks.get(network_id)
@@ -119,14 +129,15 @@ class Guests:
                     for name in (container.names_of(endpoint) if endpoint else ())
                     if len(name) <= NAME_LENGTH_MAX and name.isascii() and name.isprintable()
                 )
-                if all(each.name != item.network.name for each in attachments):
-                    found.append(AttachmentReport(network_id, key, has_left=True))
-                elif names[:NAMES_MAX] != guest.names:
-                    found.append(AttachmentReport(network_id, key, names=names[:NAMES_MAX]))
-        return [*found, *self._forgotten(busy)]
+                if all(connection.name != item.network.name for connection in connections):
+                    reports.append(AttachmentReport(network_id, key, has_left=True))
+                elif names[:NAMES_MAX] != attachment.names:
+                    reports.append(AttachmentReport(network_id, key, names=names[:NAMES_MAX]))
+        return [*reports, *self._unrecorded(busy)]
 
-    def _forgotten(self, busy: Collection[str]) -> Iterator[AttachmentReport]:
-        """Claim the addresses of running guests that the cluster's log lacks, because it was restored from a backup."""
+    def _unrecorded(self, busy: Collection[str]) -> Iterator[AttachmentReport]:
+        """Claim the addresses of running containers that the swarm's log lacks, because it was restored from a
+        backup."""
         if self.assigned is _UNASSIGNED:
             return
         views = self._context.views
@@ -134,10 +145,10 @@ class Guests:
             if not (network.settings.of_swarm and network.settings.attachable):
                 continue
             item = self.assigned.get(NetworkItem, network.network_id)
-            known = item.network.guests if item is not None else {}
+            recorded = item.network.guests if item is not None else {}
             for key, endpoint in network.endpoints.items():
                 container = views.containers.get(key)
-                if key in known or key in busy or container is None or task_of(container):
+                if key in recorded or key in busy or container is None or task_of(container):
                     continue
                 for attachment in container.networks:
                     if attachment.name == network.settings.name:

@@ -1,4 +1,4 @@
-"""What the parts of a node have found out about it. Its heartbeats carry that to the leader."""
+"""What the components of a node have found out about it. Its heartbeats carry that to the leader."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ ASSIGNMENTS_S = 25.0
 
 
 class NodeCondition:
-    """The node's parts write the attributes, and its session reads them. report_now: sends a heartbeat at once."""
+    """The state of a node's host and agent. Its components write the attributes, and its session reads them.
+
+    Args:
+        report_now: Sends a heartbeat at once.
+    """
 
     def __init__(self, report_now: Callable[[], None]) -> None:
         self._report_now = report_now
@@ -46,8 +50,11 @@ class NodeCondition:
             self.withdrawals.notify()
 
     @property
-    def problem(self) -> str:
-        """Why the node cannot work; "" if it can. Time without a leader does not count, as nobody gets assignments."""
+    def down_reason(self) -> str:
+        """Why the leader should report this node as down, or "".
+
+        Time without a leader does not count, because nobody gets assignments then.
+        """
         if self.is_stranded:
             return STRANDED
         if self.is_disk_full:

@@ -20,16 +20,13 @@ FREE_BYTES_MIN = 4 << 20
 async def watch_disk(
     context: EngineContext, data_root: Path, condition: NodeCondition, report: Callable[[], None]
 ) -> None:
-    """Keep `condition.is_disk_full` up to date, until cancelled.
-
-    Args:
-        report: Tells the leader of a change.
-    """
+    """Keep `condition.is_disk_full` up to date, and call `report` after each change. Runs until cancelled."""
     while True:
         await trio.sleep(CHECK_S)
         if not (context.application.commits.failure or await _lacks_space(data_root)):
             continue
-        full_at, condition.is_disk_full = context.clock.now_ns(), True
+        full_at = context.clock.now_ns()
+        condition.is_disk_full = True
         report()
         while await _lacks_space(data_root):  # noqa: ASYNC110 - the kernel has no event for free space
             await trio.sleep(CHECK_S)

@@ -1,6 +1,6 @@
 """Finds the published ports on which this node's tasks listen with IPv6. The mesh sends IPv6 clients only to those.
 
-The kernel announces no new listener, so a task is looked at often while it is young, and seldom later.
+The kernel announces no new listener, so a task is checked often while it is young, and seldom later.
 """
 
 from __future__ import annotations
@@ -28,29 +28,34 @@ logger = logging.getLogger("ishmael.swarm")
 
 
 class Ipv6Listeners:
-    """look_again: called when the next look at a task is due."""
+    """Polls the listening sockets of tasks.
 
-    def __init__(self, context: EngineContext, works: KeyedTasks, look_again: Callable[[TaskID], None]) -> None:
+    Args:
+        check_again: Called when a task's next check is due.
+    """
+
+    def __init__(self, context: EngineContext, keyed_tasks: KeyedTasks, check_again: Callable[[TaskID], None]) -> None:
         self._context = context
-        self._works = works
-        self._warned = ""
-        self._look_again = look_again
+        self._keyed_tasks = keyed_tasks
+        self._last_warning = ""
+        self._check_again = check_again
 
     async def of(self, task: TaskState, container: ContainerState, assigned: Assigned) -> tuple[str, ...]:
         """Return `Observation.ipv6_ports` for a running task, which is then prepared for those clients."""
-        context, item = self._context, assigned.get(SpecItem, spec_key(task))
+        context = self._context
+        item = assigned.get(SpecItem, spec_key(task))
         gateway = context.views.networks.named(GATEWAY_NETWORK)
         endpoint = gateway.endpoints.get(container.container_id) if gateway is not None else None
         if item is None or endpoint is None or not (item.spec.needs_ingress and assigned.cluster.has_ipv6):
             return ()
         age_s = (context.clock.now_ns() - container.started_at) / SECOND_NS
-        self._works.begin(("listeners", task.id), partial(self._pause, task.id, age_s))
+        self._keyed_tasks.begin(("listeners", task.id), partial(self._pause, task.id, age_s))
         # Replies of UDP would follow the default route of another network.
-        goes_astray = not endpoint.ipv6_gateway and any(each.ipv6_gateway for each in container.endpoints)
+        has_other_default_route = not endpoint.ipv6_gateway and any(other.ipv6_gateway for other in container.endpoints)
         ports = {
             port.target
             for port in item.spec.endpoint.ports
-            if port.is_ingress and not (goes_astray and port.protocol == "udp")
+            if port.is_ingress and not (has_other_default_route and port.protocol == "udp")
         }
         try:
             netns_fd = await context.drivers.sandboxes.enter(container.container_id, container.pid)
@@ -59,9 +64,9 @@ class Ipv6Listeners:
         try:
             admitted = await context.drivers.swarm().overlays.admit_ipv6(netns_fd, endpoint, ports)
         except DriverError as error:
-            if error.message != self._warned:
+            if error.message != self._last_warning:
                 logger.warning("%s cannot see the addresses of IPv6 clients: %s", container.name, error.message)
-            self._warned = error.message
+            self._last_warning = error.message
             return ()
         finally:
             os.close(netns_fd)
@@ -69,4 +74,4 @@ class Ipv6Listeners:
 
     async def _pause(self, task_id: TaskID, age_s: float) -> None:
         await trio.sleep(min(max(age_s * PAUSE_OF_AGE, PAUSE_S_MIN), PAUSE_S_MAX))
-        self._look_again(task_id)
+        self._check_again(task_id)

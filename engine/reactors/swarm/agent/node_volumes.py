@@ -31,13 +31,18 @@ RETRIES, RETRY_S = 5, 1.0
 
 
 class NodeVolumes:
-    """changed: notified when assignments or containers have changed, and by this class when it has reports."""
+    """The cluster volumes that are mounted on this node.
+
+    Args:
+        changed: Notified when assignments or containers have changed, and by this class when it has reports.
+    """
 
     def __init__(self, context: EngineContext, changed: Notifier) -> None:
         self._context = context
         self._changed = changed
-        self._storage, self._files = context.drivers.swarm().storage, context.drivers.swarm().files
-        self._turns = Turns()
+        self._storage = context.drivers.swarm().storage
+        self._files = context.drivers.swarm().files
+        self._locks = Turns()
         self._mounted = {owner.removeprefix(OWNER) for owner in self._files.owners() if owner.startswith(OWNER)}
         self._assigned: Assigned | None = None
         self._items: dict[str, VolumeItem] = {}
@@ -45,8 +50,13 @@ class NodeVolumes:
         """The outcomes for the volumes that are withdrawn now."""
 
     def assign(self, assigned: Assigned) -> None:
-        self._assigned, self._items = assigned, assigned.all(VolumeItem)
-        self.reports = {key: each for key, each in self.reports.items() if each.serial == self._withdrawal(key)}
+        self._assigned = assigned
+        self._items = assigned.all(VolumeItem)
+        self.reports = {
+            volume_id: report
+            for volume_id, report in self.reports.items()
+            if report.serial == self._unmount_serial(volume_id)
+        }
 
     async def mount(self, volume_id: str) -> MountedVolume:
         """Waits until the leader has attached the volume. Raises DriverError if that, or mounting, keeps failing."""
@@ -61,69 +71,75 @@ class NodeVolumes:
             item.publication.error or item.publication.state is PublishState.PUBLISHED
         ):
             await self._changed.next.wait()
-        words = item.publication.error
-        if not words:
-            async with self._turns.turn(volume_id):
+        message = item.publication.error
+        if not message:
+            async with self._locks.turn(volume_id):
                 self._mounted.add(volume_id)
                 self._files.write(OWNER + volume_id, _FILE, msgspec.msgpack.encode(replace(item.volume, secrets={})))
                 try:
                     return await self._storage.mount(item.volume, item.publication.context)
                 except DriverError as error:
-                    words = error.message
-        raise DriverError("mount volume", f"volume {item.volume.settings.name}: {words}")
+                    message = error.message
+        raise DriverError("mount volume", f"volume {item.volume.settings.name}: {message}")
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Unmount the volumes that are withdrawn, until cancelled."""
         async with trio.open_nursery() as nursery:
-            works = KeyedTasks(nursery)
+            tasks = KeyedTasks(nursery)
             while True:
-                for key in filter(self._is_due, sorted({*self._mounted, *self._items})):
-                    works.begin(key, partial(self._release, key), partial(self._is_due, key))
+                for volume_id in filter(self._must_unmount, sorted({*self._mounted, *self._items})):
+                    tasks.begin(volume_id, partial(self._release, volume_id), partial(self._must_unmount, volume_id))
                 await self._changed.next.wait()
 
     async def clear(self) -> None:
-        """Unmount all volumes, because the node has left its cluster."""
-        for key in sorted(self._mounted):
-            await log_failure(partial(self._unmount, key), f"cluster volume {key} stays mounted")
+        """Unmount all volumes, because the node has left its swarm."""
+        for volume_id in sorted(self._mounted):
+            await log_failure(partial(self._unmount, volume_id), f"cluster volume {volume_id} stays mounted")
 
-    def _withdrawal(self, key: str) -> int:
+    def _unmount_serial(self, volume_id: str) -> int:
         """Return the serial of the publication if it waits for this node to unmount; else 0."""
-        item = self._items.get(key)
+        item = self._items.get(volume_id)
         return item.publication.serial if item and item.publication.state is PublishState.UNMOUNTING else 0
 
-    def _is_due(self, key: str) -> bool:
+    def _must_unmount(self, volume_id: str) -> bool:
         """Whether to unmount now. The leader may have given up a task whose container still runs."""
-        is_done = key in self.reports and not self.reports[key].error
-        is_forgotten = key in self._mounted and key not in self._items
-        if self._assigned is None or is_done or not (is_forgotten or self._withdrawal(key)):
+        is_done = volume_id in self.reports and not self.reports[volume_id].error
+        is_forgotten = volume_id in self._mounted and volume_id not in self._items
+        if self._assigned is None or is_done or not (is_forgotten or self._unmount_serial(volume_id)):
             return False
         tasks = (item.task for item in self._assigned.all(TaskItem).values() if item.task.occupies)
         containers = map(self._context.newest, map(ContainerID, self._context.views.containers.keys()))
-        paths = (path for each in containers if each.alive or each.starting for path in host_paths(each.host))
+        paths = (
+            path
+            for container in containers
+            if container.alive or container.starting
+            for path in host_paths(container.host)
+        )
         return not (
-            any(each.id == key for task in tasks for each in task.volumes)
-            or any(path.endswith(f"/{key}") for path in paths)
+            any(volume.id == volume_id for task in tasks for volume in task.volumes)
+            or any(path.endswith(f"/{volume_id}") for path in paths)
         )
 
-    async def _release(self, key: str) -> None:
-        """Raises DriverError, and is then repeated."""
-        serial, words = self._withdrawal(key), ""
+    async def _release(self, volume_id: str) -> None:
+        """Unmount a volume and report the outcome. Raises DriverError, and is then repeated."""
+        serial = self._unmount_serial(volume_id)
+        message = ""
         try:
-            await self._unmount(key)
+            await self._unmount(volume_id)
         except DriverError as error:
-            words = error.message
+            message = error.message
         if serial:
-            self.reports[key] = VolumeReport(key, serial, words[:ERROR_LENGTH_MAX])
+            self.reports[volume_id] = VolumeReport(volume_id, serial, message[:ERROR_LENGTH_MAX])
             self._changed.notify()
-        if words:
-            raise DriverError("unmount volume", words, retriable=True)
+        if message:
+            raise DriverError("unmount volume", message, retriable=True)
 
-    async def _unmount(self, key: str) -> None:
+    async def _unmount(self, volume_id: str) -> None:
         """After a reboot only the item is left, and after a removal by force only the file."""
-        async with self._turns.turn(key):
-            if item := self._items.get(key):
+        async with self._locks.turn(volume_id):
+            if item := self._items.get(volume_id):
                 await self._storage.unmount(item.volume)
-            elif noted := self._files.read(OWNER + key, _FILE):
-                await self._storage.unmount(msgspec.msgpack.decode(noted, type=CsiVolume))
-            self._files.discard(OWNER + key)
-            self._mounted.discard(key)
+            elif saved := self._files.read(OWNER + volume_id, _FILE):
+                await self._storage.unmount(msgspec.msgpack.decode(saved, type=CsiVolume))
+            self._files.discard(OWNER + volume_id)
+            self._mounted.discard(volume_id)

@@ -1,7 +1,7 @@
 """Probes the data path from this node to the nodes with which it shares an overlay network or the routing mesh.
 
 Each round takes a few nodes in turn, so its cost does not depend on the size of the swarm. A failed probe is only a
-suspicion, because the other node may be down: the leader decides (swarm/manager/node_health.py).
+suspicion, because the other node may be down: the leader decides (manager/leader/node_health.py).
 """
 
 from __future__ import annotations
@@ -65,8 +65,10 @@ class PathProber:
     def _next_targets(self) -> list[_Target]:
         if not self._queue:
             # Each node begins with the one after itself, so that they do not all probe the same one.
-            own = self._path.own.number
-            self._queue = sorted(self._links, key=lambda target: (target.peer.number < own, target.peer.number))
+            local_number = self._path.own.number
+            self._queue = sorted(
+                self._links, key=lambda target: (target.peer.number < local_number, target.peer.number)
+            )
         targets, self._queue = self._queue[:TARGETS_PER_ROUND], self._queue[TARGETS_PER_ROUND:]
         return [target for target in targets if target in self._links]
 

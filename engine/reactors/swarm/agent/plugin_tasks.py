@@ -1,4 +1,4 @@
-"""Tasks of the runtime `plugin`: each installs a managed plugin on its node (SWM-25).
+"""Tasks of the runtime `plugin`: each installs a managed plugin on its node.
 
 The plugin belongs to the service, not to a task: the next task upgrades it, so its data stays. It is removed with the
 service's last task on this node. Source: moby daemon/cluster/controllers/plugin.
@@ -25,35 +25,41 @@ from engine.planning.plugin import PluginPull
 
 
 class PluginTasks:
+    """Installs, upgrades and removes the plugins of services."""
+
     def __init__(self, plugins: PluginManager) -> None:
         self._plugins = plugins
-        self._turns = Turns()
+        self._locks = Turns()
 
     def installed(self) -> list[PluginState]:
         """Return the plugins that services have installed."""
-        return [each for each in self._plugins.all() if each.release.service_id]
+        return [plugin for plugin in self._plugins.all() if plugin.release.service_id]
 
-    def _of(self, service_id: str) -> PluginState | None:
-        return next((each for each in self.installed() if each.release.service_id == service_id), None)
+    def _plugin_of(self, service_id: str) -> PluginState | None:
+        return next((plugin for plugin in self.installed() if plugin.release.service_id == service_id), None)
 
     def observe(self, task: TaskState, spec: PluginSpec) -> Observation:
-        plugin = self._of(task.service_id)
-        is_own = plugin is not None and plugin.release.task_id == task.id
-        if plugin is not None and is_own and plugin.enabled != spec.disabled:
+        plugin = self._plugin_of(task.service_id)
+        is_of_task = plugin is not None and plugin.release.task_id == task.id
+        if plugin is not None and is_of_task and plugin.enabled != spec.disabled:
             return Observation(phase=Phase.RUNNING)
         if not task.is_running:
             return Observation(phase=Phase.PREPARING if task.desired is Phase.RUNNING else Phase.READY)
-        if self._turns.taken(task.service_id) or (plugin is not None and not is_own):
+        if self._locks.taken(task.service_id) or (plugin is not None and not is_of_task):
             return task.seen  # Its successor has begun.
         change = "removed" if plugin is None else "enabled" if plugin.enabled else "disabled"
         return Observation(phase=Phase.FAILED, error=f"plugin {change}")
 
     async def advance(self, task: TaskState, spec: PluginSpec, credentials: bytes, cause: Cause) -> None:
-        """Idempotent. credentials: as in a SpecItem. Raises Rejected and DriverError."""
+        """Install and enable a task's plugin, with the registry credentials of its `SpecItem`.
+
+        Idempotent. Raises Rejected and DriverError.
+        """
         if task.is_running or task.desired is not Phase.RUNNING:
             return
-        async with self._turns.turn(task.service_id):
-            plugin, name = self._of(task.service_id), spec.local_name
+        async with self._locks.turn(task.service_id):
+            plugin = self._plugin_of(task.service_id)
+            name = spec.local_name
             if plugin is not None and plugin.name != name:
                 await self._plugins.remove(plugin.plugin_id, cause, force=True)
                 plugin = None
@@ -62,18 +68,18 @@ class PluginTasks:
                     remote=parse(spec.remote).with_default_tag(),
                     credentials=msgspec.msgpack.decode(credentials, type=Credentials) if credentials else None,
                     name=name,
-                    granted=tuple(Privilege(each.name, each.description, each.value) for each in spec.privileges),
+                    granted=tuple(Privilege(item.name, item.description, item.value) for item in spec.privileges),
                     upgrade=plugin is not None,
                 )
-                variables = dict(each.split("=", 1) for each in spec.env if "=" in each[1:])
+                variables = dict(entry.split("=", 1) for entry in spec.env if "=" in entry[1:])
                 await self._plugins.pull_for_task(request, task.service_id, task.id, variables, cause)
             if not spec.disabled and not self._plugins.find(name).enabled:
                 await self._plugins.enable(name, LISTEN_S, cause)
 
     async def remove(self, service_id: str) -> None:
         """Idempotent. A plugin that the engine needs for authorization stays. Raises DriverError."""
-        async with self._turns.turn(service_id):
-            if plugin := self._of(service_id):
+        async with self._locks.turn(service_id):
+            if plugin := self._plugin_of(service_id):
                 cause = Cause(actor="reactor:agent", correlation=f"service:{service_id}")
                 with contextlib.suppress(Rejected):
                     await self._plugins.remove(plugin.plugin_id, cause, force=True)

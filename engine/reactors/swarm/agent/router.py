@@ -30,7 +30,7 @@ from engine.planning.swarm.assignment.node_network import OverlayPlan, plan_data
 
 ROUTES = "routes"
 """The owner and the name of that file."""
-NAMESAKE_S = 15.0
+NAME_CONFLICT_S = 15.0
 """How long a network waits for the containers of a removed one with its name. The default grace period is 10 s."""
 CHECK_S = 10.0
 """How often the kernel is compared with the assignments, and what has failed is tried again."""
@@ -43,7 +43,11 @@ logger = logging.getLogger("ishmael.swarm")
 
 
 class Router:
-    """confirm: called with the draining tasks that no rule of this node leads to any more."""
+    """Applies this node's assignments to the kernel and the resolver, and repairs what has changed there.
+
+    Args:
+        confirm: Called with the draining tasks that no rule of this node leads to any more.
+    """
 
     def __init__(
         self,
@@ -67,72 +71,89 @@ class Router:
         self._creation_errors: dict[str, str] = {}
         self._kernel_errors: Mapping[str, str] = {}
         self._balance_errors: Mapping[str, str] = {}
-        self._wanted = Notifier()
+        self._changed = Notifier()
         self._settled = Notifier()
         self._generation = self._applied_generation = 0
         self._joinable: Collection[str] = ()
         self._retry_is_due = False
 
+    @property
+    def errors(self) -> list[str]:
+        """Why rules for tunnels, published ports or virtual addresses are not in force. They are tried again."""
+        of_containers = (f"container {name}: {error}" for name, error in self._balance_errors.items())
+        return sorted({*self._kernel_errors.values(), *of_containers})
+
     def assign(self, assigned: Assigned) -> None:
         self._assigned = assigned
         self._generation += 1
-        self._wanted.notify()
+        self._changed.notify()
 
-    def look_again(self) -> None:
-        """Containers or networks of the node have changed."""
-        self._wanted.notify()
+    def refresh(self) -> None:
+        """Apply the assignments again, because containers or networks of the node have changed."""
+        self._changed.notify()
 
     async def ready(self, network_ids: Collection[str], places: Collection[str] = ()) -> None:
-        """Return when the assignments of this moment are applied, and these networks can be joined. Raises DriverError
-        if one of them, or of the mesh's ports, does not work."""
-        generation, deadline = self._generation, trio.current_time() + NAMESAKE_S
+        """Wait until the assignments of this moment are applied, and some networks can be joined.
+
+        Args:
+            network_ids: The networks.
+            places: Ports of the routing mesh that must work too, such as "8080/tcp".
+
+        Raises:
+            DriverError: One of them does not work.
+        """
+        generation = self._generation
+        deadline = trio.current_time() + NAME_CONFLICT_S
         while True:
             if self._applied_generation >= generation and self._assigned is not None:
                 for key in (*network_ids, *places, *([GATEWAY_NETWORK] if network_ids or places else [])):
-                    if problem := self._creation_errors.get(key) or self._kernel_errors.get(key):
-                        raise DriverError("prepare the network", problem)
+                    if error := self._creation_errors.get(key) or self._kernel_errors.get(key):
+                        raise DriverError("prepare the network", error)
                 if all(key in self._joinable or key not in self._assigned.items for key in network_ids):
                     return
                 if trio.current_time() >= deadline:
                     raise DriverError(
                         "prepare the network", "a removed network of the same name still has containers on this node"
                     )
-            with trio.move_on_after(NAMESAKE_S / 10):
+            with trio.move_on_after(NAME_CONFLICT_S / 10):
                 await self._settled.next.wait()
 
     async def run(self) -> None:
-        """Until cancelled."""
-        saved, remembered = self._drivers.files.read(ROUTES, ROUTES), None
+        """Apply each new assignment, until cancelled."""
+        saved = self._drivers.files.read(ROUTES, ROUTES)
+        restored = None
         if saved is None:
             self._applied = DataPath()
         else:
             with contextlib.suppress(msgspec.MsgspecError):  # Another version has written it.
-                remembered = Assigned(_SAVED.decode(saved))
-                await self._route(remembered)
+                restored = Assigned(_SAVED.decode(saved))
+                await self._route(restored)
         check_at = trio.current_time() + CHECK_S
         while True:
-            wanted, generation = self._wanted.next, self._generation
+            changed = self._changed.next
+            generation = self._generation
             if (assigned := self._assigned) is not None:
                 await self._create_networks(assigned)
                 await self._route(assigned)
                 self._joinable = frozenset(self._context.views.networks.keys())
                 self._applied_generation = generation
                 self._settled.notify()
-            elif remembered is not None:
-                await self._route(remembered)
+            elif restored is not None:
+                await self._route(restored)
             began = trio.current_time()
             await self._balance()
             self._confirm(self._withdrawn_tasks())
             await trio.sleep(min(trio.current_time() - began, GATHER_S_MAX))
-            with trio.move_on_at(
-                check_at if self._creation_errors or self._applied != DataPath() else math.inf
-            ) as quiet:
-                await wanted.wait()
-            if quiet.cancelled_caught:
-                check_at, self._applied, self._retry_is_due = trio.current_time() + CHECK_S, None, True
+            needs_check = self._creation_errors or self._applied != DataPath()
+            with trio.move_on_at(check_at if needs_check else math.inf) as timeout:
+                await changed.wait()
+            if timeout.cancelled_caught:
+                check_at = trio.current_time() + CHECK_S
+                self._applied = None
+                self._retry_is_due = True
 
     async def clear(self) -> None:
-        """Remove everything, because the node has left its cluster."""
+        """Remove everything, because the node has left its swarm."""
         if self._drivers.files.read(ROUTES, ROUTES) is not None:
             await self._route(Assigned({}))
         await self._local.remove_unused(())
@@ -146,7 +167,9 @@ class Router:
             steps[GATEWAY_NETWORK] = partial(self._local.ensure_gateway)
         # A failure is an event of the node's log, which wakes this loop. It is tried again only at the next check.
         failed = (
-            {} if self._retry_is_due else {key: words for key, words in self._creation_errors.items() if key in steps}
+            {}
+            if self._retry_is_due
+            else {key: message for key, message in self._creation_errors.items() if key in steps}
         )
         for key, step in steps.items():
             try:
@@ -154,10 +177,12 @@ class Router:
                     await step()
             except (Rejected, DriverError) as error:
                 failed[key] = error.message
-        self._creation_errors, self._retry_is_due = failed, False
+        self._creation_errors = failed
+        self._retry_is_due = False
 
     async def _route(self, assigned: Assigned) -> None:
-        local, files = self._context.views.networks, self._drivers.files
+        local = self._context.views.networks
+        files = self._drivers.files
         overlays = plan_overlays(assigned, local)
         self.in_force = assigned
         self._network.vips = {overlay.network.id: overlay.vips for overlay in overlays}
@@ -168,12 +193,12 @@ class Router:
             files.write(ROUTES, ROUTES, msgspec.msgpack.encode(public))
         if path == self._applied:
             return
-        problems = await self._drivers.overlays.apply(path)
-        for problem in set(problems.values()) - set(self._kernel_errors.values()):
-            logger.warning("%s", problem)
-        self._applied, self._kernel_errors = path, problems
-        self.path = path
-        if path == DataPath() and not problems:
+        errors = await self._drivers.overlays.apply(path)
+        for error in set(errors.values()) - set(self._kernel_errors.values()):
+            logger.warning("%s", error)
+        self._applied = self.path = path
+        self._kernel_errors = errors
+        if path == DataPath() and not errors:
             files.discard(ROUTES)
 
     async def _balance(self) -> None:

@@ -1,7 +1,6 @@
-"""A node's side of its session with the leader: it reports its state, and receives its orders.
+"""A node's session with the leader: it sends heartbeats, and receives its role, certificates and the managers.
 
-Owns finding the leader, heartbeats, and requesting a new certificate in time. Does not know the effect of orders
-(service.py), and how the leader handles reports (sessions.py).
+Does not know how a role is changed (node/role.py). manager/leader/sessions.py is the other side.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONDITIONS, MEMBERSHIP
-from engine.aggregates.swarm.membership import SELF
+from engine.aggregates.swarm.membership import SELF, MembershipState
 from engine.aggregates.system.conditions import HOST
 from engine.aggregates.values.condition import Condition
 from engine.aggregates.values.swarm.cluster import NodeDescription
@@ -40,9 +39,9 @@ from engine.planning.swarm.node_conditions import reportable
 from engine.reactors.swarm.agent.condition import NodeCondition
 from engine.reactors.swarm.identity import NodeIdentity
 
-AGAIN_MS = 1000
+RETRY_MS = 1000
 """A node connects to a new leader after a random time below this."""
-BYE_S = 0.5
+GOODBYE_S = 0.5
 DIRECT_S = 30.0
 """How often a node whose session is relayed tries to reach the leader itself."""
 REPLY_S = 2.0
@@ -52,10 +51,26 @@ logger = logging.getLogger("ishmael.swarm")
 
 FindLeader = Callable[[], Awaitable[Sequence[str]]]
 """Returns addresses to try, the most likely first. Waits while this node is the leader itself."""
+MessageHandler = Callable[[SessionMessage], Awaitable[None]]
+"""Called with each message of the leader, before its certificate and roots are stored."""
 
 
-class Agent:
-    """take: called with new orders, before their certificate and roots are applied. address: of this host."""
+class LeaderSession:
+    """Finds the leader, keeps a session with it, and remembers what the managers have said about this node.
+
+    Args:
+        address: This host's IP address.
+
+    Attributes:
+        condition: What this node has found out about itself.
+        admitted: Set when the first message since the node's start has arrived.
+        manager_ids: The managers' node ids by address.
+        error: Why the last attempt to have a session failed; "" since the last message.
+        exclusions: The reasons for which managers have refused this node since the last message.
+        has_forked_voter: Whether the leader says that one of its managers has forced a new cluster.
+        replication_error: Why the leader's entries do not arrive at this manager. "" outside a session.
+        logged_conditions: This node's conditions in the swarm's log. Empty outside a session.
+    """
 
     def __init__(
         self,
@@ -63,64 +78,57 @@ class Agent:
         identity: NodeIdentity,
         address: str,
         describe: Callable[[], NodeDescription],
-        managers: FindLeader,
-        take: Callable[[SessionMessage], Awaitable[None]],
+        find_leader: FindLeader,
+        on_message: MessageHandler,
     ) -> None:
-        self._context = context
         self.identity = identity
+        self.condition = NodeCondition(self.report_now)
+        self.admitted = trio.Event()
+        self.manager_ids: dict[str, str] = {}
+        self.error = ""
+        self.exclusions: set[Exclusion] = set()
+        self.has_forked_voter = False
+        self.replication_error = ""
+        self.logged_conditions: tuple[Condition, ...] = ()
+        self._context = context
         self._address = address
         self._describe = describe
-        self._managers = managers
-        self._take = take
+        self._find_leader = find_leader
+        self._on_message = on_message
         self._period_s = HEARTBEAT_S
         self._pause = trio.CancelScope()
         self._tried_at: dict[str, float] = {}
-        """When each address was last tried since the last orders. The next attempt takes the oldest."""
-        self._warned: dict[str, str] = {}
-        """By address, the last warning since the last orders."""
-        self._leader = ""
-        self._reported: tuple[str, ...] = ()
-        """The managers in the last report."""
-        self.manager_ids: dict[str, str] = {}
-        """By address, from the last orders."""
-        self.admitted = trio.Event()
-        """Set when the first orders since the node's start have arrived."""
+        """When each address was last tried since the last message. The next attempt takes the oldest."""
+        self._errors_by_address: dict[str, str] = {}
+        self._redirect = ""
+        """The address that a manager has named as the leader's."""
+        self._reported_managers: tuple[str, ...] = ()
         self._leaving = trio.Event()
-        self._left: trio.Event | None = None
-        self.ousted = False
-        """Whether a manager of another history has refused this one."""
-        self.removed = False
-        """Whether a manager has refused this node because it was removed from the swarm."""
-        self.forked = False
-        """Whether the leader says that one of its managers has gone on alone."""
-        self.trouble = ""
-        """Why there is no session, for users; "" if there is one."""
-        self.unreachable = ""
-        """Why the leader's entries do not arrive at this manager, as the leader of the present session says."""
-        self.conditions: tuple[Condition, ...] = ()
-        """Those of this node in the swarm's log, as the leader of the present session says."""
-        self.condition = NodeCondition(self.report_now)
+        self._session_ended: trio.Event | None = None
 
     async def run(self) -> None:
         """Run until cancelled, or until `say_goodbye`."""
         while not self._leaving.is_set():
-            named, self._leader = self._leader, ""
-            addresses = await self._managers()
-            address = named or min(addresses, key=lambda each: self._tried_at.get(each, -math.inf), default="")
+            redirect, self._redirect = self._redirect, ""
+            candidates = await self._find_leader()
+            address = redirect or min(candidates, key=lambda other: self._tried_at.get(other, -math.inf), default="")
             try:
                 if address:
                     await self._session(address)
             except DriverError as error:
-                self.trouble = error.message
-                if isinstance(error, ExcludedError):
-                    self.ousted |= error.exclusion is Exclusion.OLD_HISTORY
-                    self.removed |= error.exclusion is Exclusion.REMOVED
-                if error.message != self._warned.get(address) and not self.ousted and not self._leaving.is_set():
-                    logger.warning("no session with the swarm's leader: %s", error.message)
-                self._warned[address] = error.message
+                self._note_error(address, error)
             self._tried_at[address] = trio.current_time()
-            if named or not self._leader:
-                await trio.sleep(self._context.entropy.below(AGAIN_MS) / 1000)
+            if redirect or not self._redirect:
+                await trio.sleep(self._context.entropy.below(RETRY_MS) / 1000)
+
+    def _note_error(self, address: str, error: DriverError) -> None:
+        self.error = error.message
+        if isinstance(error, ExcludedError):
+            self.exclusions.add(error.exclusion)
+        is_expected = Exclusion.OLD_HISTORY in self.exclusions or self._leaving.is_set()
+        if error.message != self._errors_by_address.get(address) and not is_expected:
+            logger.warning("no session with the swarm's leader: %s", error.message)
+        self._errors_by_address[address] = error.message
 
     def report_now(self) -> None:
         self._pause.cancel()
@@ -129,97 +137,110 @@ class Agent:
         """Inform the leader that this node stops, and wait a moment until it has recorded that."""
         self._leaving.set()
         self._pause.cancel()
-        if self._left is not None:
-            with trio.move_on_after(BYE_S):
-                await self._left.wait()
+        if self._session_ended is not None:
+            with trio.move_on_after(GOODBYE_S):
+                await self._session_ended.wait()
+
+    def description(self) -> NodeDescription:
+        return replace(self._describe(), trust=self.identity.trust)
+
+    def health(self) -> HealthReport:
+        """Return what the leader needs to know for this node's conditions."""
+        host_conditions = self._context.application.state(CONDITIONS, HOST).open
+        return HealthReport(reportable(host_conditions.values()), self.condition.path_faults)
+
+    @property
+    def _membership(self) -> MembershipState:
+        return self._context.application.state(MEMBERSHIP, SELF)
 
     async def _session(self, address: str) -> None:
-        """Returns when another manager should be asked. Raises DriverError."""
-        own = self._context.application.state(MEMBERSHIP, SELF)
+        """Run a session. Return when another manager should be asked. Raises DriverError."""
+        membership = self._membership
         connection = await self.identity.dial(address)
-        self._left = trio.Event()
+        self._session_ended = trio.Event()
         try:
-            await connection.frames.send(SessionHello(own.history if own.peer else None, tuple(self._warned)))
+            history = membership.history if membership.peer else None
+            await connection.frames.send(SessionHello(history, tuple(self._errors_by_address)))
             with ungrouped():
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._report, connection.frames)
-                    await self._obey(connection.frames, nursery)
+                    nursery.start_soon(self._send_heartbeats, connection.frames)
+                    await self._receive(connection.frames, nursery)
                     nursery.cancel_scope.cancel()
         finally:
-            self.unreachable, self.condition.session_began_at = "", math.inf
-            self.conditions = ()
-            self._left.set()
+            self.replication_error = ""
+            self.logged_conditions = ()
+            self.condition.session_began_at = math.inf
+            self._session_ended.set()
             await connection.frames.aclose()
 
-    async def _return_to(self, leader: str, session: trio.CancelScope) -> None:
-        """End a relayed session when the leader can be reached again."""
+    async def _end_relay_when_reachable(self, leader: str, session: trio.CancelScope) -> None:
         while not session.cancel_called:
             await trio.sleep(DIRECT_S)
             with contextlib.suppress(DriverError):
                 await (await self.identity.dial(leader)).frames.aclose()
-                self._leader = leader
+                self._redirect = leader
                 session.cancel()
 
-    async def _report(self, frames: Frames) -> None:
+    async def _send_heartbeats(self, frames: Frames) -> None:
         """Report now, after a change of the certificate or the period, and once in each period."""
         while not self._leaving.is_set():
-            renewed, self._pause = self.identity.changed, trio.move_on_at(trio.current_time() + self._period_s)
-            await frames.send(self._state())
+            renewed = self.identity.changed.next
+            self._pause = trio.move_on_at(trio.current_time() + self._period_s)
+            await frames.send(self._heartbeat())
             with self._pause:
                 await renewed.wait()
-        has_left = not self._context.application.state(MEMBERSHIP, SELF).joined
-        await frames.send(replace(self._state(), leaving=True, has_left=has_left))
+        await frames.send(replace(self._heartbeat(), leaving=True, has_left=not self._membership.joined))
 
-    def _state(self) -> Report:
-        identity = self.identity
-        request = identity.renewal_request() if identity.is_due else b""
-        own = self._context.application.state(MEMBERSHIP, SELF)
-        self._reported = own.managers
-        description = replace(self._describe(), trust=identity.trust)
+    def _heartbeat(self) -> Report:
+        membership = self._membership
+        signing_request = self.identity.renewal_request() if self.identity.needs_renewal else b""
+        self._reported_managers = membership.managers
         return Report(
-            description,
+            self.description(),
             self._address,
-            request,
-            managers=self._reported,
-            problem=self.condition.problem,
-            advertise=own.addresses.advertise,
+            signing_request,
+            managers=membership.managers,
+            problem=self.condition.down_reason,
+            advertise=membership.addresses.advertise,
             withdrawn=self.condition.withdrawn,
             health=self.health(),
         )
 
-    def health(self) -> HealthReport:
-        """Return what the leader needs to know for this node's conditions."""
-        of_host = self._context.application.state(CONDITIONS, HOST).open
-        return HealthReport(reportable(of_host.values()), self.condition.path_faults)
-
-    async def _obey(self, frames: Frames, nursery: trio.Nursery) -> None:
+    async def _receive(self, frames: Frames, nursery: trio.Nursery) -> None:
         while True:
-            with trio.move_on_after(self._period_s + REPLY_S) as silence:
-                orders = await frames.receive(SESSION_MESSAGE)
-            if silence.cancelled_caught:
+            with trio.move_on_after(self._period_s + REPLY_S) as timeout:
+                frame = await frames.receive(SESSION_MESSAGE)
+            if timeout.cancelled_caught:
                 raise PeerGone("the leader does not answer")
-            if isinstance(orders, ReportAck):
-                self.forked, self.condition.down_peers = orders.forked, orders.down_peers
-                self._pause.deadline = trio.current_time() + min(orders.next_s, self._period_s)
-                continue
-            if isinstance(orders, Relayed):
-                nursery.start_soon(self._return_to, orders.leader, nursery.cancel_scope)
-                continue
-            if isinstance(orders, Refusal):
-                if not orders.leader:
-                    raise orders.as_error()
-                self._leader = orders.leader
-                return
-            if orders.period_s != self._period_s:
-                self._pause.cancel()
-            self.trouble, self.ousted, self.removed, self._period_s = "", False, False, orders.period_s
-            self._tried_at.clear()
-            self._warned.clear()
-            self.manager_ids, self.unreachable = orders.manager_ids, orders.unreachable
-            self.conditions = orders.conditions
-            self.condition.session_began_at = min(self.condition.session_began_at, trio.current_time())
-            await self._take(orders)
-            await self.identity.take(orders.roots, orders.certificate, orders.retired)
-            self.admitted.set()
-            if orders.managers != self._reported:
-                self.report_now()
+            match frame:
+                case ReportAck():
+                    self.has_forked_voter = frame.forked
+                    self.condition.down_peers = frame.down_peers
+                    self._pause.deadline = trio.current_time() + min(frame.next_s, self._period_s)
+                case Relayed():
+                    nursery.start_soon(self._end_relay_when_reachable, frame.leader, nursery.cancel_scope)
+                case Refusal():
+                    if not frame.leader:
+                        raise frame.as_error()
+                    self._redirect = frame.leader
+                    return
+                case SessionMessage():
+                    await self._apply(frame)
+
+    async def _apply(self, message: SessionMessage) -> None:
+        if message.period_s != self._period_s:
+            self._pause.cancel()
+        self._period_s = message.period_s
+        self.error = ""
+        self.exclusions.clear()
+        self._tried_at.clear()
+        self._errors_by_address.clear()
+        self.manager_ids = message.manager_ids
+        self.replication_error = message.unreachable
+        self.logged_conditions = message.conditions
+        self.condition.session_began_at = min(self.condition.session_began_at, trio.current_time())
+        await self._on_message(message)
+        await self.identity.update(message.roots, message.certificate, message.retired)
+        self.admitted.set()
+        if message.managers != self._reported_managers:
+            self.report_now()

@@ -10,7 +10,6 @@ import logging
 import math
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Protocol
 
 import trio
 from msgspec.structs import replace
@@ -43,6 +42,7 @@ from engine.planning.swarm.assignment.items import AnyItem, Assigned, TaskItem
 from engine.reactors.swarm.agent.attachments import Guests
 from engine.reactors.swarm.agent.condition import NodeCondition
 from engine.reactors.swarm.agent.executor import Executor, local_tasks, remove_task
+from engine.reactors.swarm.agent.manager_access import ManagerAccess
 from engine.reactors.swarm.agent.node_volumes import NodeVolumes
 from engine.reactors.swarm.agent.path_prober import PathProber
 from engine.reactors.swarm.agent.plugin_tasks import PluginTasks
@@ -52,21 +52,17 @@ from engine.reactors.swarm.agent.task_support import TaskSupport
 
 PLUGINS_S = 20.0
 LATE_S = 3.0
-AGAIN_MS = 500
+RETRY_MS = 500
 REPORT_S = 0.02
 """Reports are gathered for this long after each frame."""
 LEAVE_S = 10.0
-"""When the node leaves its cluster, its tasks get at most this grace period."""
+"""When the node leaves its swarm, its tasks get at most this grace period."""
 logger = logging.getLogger("ishmael.swarm")
 
 
-class ManagerAccess(Protocol):
-    async def connect(self, hello: TasksHello | LogsHello, address: str = "") -> Frames:
-        """Open a connection to the manager at the address, or to any. Raises DriverError."""
-        ...
-
-
 class TaskAgent:
+    """Keeps a connection to a manager, and runs the components that act on this node's assignments."""
+
     def __init__(
         self,
         context: EngineContext,
@@ -84,18 +80,20 @@ class TaskAgent:
         self._volumes = NodeVolumes(context, self._changed)
         self._tasks: dict[str, TaskItem] = {}
         self._by_container: dict[str, TaskID] = {}
-        self._seen: dict[TaskID, Observation] = {}
-        """What the cluster's log does not have yet."""
+        self._unrecorded: dict[TaskID, Observation] = {}
+        """The observations that the swarm's log does not have yet."""
         self.guests = Guests(context, self.router, node_id, self._changed)
-        self._works: KeyedTasks
+        self._keyed_tasks: KeyedTasks
         self._executor: Executor
 
     async def run(self) -> None:
-        """Until cancelled. Containers and networks stay."""
+        """Run until cancelled. Containers and networks stay."""
         context = self._context
         async with trio.open_nursery() as nursery:
-            self._works = KeyedTasks(nursery)
-            self._executor = Executor(context, self._support, self.router, self._volumes, self._works, self._note)
+            self._keyed_tasks = KeyedTasks(nursery)
+            self._executor = Executor(
+                context, self._support, self.router, self._volumes, self._keyed_tasks, self._note_observation
+            )
             run_forever(nursery, "router", self.router.run)
             prober = PathProber(context.drivers.swarm().overlays, lambda: self.router.path, self._condition)
             run_forever(nursery, "data path", prober.run)
@@ -112,12 +110,12 @@ class TaskAgent:
         if recorded.kind == "plugin":
             self._executor.look_at_plugins()
         if recorded.kind == "network" or recorded.event.NAME in ("container.started", "container.connected"):
-            self.router.look_again()
+            self.router.refresh()
         self._changed.notify()
 
-    def _note(self, task_id: TaskID, seen: Observation) -> None:
-        if task_id not in self._seen or seen.follows(self._seen[task_id]):
-            self._seen[task_id] = replace(seen, error=seen.error[:ERROR_LENGTH_MAX])
+    def _note_observation(self, task_id: TaskID, seen: Observation) -> None:
+        if task_id not in self._unrecorded or seen.follows(self._unrecorded[task_id]):
+            self._unrecorded[task_id] = replace(seen, error=seen.error[:ERROR_LENGTH_MAX])
             self._changed.notify()
 
     async def _find_plugins(self) -> None:
@@ -134,7 +132,7 @@ class TaskAgent:
             except DriverError as error:
                 logger.debug("no assignments: %s", error.message)
             self._condition.assignments_lost_at = min(self._condition.assignments_lost_at, trio.current_time())
-            await trio.sleep(self._context.entropy.below(AGAIN_MS) / 1000)
+            await trio.sleep(self._context.entropy.below(RETRY_MS) / 1000)
 
     async def _receive(self, frames: Frames) -> None:
         items: dict[str, AnyItem] = {}
@@ -152,9 +150,9 @@ class TaskAgent:
                     if message.is_last:
                         self._assign(Assigned(dict(items)))
                 case AttachmentReply():
-                    self.guests.take(message)
+                    self.guests.handle_answer(message)
                 case LogsRequest():
-                    self._works.begin(("logs", message.subscription), partial(self._send_logs, message))
+                    self._keyed_tasks.begin(("logs", message.subscription), partial(self._send_logs, message))
                 case Refusal():
                     raise DriverError("get assignments", message.message)
 
@@ -169,50 +167,55 @@ class TaskAgent:
         self._changed.notify()
 
     async def _send(self, frames: Frames) -> None:
-        """Send each difference between this node and the cluster's log once on this connection."""
+        """Send each difference between this node and the swarm's log once on this connection."""
         sent: dict[TaskID, Observation] = {}
         sent_others: set[object] = set()
         while True:
             changed = self._changed.next
-            self._seen = {key: seen for key, seen in self._seen.items() if self._is_news(key, seen)}
-            fresh = [pair for pair in self._seen.items() if sent.get(pair[0]) != pair[1]]
+            self._unrecorded = {key: seen for key, seen in self._unrecorded.items() if self._is_unrecorded(key, seen)}
+            unsent = [pair for pair in self._unrecorded.items() if sent.get(pair[0]) != pair[1]]
             others = [*self.guests.reports(), *self._volumes.reports.values()]
             messages: list[object] = [report for report in others if report not in sent_others]
-            messages += map(TaskReports, _in_frames(fresh))
-            sent, sent_others = dict(self._seen), set(others)
+            messages += map(TaskReports, _in_frames(unsent))
+            sent = dict(self._unrecorded)
+            sent_others = set(others)
             for message in messages:
                 await frames.send(message)
             await trio.sleep(REPORT_S if messages else 0)
             await changed.wait()
 
-    def _is_news(self, task_id: TaskID, seen: Observation) -> bool:
+    def _is_unrecorded(self, task_id: TaskID, seen: Observation) -> bool:
         item = self._tasks.get(task_id)
         return item is not None and not item.task.has_ended and seen.follows(item.task.seen)
 
-    async def _send_logs(self, wanted: LogsRequest) -> None:
+    async def _send_logs(self, request: LogsRequest) -> None:
         with contextlib.suppress(DriverError):  # The client has left, or the manager asks again.
-            frames = await self._managers.connect(LogsHello(wanted.subscription), wanted.address)
+            frames = await self._managers.connect(LogsHello(request.subscription), request.address)
             async with contextlib.aclosing(frames):
-                await TaskLogs(self._context, wanted, frames, self._changed).run()
+                await TaskLogs(self._context, request, frames, self._changed).run()
 
 
 def _in_frames(reports: Sequence[tuple[TaskID, Observation]]) -> Iterator[dict[TaskID, Observation]]:
     """A report with ports may be long, and gets a frame of its own."""
     yield from ({key: seen} for key, seen in reports if seen.ports or seen.ipv6_ports)
-    plain = [(key, seen) for key, seen in reports if not (seen.ports or seen.ipv6_ports)]
-    yield from (dict(plain[start : start + REPORTS_MAX]) for start in range(0, len(plain), REPORTS_MAX))
+    short = [(key, seen) for key, seen in reports if not (seen.ports or seen.ipv6_ports)]
+    yield from (dict(short[start : start + REPORTS_MAX]) for start in range(0, len(short), REPORTS_MAX))
 
 
 async def clear_node(context: EngineContext, support: TaskSupport) -> None:
-    """Remove the tasks and networks of a cluster that this node has left. Plain containers only lose those networks.
-    Idempotent. Raises DriverError."""
+    """Remove the tasks and networks of a swarm that this node has left.
+
+    Standalone containers only lose those networks. Idempotent. Raises DriverError.
+    """
     with ungrouped():
         async with trio.open_nursery() as nursery:
             for task_id in sorted(local_tasks(context)):
                 nursery.start_soon(remove_task, context, TaskID(task_id), LEAVE_S)
     await NodeVolumes(context, Notifier()).clear()
     for container in context.views.containers:
-        has_plugin = any(each.link is not None and each.link.gateway_service for each in container.endpoints)
+        has_plugin = any(
+            endpoint.link is not None and endpoint.link.gateway_service for endpoint in container.endpoints
+        )
         for attachment in container.networks:
             network = context.views.networks.get(attachment.network_id) or context.views.networks.named(attachment.name)
             if network is not None and (

@@ -29,18 +29,22 @@ BATCH_LENGTH = 100_000
 
 
 class TaskLogs:
-    """One subscription. changed: notified when containers have changed."""
+    """Sends the logs of one subscription.
 
-    def __init__(self, context: EngineContext, wanted: LogsRequest, frames: Frames, changed: Notifier) -> None:
+    Args:
+        changed: Notified when containers have changed.
+    """
+
+    def __init__(self, context: EngineContext, request: LogsRequest, frames: Frames, changed: Notifier) -> None:
         self._context = context
-        self._wanted = wanted
+        self._request = request
         self._frames = frames
         self._changed = changed
-        self._sending = trio.Lock()
+        self._send_lock = trio.Lock()
         self._receipt = Notifier()
 
     async def run(self) -> None:
-        """Until all is sent, or the manager closes the connection. Raises PeerGone."""
+        """Run until all is sent, or the manager closes the connection. Raises PeerGone."""
         await until_first(self._send_all, self._take_receipts)
 
     async def _take_receipts(self) -> None:
@@ -48,43 +52,48 @@ class TaskLogs:
             self._receipt.notify()
 
     async def _send_all(self) -> None:
-        wanted, query = self._wanted, self._wanted.query
-        begun: Collection[str] = ()
+        request = self._request
+        query = request.query
+        followed: Collection[str] = ()
         async with trio.open_nursery() as nursery:
             while True:
                 changed = self._changed.next
-                found = {
-                    task_id: each
-                    for each in self._context.views.containers
-                    if each.has_been_started and (each.config.labels or {}).get(SERVICE_LABEL) == wanted.service_id
-                    if (task_id := task_of(each)) and wanted.task_id in ("", task_id)
+                containers = {
+                    task_id: container
+                    for container in self._context.views.containers
+                    if container.has_been_started
+                    and (container.config.labels or {}).get(SERVICE_LABEL) == request.service_id
+                    if (task_id := task_of(container)) and request.task_id in ("", task_id)
                 }
-                for task_id, container in found.items():
+                for task_id, container in containers.items():
                     if not query.follow:
                         await self._send_log(task_id, container, query)
-                    elif task_id not in begun:
+                    elif task_id not in followed:
                         nursery.start_soon(self._send_log, task_id, container, query)
                 if not query.follow:
                     break
-                begun, query = found.keys(), replace(query, tail=ALL_LINES)  # All lines of a later task are new.
+                followed = containers.keys()
+                query = replace(query, tail=ALL_LINES)  # All lines of a later task are new.
                 await changed.wait()
         await self._frames.send(None)
 
     async def _send_log(self, task_id: TaskID, container: ContainerState, query: LogQuery) -> None:
-        ports, config, key = self._context.drivers, container.host.log_config, container.container_id
-        log = log_file(config.type, cached=reads_from_cache(config), folder=ports.folders.path(key), container_id=key)
+        drivers = self._context.drivers
+        config = container.host.log_config
+        key = container.container_id
+        log = log_file(config.type, cached=reads_from_cache(config), folder=drivers.folders.path(key), container_id=key)
         if log is None:
             await self._send(
                 LogLines(task_id, error=f"task {task_id}: configured logging driver does not support reading")
             )
             return
         with contextlib.suppress(KeyError, ValueError):  # It is the first time, or the log has no valid times.
-            last_us = round(datetime.datetime.fromisoformat(self._wanted.resume[task_id]).timestamp() * 1e6)
+            last_us = round(datetime.datetime.fromisoformat(self._request.resume[task_id]).timestamp() * 1e6)
             query = replace(query, tail=ALL_LINES, since_ns=(last_us + 1) * 1000)
         ended = partial(self._context.pump.until, CONTAINER, key, lambda now: not now.alive)
         try:
             async with contextlib.aclosing(
-                ports.logs.read(log, query, render=partial(_batches, task_id), ended=ended)
+                drivers.logs.read(log, query, render=partial(_batches, task_id), ended=ended)
             ) as reading:
                 async for batches in reading:
                     for batch in batches:
@@ -93,7 +102,7 @@ class TaskLogs:
             await self._send(LogLines(task_id, error=f"task {task_id}: {error.message}"))
 
     async def _send(self, batch: LogLines) -> None:
-        async with self._sending:
+        async with self._send_lock:
             receipt = self._receipt.next
             await self._frames.send(batch)
             await receipt.wait()
@@ -103,6 +112,6 @@ def _batches(task_id: TaskID, entries: list[LogEntry]) -> list[LogLines]:
     ends = itertools.accumulate(len(entry.log) + len(entry.time) + len(str(entry.attrs)) for entry in entries)
     groups = itertools.groupby(zip(ends, entries, strict=True), lambda pair: pair[0] // BATCH_LENGTH)
     return [
-        LogLines(task_id, tuple((each.log, each.stream, each.time, each.attrs) for _, each in group))
+        LogLines(task_id, tuple((entry.log, entry.stream, entry.time, entry.attrs) for _, entry in group))
         for _, group in groups
     ]

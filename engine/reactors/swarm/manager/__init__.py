@@ -1,1 +1,1 @@
-"""What a manager does: the replicated log, certificates, sessions, assignments and the leader's loops."""
+"""What a manager does: it replicates the swarm's log, issues certificates, and serves assignments."""

@@ -1,111 +1,166 @@
-"""A manager as the cluster's certificate authority: it signs with the root's key from the log, or asks an external CA.
+"""The swarm's certificate authority. It signs with the root's key from the log, or asks an external CA.
 
-Does not know: which nodes may have a certificate (peer_requests.py, sessions.py). Source of the messages: swarmkit
+Does not know which nodes may have a certificate (admission.py, leader/sessions.py). Source of the messages: swarmkit
 manager/controlapi/ca_rotation.go.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.swarm.cluster import ClusterSpec, NodeID, Role, RootCertificate, refused
-from engine.drivers.interfaces.peers import PeerNetwork
 from engine.errors import DriverError
+from engine.eventlog.cluster_keys import KEY_BYTES
+from engine.operations.context import EngineContext
 from engine.peers import certificates
 from engine.peers.certificates import InvalidCertificateError, Root
 from engine.peers.cfssl import ExternalSigner
+from engine.peers.frames import ManagerKeys
 from engine.planning.swarm.membership import SigningRoot
-from engine.reactors.swarm.identity import utc
-
-if TYPE_CHECKING:
-    from engine.reactors.swarm.manager.manager import Manager
+from engine.raft.core.messages import PeerID
+from engine.reactors.swarm.identity import NodeIdentity, utc
+from engine.reactors.swarm.manager.replica import Replica
 
 NEEDS_CA = "there must be at least one valid, reachable external CA corresponding to the {} CA certificate"
 
 
-class Authority:
-    def __init__(self, manager: Manager, network: PeerNetwork) -> None:
-        self._manager = manager
-        self._network = network
+class CertificateAuthority:
+    """Issues the credentials of nodes: certificates, join tokens, and the keys of managers.
+
+    Attributes:
+        cipher: Encrypts the keys and tokens that are stored in the log.
+    """
+
+    def __init__(self, context: EngineContext, replica: Replica, identity: NodeIdentity) -> None:
+        assert identity.cipher is not None, "a manager has the key of values"
+        self.cipher = identity.cipher
+        self._context = context
+        self._replica = replica
+        self._identity = identity
+
+    # -- certificates --------------------------------------------------------------------------------------------------
 
     async def renew(self, node_id: NodeID, request: bytes) -> bytes:
-        """Return a new certificate (PEM) for a node of this cluster. Raises DriverError."""
-        node = self._manager.views.nodes.get(node_id)
+        """Return a new certificate (PEM) for a node of this swarm. Raises DriverError."""
+        node = self._replica.views.nodes.get(node_id)
         if node is None:
             raise DriverError("sign a certificate", f"node {node_id} is not part of this swarm")
         return await self.sign(node_id, node.peer, request)
 
     async def sign(self, node_id: NodeID, peer: int, request: bytes) -> bytes:
-        """peer: 0 for a worker. Raises DriverError."""
-        state = self._manager.cluster
-        assert state.signing_root is not None, "a cluster has a root"
-        return await self._sign(state.signing_root, state.spec, node_id, peer, request)
+        """Return a certificate (PEM).
+
+        Args:
+            node_id: The node that it names.
+            peer: The node's Raft id, or 0 for a worker.
+            request: A certificate signing request (PEM).
+
+        Raises:
+            DriverError: The request is invalid, or the external CA has failed.
+        """
+        swarm = self._replica.swarm
+        assert swarm.signing_root is not None, "a swarm has a root"
+        return await self._sign(swarm.signing_root, swarm.spec, node_id, peer, request)
 
     async def _sign(
         self, root: RootCertificate, spec: ClusterSpec, node_id: NodeID, peer: int, request: bytes
     ) -> bytes:
-        manager = self._manager
+        cluster_id = self._replica.membership.cluster_id
         try:
-            if root.key is None or self._urls(root, spec):
-                certificate = await self._external(root, spec).sign(request, node_id, peer, manager.cluster_id)
+            if root.key is None or self._external_urls(root, spec):
+                certificate = await self._external_signer(root, spec).sign(request, node_id, peer, cluster_id)
             else:
                 certificate = certificates.sign(
-                    Root(root.trust, manager.open(root.key)),
+                    Root(root.trust, self.cipher.decrypt(root.key)),
                     request,
                     node_id=node_id,
                     role=Role.MANAGER if peer else Role.WORKER,
                     peer=peer,
-                    cluster_id=manager.cluster_id,
-                    now=utc(manager.now_ns()),
+                    cluster_id=cluster_id,
+                    now=utc(self._context.clock.now_ns()),
                     expiry_s=(spec.certificate_expiry_ns or ClusterSpec().certificate_expiry_ns) / 1e9,
                 )
         except InvalidCertificateError as error:
             raise DriverError("sign a certificate", str(error)) from error
         return certificate + root.cross.encode()
 
-    def _urls(self, root: RootCertificate, spec: ClusterSpec) -> list[str]:
-        current, wanted = self._manager.cluster_root, "".join(root.trust.certificate.split())
-        return [each.url for each in spec.external_cas if wanted in "".join((each.certificate or current).split())]
+    def _external_urls(self, root: RootCertificate, spec: ClusterSpec) -> list[str]:
+        """Return the external CAs of a root. One that names no certificate belongs to the current root."""
+        pem = "".join(root.trust.certificate.split())
+        current = self.root_certificate
+        return [ca.url for ca in spec.external_cas if pem in "".join((ca.certificate or current).split())]
 
-    def _external(self, root: RootCertificate, spec: ClusterSpec) -> ExternalSigner:
-        own = self._manager.identity.credentials
-        return ExternalSigner(self._network, self._urls(root, spec), root.trust.certificate, own)
+    def _external_signer(self, root: RootCertificate, spec: ClusterSpec) -> ExternalSigner:
+        urls = self._external_urls(root, spec)
+        return ExternalSigner(self._context.drivers.peers, urls, root.trust.certificate, self._identity.credentials)
 
-    async def next_root(self, given: SigningRoot, spec: ClusterSpec) -> RootCertificate | None:
-        """Return the root to which an update rotates, or None. Raises Rejected, also if nobody could sign afterwards,
-        and DriverError."""
-        manager, state = self._manager, self._manager.cluster
-        assert state.root is not None, "a cluster has a root"
-        if not (given.certificate or given.key or spec.force_rotate != state.spec.force_rotate):
-            if spec.external_cas != state.spec.external_cas:
-                await self._check(state.next_root or state.root, spec, "next" if state.next_root else "current")
+    # -- roots ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def root_certificate(self) -> str:
+        """The certificate (PEM) whose digest is in join tokens, or "" while there is no log."""
+        swarm = self._replica.views.cluster
+        return swarm.root.trust.certificate if swarm is not None and swarm.root is not None else ""
+
+    async def next_root(self, requested: SigningRoot, spec: ClusterSpec) -> RootCertificate | None:
+        """Return the root to which an update of the swarm rotates, or None if it rotates nothing.
+
+        Raises:
+            Rejected: The root is invalid, or nobody could sign after the update.
+            DriverError: The external CA has failed to cross-sign.
+        """
+        swarm = self._replica.swarm
+        assert swarm.root is not None, "a swarm has a root"
+        if not (requested.certificate or requested.key or spec.force_rotate != swarm.spec.force_rotate):
+            if spec.external_cas != swarm.spec.external_cas:
+                await self._check_can_sign(
+                    swarm.next_root or swarm.root, spec, "next" if swarm.next_root else "current"
+                )
             return None
         try:
-            new = certificates.root_of(given.certificate, given.key, utc(manager.now_ns()))
+            new = certificates.root_of(requested.certificate, requested.key, utc(self._context.clock.now_ns()))
         except InvalidCertificateError as error:
             raise refused("InvalidArgument", str(error)) from error
-        key = manager.seal(new.key) if new.key else None
-        root = RootCertificate(trust=new.trust, key=key, cross=await self._cross_signed(state.root, new))
-        await self._check(root, spec, "desired")
+        key = self.cipher.encrypt(new.key) if new.key else None
+        root = RootCertificate(trust=new.trust, key=key, cross=await self._cross_sign(swarm.root, new))
+        await self._check_can_sign(root, spec, "desired")
         return root
 
-    async def _cross_signed(self, old: RootCertificate, new: Root) -> str:
+    async def _cross_sign(self, old: RootCertificate, new: Root) -> str:
         if old.trust == new.trust:
             return ""
         if old.key is not None:
-            return certificates.cross_signed(Root(old.trust, self._manager.open(old.key)), new.trust)
+            return certificates.cross_signed(Root(old.trust, self.cipher.decrypt(old.key)), new.trust)
         if not new.key:
             raise refused(
                 "InvalidArgument", "rotating from one external CA to a different external CA is not supported"
             )
-        return await self._external(old, self._manager.cluster.spec).cross_sign(new)
+        return await self._external_signer(old, self._replica.swarm.spec).cross_sign(new)
 
-    async def _check(self, root: RootCertificate, spec: ClusterSpec, which: str) -> None:
-        """A root without a key must prove that it works: it signs for this manager, as a trial. Raises Rejected."""
-        manager = self._manager
+    async def _check_can_sign(self, root: RootCertificate, spec: ClusterSpec, adjective: str) -> None:
+        """Let the external CA of a root without a key sign for this manager, as a trial. Raises Rejected."""
         if root.key is None:
-            request = certificates.request_of(manager.identity.keys.node)
+            request = certificates.request_of(self._identity.keys.node)
             try:
-                await self._sign(root, spec, manager.node_id, manager.log.id, request)
+                await self._sign(root, spec, self._replica.membership.node_id, self._replica.log.id, request)
             except DriverError as error:
-                raise refused("InvalidArgument", f"{NEEDS_CA.format(which)}: {error.message}") from error
+                raise refused("InvalidArgument", f"{NEEDS_CA.format(adjective)}: {error.message}") from error
+
+    # -- tokens and keys -----------------------------------------------------------------------------------------------
+
+    def new_token(self, root: RootCertificate | None) -> EncryptedValue:
+        assert root is not None, "a swarm has a root"
+        secret = self._context.entropy.token(certificates.SECRET_BYTES)
+        return self.cipher.encrypt(certificates.join_token(root.trust.certificate, secret).encode())
+
+    def new_unlock_key(self) -> EncryptedValue:
+        return self.cipher.encrypt(self._context.entropy.token(KEY_BYTES))
+
+    @property
+    def unlock_key(self) -> bytes:
+        """The key with which managers lock their key files, or b"" without autolock."""
+        encrypted = self._replica.swarm.unlock_key
+        return self.cipher.decrypt(encrypted) if encrypted is not None else b""
+
+    def manager_keys(self, peer: int) -> ManagerKeys | None:
+        """Return what a node needs to be the manager with this Raft id, or None for a worker (0)."""
+        return ManagerKeys(PeerID(peer), self._identity.keys.values, self.unlock_key) if peer else None

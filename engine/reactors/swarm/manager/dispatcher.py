@@ -51,22 +51,24 @@ ITEMS_AT_ONCE = 16
 LEADERLESS_S = 4.0
 """A manager that has had no leader for this long sends its nodes to the others."""
 GATHER_S = 0.005
-"""The pause after each look at all nodes, in addition to the time that the look took."""
+"""The pause after each pass over all nodes, in addition to the time that the pass took."""
 NODES_AT_ONCE = 64
 LEADER_LINKS = 16
 """The leader serves more nodes than this only if they come back to it."""
-GUEST_S = 0.02
-"""The pause after each report of a guest, which limits how fast one node can fill the log."""
-MAIL_MAX = 256
+ATTACHMENT_S = 0.02
+"""The pause after each report of an attachment, which limits how fast one node can fill the log."""
+OUTBOX_MAX = 256
 NO_CHANGES = ItemChanges({}, is_last=False)
-GUESTS_MAX = 1024
+ATTACHMENTS_MAX = 1024
 """Of one node on one network: as many as a bridge has ports."""
 FIRST_HEARTBEAT_S = 3.0
-"""A node that has just started may ask for a guest before the leader has recorded that it is ready."""
+"""A node that has just started may ask for an attachment before the leader has recorded that it is ready."""
 _CONTAINER_ID = regexp.compile(r"[0-9a-f]{64}")
 
 
 class Dispatcher:
+    """Sends each connected node its assignments, and records what the nodes report."""
+
     def __init__(
         self,
         log: ClusterLog,
@@ -81,16 +83,19 @@ class Dispatcher:
         self._secrets = secrets
         self._assignments = Assignments(views, decrypt)
         self._links: dict[NodeID, _NodeLink] = {}
-        self._sent_away: set[NodeID] = set()
+        self._redirected: set[NodeID] = set()
 
     async def run(self) -> None:
-        """Until cancelled."""
-        await until_first(self._follow, self._watch_leader, self._show_life, self._relieve_leader)
+        """Keep the connected nodes up to date, until cancelled."""
+        await until_first(
+            self._update_assignments, self._disconnect_when_leaderless, self._send_keepalives, self._shed_workers
+        )
 
-    async def _follow(self) -> None:
+    async def _update_assignments(self) -> None:
         application = self._log.application
         while True:
-            after, began = application.position, trio.current_time()
+            after = application.position
+            began = trio.current_time()
             for number, link in enumerate(list(self._links.values()), 1):
                 if (items := self._assignments.of(link.node_id, link.items)) != link.items:
                     link.assign(items)
@@ -99,7 +104,7 @@ class Dispatcher:
             await trio.sleep(GATHER_S + min(trio.current_time() - began, 1.0))
             await log_grows(application.pump, after)
 
-    async def _show_life(self) -> None:
+    async def _send_keepalives(self) -> None:
         """A manager that no longer follows the log falls silent, so that its nodes go to another one."""
         while True:
             await trio.sleep(QUIET_S)
@@ -109,50 +114,51 @@ class Dispatcher:
                 if number % NODES_AT_ONCE == 0:
                     await trio.lowlevel.checkpoint()
 
-    async def _relieve_leader(self) -> None:
+    async def _shed_workers(self) -> None:
         """A new leader gives up its workers a few at a time, because all nodes are just connecting to it."""
         while True:
             await trio.sleep(QUIET_S)
             if not self._log.node.may_decide:
-                self._sent_away.clear()
-            surplus = filter(self._may_send_away, list(self._links)[LEADER_LINKS:])
+                self._redirected.clear()
+            surplus = filter(self._may_redirect, list(self._links)[LEADER_LINKS:])
             for node_id in itertools.islice(surplus, NODES_AT_ONCE):
-                self._sent_away.add(node_id)
+                self._redirected.add(node_id)
                 self._links[node_id].end()
 
-    def _may_send_away(self, node_id: NodeID) -> bool:
+    def _may_redirect(self, node_id: NodeID) -> bool:
         """Each worker must try its next manager only once, because it may reach no other."""
-        cluster, node = self._views.cluster, self._views.nodes.get(node_id)
-        has_followers = self._log.node.may_decide and cluster is not None and len(cluster.managers) > 1
-        return has_followers and node is not None and not node.peer and node_id not in self._sent_away
+        swarm = self._views.cluster
+        node = self._views.nodes.get(node_id)
+        has_followers = self._log.node.may_decide and swarm is not None and len(swarm.managers) > 1
+        return has_followers and node is not None and not node.peer and node_id not in self._redirected
 
-    async def _watch_leader(self) -> None:
+    async def _disconnect_when_leaderless(self) -> None:
         while True:
-            with trio.move_on_after(LEADERLESS_S) as patience:
+            with trio.move_on_after(LEADERLESS_S) as timeout:
                 while self._log.leader is None:
                     await self._log.node.changed.wait()
-            if patience.cancelled_caught:
+            if timeout.cancelled_caught:
                 for link in self._links.values():
                     link.end()
             else:
                 await self._log.node.changed.wait()
 
-    def ask_for_logs(self, wanted: LogsRequest) -> None:
+    def ask_for_logs(self, request: LogsRequest) -> None:
         """Pass the request on to those of its nodes that this manager serves."""
-        for link in filter(None, map(self._links.get, wanted.nodes)):
-            link.post(replace(wanted, nodes=()))
+        for link in filter(None, map(self._links.get, request.nodes)):
+            link.post(replace(request, nodes=()))
 
     async def serve(self, frames: Frames, node_id: NodeID) -> None:
         """Run until the node connects again, or this manager is cut off. Raises DriverError."""
-        if len(self._links) >= LEADER_LINKS and self._may_send_away(node_id):
-            self._sent_away.add(node_id)
+        if len(self._links) >= LEADER_LINKS and self._may_redirect(node_id):
+            self._redirected.add(node_id)
             raise DriverError("serve assignments", "the leader is busy: ask another manager")
-        with trio.move_on_after(LEADERLESS_S) as patience:
+        with trio.move_on_after(LEADERLESS_S) as timeout:
             await self._log.read_index()
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             raise DriverError("serve assignments", NO_LEADER)
-        if earlier := self._links.get(node_id):
-            earlier.end()
+        if previous := self._links.get(node_id):
+            previous.end()
         with ungrouped():
             async with trio.open_nursery() as nursery:
                 link = self._links[node_id] = _NodeLink(frames, node_id, nursery, self._secrets)
@@ -171,8 +177,8 @@ class Dispatcher:
         while True:
             message = await link.frames.receive(FROM_NODE)
             if isinstance(message, AttachmentReport):
-                link.post(await self._record_guest(message, node_id, cause))
-                await trio.sleep(GUEST_S)
+                link.post(await self._record_attachment(message, node_id, cause))
+                await trio.sleep(ATTACHMENT_S)
                 continue
             if isinstance(message, VolumeReport):
                 await self._record_unmount(message, node_id, cause)
@@ -182,7 +188,7 @@ class Dispatcher:
                     task_id=task_id,
                     at=self._clock.now_ns(),
                     node_id=node_id,
-                    seen=self._bounded(task, seen),
+                    seen=self._truncated(task, seen),
                 )
                 for task_id, seen in message.seen.items()
                 if (task := self._views.tasks.get(task_id))
@@ -192,35 +198,37 @@ class Dispatcher:
             if commands:
                 await self._log.execute(*commands, cause=cause)
 
-    def _bounded(self, task: TaskState, seen: Observation) -> Observation:
+    def _truncated(self, task: TaskState, seen: Observation) -> Observation:
         """Cut what a node can make as long as it likes. Each port of the spec may be published for IPv4 and IPv6."""
-        asked = self._views.services.find(task.service_id).revisions[task.revision].spec.endpoint.ports
+        spec_ports = self._views.services.find(task.service_id).revisions[task.revision].spec.endpoint.ports
         ports = (
             replace(port, name="", protocol=port.protocol[:4], publish_mode="host")
-            for port in seen.ports[: 2 * len(asked)]
+            for port in seen.ports[: 2 * len(spec_ports)]
         )
-        ipv6_ports = tuple(sorted({port.target for port in asked}.intersection(seen.ipv6_ports)))
+        ipv6_ports = tuple(sorted({port.target for port in spec_ports}.intersection(seen.ipv6_ports)))
         seen = replace(seen, pid=min(seen.pid, INT64_MAX), exit_code=min(seen.exit_code, INT64_MAX))
         return replace(seen, error=seen.error[:ERROR_LENGTH_MAX], ports=tuple(ports), ipv6_ports=ipv6_ports)
 
     async def _record_unmount(self, report: VolumeReport, node_id: NodeID, cause: Cause) -> None:
         """Only the first error is recorded, so that a node cannot fill the log."""
         volume = self._views.volumes.get(report.volume_id)
-        if volume is None or (own := volume.publications.get(node_id)) is None or (own.error and report.error):
+        publication = volume.publications.get(node_id) if volume is not None else None
+        if volume is None or publication is None or (publication.error and report.error):
             return
-        if (own.serial, own.state) == (report.serial, PublishState.UNMOUNTING):
+        if (publication.serial, publication.state) == (report.serial, PublishState.UNMOUNTING):
             with contextlib.suppress(Rejected):  # It was removed by force.
                 await self._log.execute(call_outcome(volume, node_id, self._clock.now_ns(), report.error), cause=cause)
 
-    async def _record_guest(self, report: AttachmentReport, node_id: NodeID, cause: Cause) -> AttachmentReply:
+    async def _record_attachment(self, report: AttachmentReport, node_id: NodeID, cause: Cause) -> AttachmentReply:
         await self._log.read_index()  # The network may just have been created on another manager.
         try:
             self._views.nodes.find(node_id)
-            network, key = self._views.networks.find(report.network), report.container_id
+            network = self._views.networks.find(report.network)
+            key = report.container_id
             command: Command = ReleaseGuest(network_id=network.id, container_id=key, node_id=node_id)
             if not report.has_left:
                 if key not in network.guests:
-                    await self._check_new_guest(network, key, node_id)
+                    await self._check_new_attachment(network, key, node_id)
                 command = ReportGuest(
                     network_id=network.id,
                     container_id=key,
@@ -234,16 +242,16 @@ class Dispatcher:
             return AttachmentReply(report, reason=error.reason, message=error.message)
         return AttachmentReply(report, network.id)
 
-    async def _check_new_guest(self, network: SwarmNetworkState, container_id: str, node_id: NodeID) -> None:
-        """A guest gives its node access to the network, so only a node that may get tasks can add one.
+    async def _check_new_attachment(self, network: SwarmNetworkState, container_id: str, node_id: NodeID) -> None:
+        """An attachment gives its node access to the network, so only a node that may get tasks can add one.
 
         Raises:
-            Rejected: The node may not add this guest.
+            Rejected: The node may not add this attachment.
         """
-        # An IPAM plugin's grants are kept by owner, so a guest must not have the id of a task or a service.
+        # An IPAM plugin's grants are kept by owner, so an attachment must not have the id of a task or a service.
         require(_CONTAINER_ID.fullmatch(container_id), "invalid container id")
-        count = sum(guest.node_id == node_id for guest in network.guests.values())
-        require(count < GUESTS_MAX, f"a node can have at most {GUESTS_MAX} containers on a network")
+        count = sum(attachment.node_id == node_id for attachment in network.guests.values())
+        require(count < ATTACHMENTS_MAX, f"a node can have at most {ATTACHMENTS_MAX} containers on a network")
         with trio.move_on_after(FIRST_HEARTBEAT_S):
             await self._log.application.pump.until(NODE, node_id, lambda node: node.status is NodeStatus.READY)
         node = self._views.nodes.find(node_id)
@@ -254,8 +262,11 @@ class Dispatcher:
 
 
 class _NodeLink:
-    """items: its newest assignments. A manager has thousands of links, so a task that sends exists only while there is
-    something to send."""
+    """One node's connection. A manager has thousands, so a sending task exists only while there is something to send.
+
+    Attributes:
+        items: The node's newest assignments.
+    """
 
     def __init__(self, frames: Frames, node_id: NodeID, nursery: trio.Nursery, secrets: SecretPlugins) -> None:
         self.items: dict[str, AnyItem] = {}
@@ -264,7 +275,7 @@ class _NodeLink:
         self._nursery = nursery
         self._secrets = secrets
         self._sent: dict[str, AnyItem] | None = None
-        self._mail: list[ToNode] = []
+        self._outbox: list[ToNode] = []
         self._is_sending = False
 
     def end(self) -> None:
@@ -273,19 +284,19 @@ class _NodeLink:
     def assign(self, items: dict[str, AnyItem]) -> None:
         for secret_id, task_id in Assigned(items).awaited():
             if provided_key(secret_id, task_id) not in self.items and not self._nursery.cancel_scope.cancel_called:
-                self._nursery.start_soon(self._provide, secret_id, task_id, name="secret")
+                self._nursery.start_soon(self._fetch_secret, secret_id, task_id, name="secret")
         self.items = items
         self._begin_sending()
 
-    async def _provide(self, secret_id: str, task_id: str) -> None:
+    async def _fetch_secret(self, secret_id: str, task_id: str) -> None:
         item = await self._secrets.fetch(secret_id, task_id)
         if (key := provided_key(secret_id, task_id)) in self.items:
             self.assign({**self.items, key: item})
 
     def post(self, message: ToNode) -> None:
         """Messages that a node does not take in time are dropped."""
-        self._mail.append(message)
-        del self._mail[:-MAIL_MAX]
+        self._outbox.append(message)
+        del self._outbox[:-OUTBOX_MAX]
         self._begin_sending()
 
     def _begin_sending(self) -> None:
@@ -294,17 +305,17 @@ class _NodeLink:
             self._nursery.start_soon(self._send, name="assignments")
 
     async def _send(self) -> None:
-        while self._mail or self._sent is not self.items:
+        while self._outbox or self._sent is not self.items:
             if self._sent is not self.items:
                 await self._send_changes()
-            if self._mail:
-                await self.frames.send(self._mail.pop(0))
+            if self._outbox:
+                await self.frames.send(self._outbox.pop(0))
         self._is_sending = False
 
     async def _send_changes(self) -> None:
-        known, self._sent = self._sent or {}, self.items
-        changes: list[tuple[str, AnyItem | None]] = [(key, None) for key in known if key not in self.items]
-        changes += [(key, item) for key, item in self.items.items() if known.get(key) != item]
+        previous, self._sent = self._sent or {}, self.items
+        changes: list[tuple[str, AnyItem | None]] = [(key, None) for key in previous if key not in self.items]
+        changes += [(key, item) for key, item in self.items.items() if previous.get(key) != item]
         for start in range(0, max(len(changes), 1), ITEMS_AT_ONCE):
             end = start + ITEMS_AT_ONCE
             await self.frames.send(ItemChanges(dict(changes[start:end]), is_last=end >= len(changes)))

@@ -1,6 +1,6 @@
-"""Records the cluster's events for `/events` in this node's own log.
+"""Records the swarm's events for `/events` in this node's own log.
 
-Clients follow one feed with one cursor, whatever log an event comes from. Each manager therefore records the cluster's
+Clients follow one feed with one cursor, whatever log an event comes from. Each manager therefore records the swarm's
 events once in its own log, when it receives them, so that nothing is inserted before messages that a client has already
 read. Source of the messages: moby daemon/events.go.
 """
@@ -44,24 +44,30 @@ ACTIONS: Mapping[type[Event], tuple[str, str]] = {
 }
 GATHER_S = 0.05
 EVENTS_AT_ONCE = 256
-DECIDERS: Mapping[str, Decider[Any]] = {each.name: each for each in (node.DECIDER, secret.DECIDER, config.DECIDER)}
+DECIDERS: Mapping[str, Decider[Any]] = {
+    decider.name: decider for decider in (node.DECIDER, secret.DECIDER, config.DECIDER)
+}
 
 
 class SwarmEventForwarder:
-    """begin: returns the position after which this manager reports, if it has reported nothing yet."""
+    """Copies the swarm's events that clients see to the node's log, in order and once.
 
-    def __init__(self, context: EngineContext, log: ClusterLog, begin: Callable[[], Awaitable[int]]) -> None:
+    Args:
+        first_position: Returns the position after which to begin, if nothing was forwarded yet.
+    """
+
+    def __init__(self, context: EngineContext, log: ClusterLog, first_position: Callable[[], Awaitable[int]]) -> None:
         self._context = context
         self._log = log
-        self._begin = begin
+        self._first_position = first_position
 
     async def run(self) -> None:
         """Run until cancelled. Changes within a short time are reported in one transaction of the node's log."""
         log = self._log.application
-        own = await self._context.pump.until(MEMBERSHIP, SELF, lambda state: state.joined)
-        after = own.told or await self._begin()
+        membership = await self._context.pump.until(MEMBERSHIP, SELF, lambda state: state.joined)
+        after = membership.forwarded_position or await self._first_position()
         while True:
-            after = await self._next_news(after) - 1
+            after = await self._next_position(after) - 1
             await trio.sleep(GATHER_S)
             events = await trio.to_thread.run_sync(log.read, after, EVENTS_AT_ONCE)
             events = [recorded for recorded in events if recorded.position <= log.position]
@@ -70,10 +76,10 @@ class SwarmEventForwarder:
                 await self._context.report_with_retry("cluster", "cluster news", *changes)
             after = events[-1].position
 
-    async def _next_news(self, after: int) -> int:
+    async def _next_position(self, after: int) -> int:
         events = self._log.application.pump.subscribe(after, *(event.NAME for event in ACTIONS))
-        async with contextlib.aclosing(cast(Any, events)) as news:
-            return int((await anext(news)).position)
+        async with contextlib.aclosing(cast(Any, events)) as subscription:
+            return int((await anext(subscription)).position)
 
     def _change(self, recorded: Recorded) -> ReportClusterChange:
         kind, action = ACTIONS[type(recorded.event)]
@@ -103,13 +109,15 @@ class SwarmEventForwarder:
         return {"name": after.name} | changes
 
     def _states(self, recorded: Recorded) -> tuple[Any, Any]:
-        """Return the states of the event's stream before and after it. Runs on the event loop, like all single look-ups
-        in the log, because these streams are short."""
+        """Return the states of the event's stream before and after it.
+
+        Runs on the event loop, like all single look-ups in the log, because these streams are short.
+        """
         decider = DECIDERS[recorded.kind]
         before = after = decider.initial(recorded.key)
-        for each in self._log.application.history(recorded.stream) if recorded.version > 1 else (recorded,):
-            before, after = after, decider.evolve(after, each.event)
-            if each.version >= recorded.version:
+        for earlier in self._log.application.history(recorded.stream) if recorded.version > 1 else (recorded,):
+            before, after = after, decider.evolve(after, earlier.event)
+            if earlier.version >= recorded.version:
                 break
         return before, after
 

@@ -1,4 +1,4 @@
-"""How far a manager has applied the cluster's log. It is kept outside `cluster/`, so a restore of that is noticed.
+"""How far a manager has applied the swarm's log. It is kept outside `cluster/`, so a restore of that is noticed.
 
 The mark is overwritten in place, because an event for each commit would make the node's own log grow with the swarm's.
 """
@@ -20,14 +20,14 @@ _RECORD = struct.Struct("<QQQ")
 
 
 class Applied(NamedTuple):
-    """A position of the cluster's log, and the number of managers there."""
+    """A position of the swarm's log, and the number of managers there."""
 
     position: int = 0
     managers: int = 0
 
 
 class HighWaterMark:
-    """The mark of the Raft member `peer`. A node gets another number with each new log, and so a new mark."""
+    """The mark of the Raft member `peer`. A node gets another Raft id with each new log, and so a new mark."""
 
     def __init__(self, data_root: Path, peer: int) -> None:
         self._path = data_root / FILE
@@ -44,7 +44,7 @@ class HighWaterMark:
             self.applied = Applied(position, managers)
 
     async def save(self, applied: Applied) -> None:
-        """Raises DriverError."""
+        """Write the mark durably. Raises DriverError."""
         try:
             await trio.to_thread.run_sync(self._write, _RECORD.pack(self._peer, *applied))
         except OSError as error:

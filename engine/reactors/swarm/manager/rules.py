@@ -32,7 +32,11 @@ _CONCERNED = (
 
 
 class SwarmRules:
-    """Implements `engine.raft.cluster_log.Rules`. can_vote: returns whether a manager counts for the majority."""
+    """Implements `engine.raft.cluster_log.Rules`.
+
+    Args:
+        can_vote: Returns whether a manager counts for the majority.
+    """
 
     def __init__(self, views: ClusterViews, can_vote: Callable[[NodeState], bool]) -> None:
         self._views = views

@@ -34,26 +34,28 @@ class _Secret(Answer, frozen=True):
 
 
 class SecretPlugins:
+    """Fetches the values of secrets that have a driver, with a limit on the concurrent calls of each plugin."""
+
     def __init__(self, plugins: Plugins, views: ClusterViews) -> None:
         self._plugins = plugins
         self._views = views
-        self._room: defaultdict[str, trio.Semaphore] = defaultdict(lambda: trio.Semaphore(CALLS_MAX))
+        self._call_slots: defaultdict[str, trio.Semaphore] = defaultdict(lambda: trio.Semaphore(CALLS_MAX))
 
     async def fetch(self, secret_id: str, task_id: str) -> FileItem:
         """Return the item with a task's value, or with the reason why there is none."""
         try:
             secret = self._views.secrets.find(secret_id)
-            value = await self._ask(secret, task_id)
+            value = await self._request_value(secret, task_id)
             secrets.KIND.check_size(len(value))
         except (Rejected, DriverError) as error:
             return FileItem(data=b"", error=error.message)
         return FileItem(data=value, templating=secret.templating.name if secret.templating else "")
 
-    async def _ask(self, secret: secrets.SecretState, task_id: str) -> bytes:
+    async def _request_value(self, secret: secrets.SecretState, task_id: str) -> bytes:
         assert secret.driver is not None, "only the secrets of plugins are awaited"
         plugin = secret.driver.name
         await self._plugins.find(plugin, SECRET)
-        async with self._room[plugin]:
+        async with self._call_slots[plugin]:
             task = self._views.tasks.get(task_id)
             if task is None or not task.is_wanted:
                 raise DriverError(METHOD, "the task is no longer wanted")

@@ -23,7 +23,11 @@ _ANY_FRAME: msgspec.msgpack.Decoder[object] = msgspec.msgpack.Decoder(msgspec.Ra
 
 
 class SessionRelay:
-    """dial: connects to another manager."""
+    """The sessions that this follower relays.
+
+    Args:
+        dial: Connects to another manager.
+    """
 
     def __init__(self, dial: Callable[[PeerID], Awaitable[SecureStream]]) -> None:
         self._dial = dial
@@ -37,8 +41,8 @@ class SessionRelay:
         Raises:
             PeerGone: A connection has ended.
         """
-        if earlier := self._scopes.get(hello.node_id):
-            earlier.cancel()
+        if previous := self._scopes.get(hello.node_id):
+            previous.cancel()
         elif len(self._scopes) >= RELAYS_MAX:
             return False
         with trio.CancelScope() as scope:

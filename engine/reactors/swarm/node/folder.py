@@ -1,6 +1,7 @@
-"""`cluster/` below the data root: a node's keys, and for a manager the cluster's log.
+"""`cluster/` below the data root: a node's keys, and for a manager the swarm's log.
 
-An engine without a cluster loads this module, so it imports the rest when it is needed.
+It is removed when the node is in no swarm, unless somebody has put a log there. An engine without a swarm imports this
+module too.
 """
 
 from __future__ import annotations
@@ -10,33 +11,30 @@ import shutil
 import tempfile
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
-from engine.aggregates.values.swarm.cluster import ForkPoint
-from engine.entropy import Entropy
 from engine.errors import DriverError
-
-if TYPE_CHECKING:
-    from engine.eventlog.cluster_keys import KeyFile
 
 KEYS = "keys"
 LOG = "events.db"
 DISPOSABLE = "disposable"
 """While this file exists, the log is one that the engine is creating or giving up, and a start may delete it."""
+FOREIGN_LOG = (
+    "{} has the log of a swarm of which this node is no manager. To restore that swarm, run `docker swarm init"
+    " --force-new-cluster` on a node without a swarm, or `ishmaeld restore-swarm`. Otherwise move the folder away"
+)
 
 
-class ClusterFolder:
-    def __init__(self, data_root: Path, entropy: Entropy) -> None:
+class SwarmFolder:
+    """The folder, and the rules for when its log may be deleted."""
+
+    def __init__(self, data_root: Path) -> None:
         self.path = data_root / "cluster"
-        self._entropy = entropy
 
     @property
-    def key_file(self) -> KeyFile:
-        from engine.eventlog.cluster_keys import KeyFile
-
-        return KeyFile(self.path / KEYS, self._entropy)
+    def foreign_log_message(self) -> str:
+        return FOREIGN_LOG.format(self.path)
 
     @property
     def has_foreign_log(self) -> bool:
@@ -52,17 +50,8 @@ class ClusterFolder:
         except OSError as error:
             raise DriverError("give up the swarm's log", f"{self.path}: {error.strerror}") from error
 
-    def keep(self) -> None:
-        """Undo `mark_disposable`."""
+    def unmark_disposable(self) -> None:
         (self.path / DISPOSABLE).unlink(missing_ok=True)
-
-    async def fork_log(self, peer: int) -> ForkPoint:
-        """Make this manager the only member. The log must not be in use. May be repeated. Raises DriverError."""
-        from engine.raft.core.messages import PeerID
-        from engine.raft.force_new_cluster import force_new_cluster
-
-        fork = await trio.to_thread.run_sync(force_new_cluster, self.path, PeerID(peer))
-        return ForkPoint(position=fork.position, seal=fork.chain_hash.hex(), uncertain_from=fork.uncertain_from)
 
     def remove_log(self) -> None:
         """Remove the log of a worker, which may have been a manager. Blocking. Raises OSError."""
@@ -71,7 +60,7 @@ class ClusterFolder:
                 shutil.rmtree(path, ignore_errors=True)
             elif path.name not in (KEYS, DISPOSABLE):
                 path.unlink(missing_ok=True)
-        self.keep()
+        self.unmark_disposable()
 
     def set_aside(self, prefix: str) -> Path:
         """Move the folder into a new one in the data root, and return that. Blocking. Raises DriverError."""

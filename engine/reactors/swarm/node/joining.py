@@ -1,4 +1,4 @@
-"""A node's request to join a cluster (peer_requests.py is the other side), and the trial of its addresses.
+"""A node's request to join a swarm, and the trial of its addresses. manager/admission.py is the other side.
 
 The node gets the root certificate over a connection that it cannot verify yet, and compares its digest with the one in
 the join token. Everything else uses a second connection, to a manager whose certificate that root has signed.
@@ -32,15 +32,15 @@ from engine.planning.swarm.membership import (
 )
 
 
-class Place(NamedTuple):
-    """The data of an admitted node."""
+class JoinResult(NamedTuple):
+    """The manager's reply to a node that it has admitted, with that node's new keys and addresses."""
 
     joined: JoinReply
     keys: NodeKeys
     addresses: NodeAddresses
 
 
-async def ask_to_join(network: PeerNetwork, request: JoinSwarm, interfaces: Sequence[HostInterface]) -> Place:
+async def ask_to_join(network: PeerNetwork, request: JoinSwarm, interfaces: Sequence[HostInterface]) -> JoinResult:
     """Ask one manager after the other. Raises Rejected, and DriverError if none can be reached."""
     if not certificates.is_token(request.token):
         raise Rejected(Reason.INVALID, "invalid join token")
@@ -49,29 +49,29 @@ async def ask_to_join(network: PeerNetwork, request: JoinSwarm, interfaces: Sequ
         address = split_address(manager, PORT)
         try:
             root = await _trusted_root(network, address, request.token)
-            return await _ask(network, address, root, request, interfaces)
-        except PeerGone as gone:
-            failure = gone
+            return await _request_admission(network, address, root, request, interfaces)
+        except PeerGone as error:
+            failure = error
     assert failure is not None, "there is a manager to ask"
     raise failure
 
 
 async def _trusted_root(network: PeerNetwork, address: tuple[str, int], token: str) -> str:
-    """Raises Rejected if the address belongs to another cluster."""
+    """Return the root certificate of the manager at an address. Raises Rejected if it is not the token's."""
     connection = await dial(network, address, Credentials())
-    reply = await _exchange(connection, RootRequest())
+    reply = await _request_root(connection)
     if not certificates.check_root(token, reply):
-        words = (
+        message = (
             "remote CA does not match fingerprint: the join token is of another swarm, or its root was rotated since"
         )
-        raise Rejected(Reason.INVALID, words)
+        raise Rejected(Reason.INVALID, message)
     return reply
 
 
-async def _exchange(connection: SecureStream, question: RootRequest) -> str:
+async def _request_root(connection: SecureStream) -> str:
     try:
         with trio.move_on_after(JOIN_S):
-            await connection.frames.send(question)
+            await connection.frames.send(RootRequest())
             reply = await connection.frames.receive(ROOT_REPLY)
             if isinstance(reply, Refusal):
                 raise PeerGone(reply.message)
@@ -81,33 +81,35 @@ async def _exchange(connection: SecureStream, question: RootRequest) -> str:
         await connection.frames.aclose()
 
 
-async def _ask(
+async def _request_admission(
     network: PeerNetwork,
     address: tuple[str, int],
     root: str,
     request: JoinSwarm,
     interfaces: Sequence[HostInterface],
-) -> Place:
+) -> JoinResult:
     connection = await dial(network, address, Credentials(roots=(root,)))
     try:
         addresses = node_addresses(request.addresses, interfaces, reached_by=connection.local)
         key = certificates.new_key()
-        question = JoinRequest(
+        frame = JoinRequest(
             token=request.token,
             request=certificates.request_of(key),
             addresses=addresses,
             availability=request.availability,
-            cannot_listen=await _cannot_listen(network, *split_address(addresses.listen, PORT)),
+            cannot_listen=await _listen_error(network, *split_address(addresses.listen, PORT)),
         )
         with trio.move_on_after(JOIN_S):
-            await connection.frames.send(question)
+            await connection.frames.send(frame)
             reply = await connection.frames.receive(JOIN_REPLY)
             if isinstance(reply, Refusal):
-                no = refused(reply.code, reply.message)
-                raise PeerGone(no.message) if no.reason is Reason.UNAVAILABLE else no  # another manager may do it
+                rejection = refused(reply.code, reply.message)
+                raise (
+                    PeerGone(rejection.message) if rejection.reason is Reason.UNAVAILABLE else rejection
+                )  # another manager may do it
             values = reply.manager.values if reply.manager is not None else b""
             keys = NodeKeys(values=values, node=key, certificate=reply.certificate, roots=reply.roots)
-            return Place(reply, keys, addresses)
+            return JoinResult(reply, keys, addresses)
         raise PeerGone(f"{connection.remote} does not answer")
     finally:
         await connection.frames.aclose()
@@ -115,30 +117,43 @@ async def _ask(
 
 async def addresses_after_fork(
     network: PeerNetwork,
-    own: NodeAddresses,
-    wishes: AddressRequest,
+    current: NodeAddresses,
+    requested: AddressRequest,
     interfaces: Sequence[HostInterface],
     *,
     is_listening: bool,
 ) -> NodeAddresses:
-    """Return the addresses with which a manager goes on alone: its own, unless the user names others. They are tried
-    first, because a fork cannot be undone. is_listening: whether the manager holds its own port. Raises Rejected."""
-    addresses = own
-    if wishes.advertise or wishes.data_path or split_address(wishes.listen, PORT) != (ANY_ADDRESS, PORT):
-        advertise = wishes.advertise or split_address(own.advertise, PORT)[0]
-        addresses = node_addresses(replace(wishes, advertise=advertise), interfaces)
+    """Return the addresses for `--force-new-cluster`. They are tried first, because a fork cannot be undone.
+
+    Args:
+        network: Used to try the port.
+        current: The manager's addresses, which it keeps unless the user names others.
+        requested: The user's flags.
+        interfaces: Those of the host.
+        is_listening: Whether the manager holds its own port.
+
+    Raises:
+        Rejected: An address is invalid, or its port is taken.
+    """
+    addresses = current
+    if requested.advertise or requested.data_path or split_address(requested.listen, PORT) != (ANY_ADDRESS, PORT):
+        advertise = requested.advertise or split_address(current.advertise, PORT)[0]
+        addresses = node_addresses(replace(requested, advertise=advertise), interfaces)
     elif is_listening:
-        return own
+        return current
     host, port = split_address(addresses.listen, PORT)
-    is_own_port = is_listening and port == split_address(own.listen, PORT)[1]
-    if words := await _cannot_listen(network, host, 0 if is_own_port else port):
-        raise Rejected(Reason.SYSTEM, words)
+    holds_port = is_listening and port == split_address(current.listen, PORT)[1]
+    if message := await _listen_error(network, host, 0 if holds_port else port):
+        raise Rejected(Reason.SYSTEM, message)
     return addresses
 
 
-async def _cannot_listen(network: PeerNetwork, host: str, port: int) -> str:
-    """Try a port before the cluster gets a manager that could never take part. Return the error, or "". Each node that
-    joins does it, because a token does not show its role."""
+async def _listen_error(network: PeerNetwork, host: str, port: int) -> str:
+    """Return why a port cannot be opened, or "".
+
+    The swarm must not get a manager that could never take part. Every joining node checks this, because a token does
+    not show its role.
+    """
     try:
         await (await network.listen(host, port)).aclose()
     except DriverError as error:

@@ -1,9 +1,9 @@
-"""A worker: a node with a session, but without the cluster's log."""
+"""The role of a worker: a node with a session, but without the swarm's log."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 import trio
 
@@ -12,14 +12,14 @@ from engine.aggregates.swarm.membership import SELF, MembershipState
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.concurrency.bulkhead import run_forever
 from engine.operations.context import EngineContext
-from engine.peers.frames import OLD_HISTORY, SessionMessage
-from engine.reactors.swarm.agent.session import Agent
+from engine.peers.frames import OLD_HISTORY
+from engine.reactors.swarm.agent.manager_access import RemoteManagers
+from engine.reactors.swarm.agent.session import LeaderSession, MessageHandler
 from engine.reactors.swarm.identity import NodeIdentity
-from engine.reactors.swarm.manager.task_access import RemoteManagers
 
 
 class Worker:
-    """Use inside `async with worker.running():`."""
+    """A node that only runs tasks. Use inside `async with worker.running():`."""
 
     def __init__(
         self,
@@ -27,37 +27,40 @@ class Worker:
         membership: MembershipState,
         identity: NodeIdentity,
         describe: Callable[[], NodeDescription],
-        take_orders: Callable[[SessionMessage], Awaitable[None]],
+        on_message: MessageHandler,
     ) -> None:
         self._context = context
-        self.services = RemoteManagers(context, identity)
-        self.agent = Agent(context, identity, membership.addresses.local, describe, self._managers, take_orders)
-
-    @property
-    def is_prepared(self) -> bool:
-        """Whether the leader knows this node."""
-        return self.agent.admitted.is_set()
-
-    @property
-    def trouble(self) -> str:
-        """A problem for users, such as why the leader does not hear from this node; "" if there is none."""
-        return OLD_HISTORY if self.agent.forked else self.agent.trouble or self.agent.condition.problem
-
-    def describe_again(self) -> None:
-        """Report this node's description now."""
-        self.agent.report_now()
-
-    async def prepared(self) -> None:
-        """Return when it is prepared."""
-        await self.agent.admitted.wait()
+        self.identity = identity
+        self.manager_access = RemoteManagers(context, identity)
+        self.session = LeaderSession(
+            context, identity, membership.addresses.local, describe, self._managers, on_message
+        )
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Worker]:
         async with trio.open_nursery() as nursery:
-            run_forever(nursery, "session with the leader", self.agent.run)
+            run_forever(nursery, "session with the leader", self.session.run)
             yield self
             nursery.cancel_scope.cancel()
 
+    @property
+    def is_prepared(self) -> bool:
+        """Whether the leader knows this node."""
+        return self.session.admitted.is_set()
+
+    async def wait_until_prepared(self) -> None:
+        await self.session.admitted.wait()
+
+    def report_now(self) -> None:
+        """Report this node's description and condition without waiting for the next heartbeat."""
+        self.session.report_now()
+
+    @property
+    def status_error(self) -> str:
+        """The most serious reason why this worker does not work, for `docker info`; or ""."""
+        session = self.session
+        return OLD_HISTORY if session.has_forked_voter else session.error or session.condition.down_reason
+
     async def _managers(self) -> Sequence[str]:
-        """Return the addresses from the last leader."""
+        """Return the addresses that the last leader has sent."""
         return self._context.application.state(MEMBERSHIP, SELF).managers

@@ -42,9 +42,9 @@ def test_a_certificate_is_renewed_after_half_of_its_life(tmp_path: Path) -> None
     """SWM-07."""
     identity, clock, _ = made(tmp_path)
     clock.days = 44
-    assert not identity.is_due
+    assert not identity.needs_renewal
     clock.days = 46
-    assert identity.is_due
+    assert identity.needs_renewal
     identity.check_expiry()
     clock.days = 91
     with pytest.raises(
@@ -58,17 +58,17 @@ async def test_another_root_makes_a_new_certificate_due(tmp_path: Path) -> None:
     identity, _, root = made(tmp_path)
     following = certificates.new_root(utc(BEGIN_NS))
     roots = (following.trust.certificate, root.trust.certificate)
-    changed = identity.changed
-    await identity.take(roots)
+    changed = identity.changed.next
+    await identity.update(roots)
     assert changed.is_set()
-    assert identity.is_due
+    assert identity.needs_renewal
     assert identity.trust == root.trust
     certificate = certificates.sign(
         following, identity.renewal_request(), node_id=NodeID("n"), cluster_id=ClusterID("c"),
         role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=86400.0,
     )  # fmt: skip
-    await identity.take(roots, certificate)
-    assert not identity.is_due
+    await identity.update(roots, certificate)
+    assert not identity.needs_renewal
     assert identity.trust == following.trust
     assert KeyFile(tmp_path / "cluster/keys", SystemEntropy()).read() == identity.keys
 
@@ -82,10 +82,10 @@ async def test_a_certificate_for_an_hour_is_not_renewed_without_pause(tmp_path: 
         root, identity.renewal_request(), node_id=NodeID("n"), cluster_id=ClusterID("c"),
         role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=3600.0,
     )  # fmt: skip
-    await identity.take(identity.keys.roots, certificate)
-    assert not identity.is_due
+    await identity.update(identity.keys.roots, certificate)
+    assert not identity.needs_renewal
     clock.days += 1800 / 86400
-    assert identity.is_due
+    assert identity.needs_renewal
 
 
 async def test_a_renewal_replaces_the_key_and_a_late_reply_changes_nothing(tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ async def test_a_renewal_replaces_the_key_and_a_late_reply_changes_nothing(tmp_p
         root, request, node_id=NodeID("n"), cluster_id=ClusterID("c"), role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=1
     )
     for reply in (certificate, old.certificate, b"rubbish"):
-        await identity.take(old.roots, reply)
+        await identity.update(old.roots, reply)
         assert identity.keys.certificate == certificate
         assert identity.keys.tunnel_key != old.tunnel_key
         assert certificates.is_for_key(certificate, identity.keys.node)

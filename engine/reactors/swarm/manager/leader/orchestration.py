@@ -23,13 +23,18 @@ logger = logging.getLogger("ishmael.swarm")
 
 
 async def orchestrate(log: ClusterLog, views: ClusterViews, now_ns: Callable[[], int], term: int) -> None:
-    """Plan after each event and at each deadline, until cancelled. Nothing is appended once the term is over. A service
-    whose plan fails does not hold up the others."""
-    orchestrator, bulkhead = Orchestrator(views), Bulkhead("orchestrator")
+    """Plan after each event and at each deadline, until cancelled.
+
+    Nothing is appended once the term is over. A service whose plan fails does not hold up the others.
+    """
+    orchestrator = Orchestrator(views)
+    bulkhead = Bulkhead("orchestrator")
     while True:
-        after, undone, planning_s = log.application.position, set[str](), 0.0
+        after = log.application.position
+        failed: set[str] = set()
+        planning_s = 0.0
         for stream, planner in orchestrator.round():
-            undone.add(stream)
+            failed.add(stream)
             with bulkhead.contain():
                 began = trio.current_time()
                 commands = planner(now_ns())
@@ -38,13 +43,12 @@ async def orchestrate(log: ClusterLog, views: ClusterViews, now_ns: Callable[[],
                     if commands:
                         cause = Cause(actor="reactor:orchestrator", correlation=stream)
                         await log.execute(*commands, cause=cause, term=term)
-                    undone.remove(stream)
+                    failed.remove(stream)
                 except (Rejected, DriverError) as error:  # such as a user's update that came first
                     logger.debug("%s is planned again: %s", stream, error.message)
             await trio.lowlevel.checkpoint()
-        await trio.sleep(
-            min(planning_s, RETRY_S)
-        )  # Reports gather meanwhile, and planning takes at most half the time.
+        # Reports gather meanwhile, and planning takes at most half the time.
+        await trio.sleep(min(planning_s, RETRY_S))
         due_s = max(0, orchestrator.due_at - now_ns()) / 1e9 if orchestrator.due_at else math.inf
-        with trio.move_on_after(min(due_s, RETRY_S if undone else SLEEP_S_MAX)):
+        with trio.move_on_after(min(due_s, RETRY_S if failed else SLEEP_S_MAX)):
             await log_grows(log.application.pump, after)

@@ -21,24 +21,26 @@ Dial = Callable[[str], Awaitable[SecureStream]]
 
 
 async def current_addresses(
-    own: MembershipState, interfaces: Sequence[HostInterface], dial: Dial | None
+    membership: MembershipState, interfaces: Sequence[HostInterface], dial: Dial | None
 ) -> NodeAddresses:
     """Return the addresses that a node should use now: its recorded ones, unless they are gone and can be replaced.
 
     Args:
+        membership: Has the recorded addresses, and the managers.
+        interfaces: Those of the host now.
         dial: Connects to a manager, to learn which of the host's addresses leads there. None during a start.
     """
-    addresses, requested = own.addresses, own.addresses.requested
-    if requested is None or all(has_address(interfaces, address) for address in _bound(addresses)):
+    addresses, requested = membership.addresses, membership.addresses.requested
+    if requested is None or all(has_address(interfaces, address) for address in _bound_addresses(addresses)):
         return addresses
-    managers = [manager for manager in own.managers if manager != addresses.advertise]
-    reached_by = addresses.local if has_address(interfaces, addresses.local) else ""
-    if managers and not (reached_by or requested.advertise):
-        reached_by = await _source_address(managers, dial) if dial is not None else ""
-        if not reached_by:
+    managers = [manager for manager in membership.managers if manager != addresses.advertise]
+    source_address = addresses.local if has_address(interfaces, addresses.local) else ""
+    if managers and not (source_address or requested.advertise):
+        source_address = await _source_address(managers, dial) if dial is not None else ""
+        if not source_address:
             return addresses
     try:
-        moved = node_addresses(requested, interfaces, reached_by=reached_by)
+        moved = node_addresses(requested, interfaces, reached_by=source_address)
     except Rejected:  # The interface has no address yet, or the host has several.
         return addresses
     # Otherwise a fixed address that is gone would pass for that of a router in front of the host.
@@ -59,7 +61,7 @@ def _has_lost_advertised(addresses: NodeAddresses, interfaces: Sequence[HostInte
     )
 
 
-def _bound(addresses: NodeAddresses) -> list[str]:
+def _bound_addresses(addresses: NodeAddresses) -> list[str]:
     return [addresses.local, *([addresses.data_path] if addresses.data_path else [])]
 
 

@@ -36,7 +36,7 @@ BURST, REFILL_S = 10, 30.0
 
 
 class _LastReport(NamedTuple):
-    """What a node has last said.
+    """A node's last health report.
 
     Attributes:
         alive_since: The beginning of its present run of punctual heartbeats.
@@ -54,18 +54,20 @@ class NodeHealth:
 
     def __init__(self) -> None:
         self._reports: dict[NodeID, _LastReport] = {}
-        self._working: Mapping[int, NodeState] = {}
+        self._running_nodes: Mapping[int, NodeState] = {}
         """The nodes whose tasks run, by number."""
         self._allowance = RateLimit(BURST, REFILL_S)
 
-    def take(self, node_id: NodeID, report: HealthReport | None, period_s: float) -> None:
-        """Note a heartbeat.
+    def note_heartbeat(self, node_id: NodeID, report: HealthReport | None, period_s: float) -> None:
+        """Store the health report of a heartbeat.
 
         Args:
-            report: None from an earlier version, which answers no probes.
+            node_id: Its sender.
+            report: None if the node stops, and so answers no more probes.
             period_s: The time between two heartbeats.
         """
-        last, now = self._reports.pop(node_id, None), trio.current_time()
+        last = self._reports.pop(node_id, None)
+        now = trio.current_time()
         if report is None:
             return
         if last is None or now - last.heard_at > period_s + LATE_S:
@@ -76,22 +78,25 @@ class NodeHealth:
     def down_peers(self, node_id: NodeID) -> tuple[int, ...]:
         """Return the numbers of the nodes that a node need not keep probing, because they are down."""
         report = self._reports.get(node_id)
-        if report is None or not self._working:
+        if report is None or not self._running_nodes:
             return ()
-        return tuple(fault.peer for fault in report.faults if fault.peer not in self._working)
+        return tuple(fault.peer for fault in report.faults if fault.peer not in self._running_nodes)
 
     async def run(
         self,
         views: ClusterViews,
         raft: RaftNode,
-        report_own: Callable[[], None],
+        report_local: Callable[[], None],
         now_ns: Callable[[], int],
         execute: Callable[..., Awaitable[None]],
     ) -> None:
         """Record the changes of conditions, while this manager is the leader.
 
         Args:
-            report_own: Calls `take` for the leader's node, which sends no heartbeats.
+            views: Those of the swarm's log.
+            raft: Knows how far each follower is.
+            report_local: Calls `note_heartbeat` for the leader's node, which sends no heartbeats.
+            now_ns: The wall clock.
             execute: Commits commands to the swarm's log.
         """
         self._reports.clear()
@@ -99,10 +104,10 @@ class NodeHealth:
         with_stuck_tasks: set[NodeID] = set()
         for check in itertools.count():
             await trio.sleep(CHECK_S)
-            report_own()
+            report_local()
             at = now_ns()
             committed.append(raft.committed)
-            self._working = {node.number: node for node in views.nodes if node.number and node.runs_tasks}
+            self._running_nodes = {node.number: node for node in views.nodes if node.number and node.runs_tasks}
             if check % STUCK_CHECKS == 0:
                 with_stuck_tasks = {task.node_id for task in views.tasks if is_stuck(task, at)}
             commands = []
@@ -123,7 +128,7 @@ class NodeHealth:
     def _path_conditions(self, node: NodeState) -> Iterator[Condition]:
         report = self._reports[node.id]
         for fault, reported_at in report.faults.items():
-            if (peer := self._working.get(fault.peer)) is None:
+            if (peer := self._running_nodes.get(fault.peer)) is None:
                 continue
             condition = path_condition(fault, node.name, peer.name)
             if condition in node.conditions:  # A new leader does not confirm it again.

@@ -1,7 +1,6 @@
-"""Makes this node the only manager of the swarm in a backup, on the machine of the backup or on another one.
+"""Reads, verifies and installs a copy of a manager's `cluster/`, from this machine or from another one.
 
-The node takes the id in the backup's certificate and a new number among Raft's members. Its next start forks the log,
-as after `swarm init --force-new-cluster`. Does not know: stopping and starting the node's role (service.py).
+The restored node takes the id in the backup's certificate, and a new Raft id. restore.py decides when.
 """
 
 from __future__ import annotations
@@ -36,26 +35,26 @@ class SwarmBackup:
     def __init__(self, views: ClusterViews, node_id: str, events: int) -> None:
         assert views.cluster is not None, "the log has begun"
         self._views = views
-        self._cluster = views.cluster
+        self._swarm = views.cluster
         self._node = views.nodes.find(node_id)
         self._events = events
         self.node_id = self._node.id
 
-    def addresses(self, wishes: AddressRequest, interfaces: Sequence[HostInterface]) -> NodeAddresses:
+    def addresses(self, requested: AddressRequest, interfaces: Sequence[HostInterface]) -> NodeAddresses:
         """Return the restored manager's addresses: by default those of the backup, if this machine has them.
 
         Raises:
             Rejected: An address is invalid, or the machine has several and the user must choose.
         """
         host, port = split_address(self._node.manager_address, PORT)
-        if not wishes.advertise and any(host in interface.addresses for interface in interfaces):
-            wishes = replace(wishes, advertise=self._node.manager_address, listen=wishes.listen or f":{port}")
-        return node_addresses(wishes, interfaces)
+        if not requested.advertise and any(host in interface.addresses for interface in interfaces):
+            requested = replace(requested, advertise=self._node.manager_address, listen=requested.listen or f":{port}")
+        return node_addresses(requested, interfaces)
 
     def adoption(self, addresses: NodeAddresses, entropy: Entropy, at: int) -> tuple[Command, ...]:
         """Return the transaction that makes a node without a swarm the manager of this one."""
         joined = ReportJoined(
-            at=at, cluster_id=self._cluster.id, node_id=self._node.id, peer=new_peer(entropy), addresses=addresses
+            at=at, cluster_id=self._swarm.id, node_id=self._node.id, peer=new_peer(entropy), addresses=addresses
         )
         return joined, ForkCluster(at=at, peer=joined.peer, history=new_history(entropy), addresses=addresses)
 
@@ -64,7 +63,7 @@ class SwarmBackup:
         views = self._views
         kinds = ("nodes", "services", "networks", "secrets", "configs", "volumes")
         counts = ", ".join(f"{kind}: {len(getattr(views, kind))}" for kind in kinds)
-        yield f"Found swarm {self._cluster.id} with {self._events} events; {counts}."
+        yield f"Found swarm {self._swarm.id} with {self._events} events; {counts}."
         yield f"This node is its only manager now, as {self._node.name} ({self._node.id}) at {addresses.advertise}."
         managers = [node for node in views.nodes if node.peer]
         if others := sorted(node.name for node in managers if node.id != self._node.id):
@@ -90,22 +89,25 @@ def read_backup(folder: Path, unlock_key: bytes, entropy: Entropy) -> SwarmBacku
         keys = KeyFile(folder / KEYS, entropy).read(unlock_key)
     except KeysLockedError as error:
         raise Rejected(Reason.INVALID, _LOCKED) from error
-    views, identity = ClusterViews.empty(), identity_of(keys.certificate)
+    views = ClusterViews.empty()
+    identity = identity_of(keys.certificate)
     salvaged = salvage(folder, views.all(), "", CLUSTER_DECIDERS)
     if salvaged.problem:
         raise Rejected(Reason.INVALID, f"the backup cannot be used: {salvaged.problem}")
-    cluster = views.cluster
-    if cluster is None or cluster.worker_token is None or identity.node_id not in cluster.managers or not keys.values:
+    swarm = views.cluster
+    if swarm is None or swarm.worker_token is None or identity.node_id not in swarm.managers or not keys.values:
         raise Rejected(Reason.INVALID, "the backup's keys are not those of a manager in its log")
-    ValueCipher(keys.values, entropy).decrypt(cluster.worker_token)
+    ValueCipher(keys.values, entropy).decrypt(swarm.worker_token)
     return SwarmBackup(views, identity.node_id, salvaged.position)
 
 
-def stage(backup: Path, scratch: Path) -> Path:
+def stage_backup(backup: Path, scratch: Path) -> Path:
     """Copy the swarm's part of a backup into a folder, and return the copy. Blocking.
 
     Args:
         backup: A folder of `replay backup`, a data root, or the `cluster/` of either.
+        scratch: An empty folder on the file system of the data root.
+
     Raises:
         Rejected: It has no log of a swarm.
         OSError: It cannot be copied.
@@ -121,7 +123,7 @@ def stage(backup: Path, scratch: Path) -> Path:
     return copy
 
 
-def swap(copy: Path, folder: Path) -> Path | None:
+def install_backup(copy: Path, folder: Path) -> Path | None:
     """Put a staged copy in the place of `cluster/`. Return where the former one is now, if there was one.
 
     Raises:
