@@ -265,7 +265,9 @@ async def _running_engine(config: DaemonConfig, id_map: IdMap | None) -> AsyncIt
 
 @asynccontextmanager
 async def _open_engine(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool = False) -> AsyncIterator[Engine]:
-    host, clock, entropy = LinuxHost(), SystemClock(), SystemEntropy()
+    host = LinuxHost()
+    clock = SystemClock()
+    entropy = SystemEntropy()
     async with watches() as file_watches:
         logs = FileLogs(file_watches, clock=clock, limiter=trio.CapacityLimiter(4))
         drivers = _drivers(config, host, logs, id_map, read_only=read_only)

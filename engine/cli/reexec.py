@@ -6,7 +6,11 @@ from engine.config.daemon import DaemonConfig
 
 
 def reexec_if_rootless(config: DaemonConfig) -> None:
-    """With `rootless`, begin this command again in the engine's user namespace. Raises ConfigError."""
+    """With `rootless`, execute this command again in the engine's user namespace.
+
+    Raises:
+        ConfigError: The namespace cannot be entered.
+    """
     if config.rootless:
         from engine.drivers.linux.host.rootless import enter
 

@@ -51,7 +51,7 @@ class AddressPool(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RuntimeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """A foreign OCI runtime: its binary, and arguments that come before the command."""
+    """An external OCI runtime: its binary, and arguments that come before the command."""
 
     path: str
     runtime_args: tuple[str, ...] = ()
@@ -230,7 +230,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def validate(config: DaemonConfig) -> DaemonConfig:
-    """Return the configuration if its values are valid and consistent. Raises ConfigError."""
+    """Return the configuration, or raise ConfigError if its values are invalid or inconsistent."""
     if config.log_level.lower() not in LOG_LEVELS:
         raise ConfigError(f"invalid logging level: {config.log_level}")
     if config.log_format not in ("text", "json"):

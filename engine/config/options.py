@@ -49,7 +49,8 @@ other commands:
   replay why CONTAINER            why did it end, and who did that?
 
 each has a --help of its own"""
-PLAIN_PORT, TLS_PORT = 2375, 2376
+PLAIN_PORT = 2375
+TLS_PORT = 2376
 _WITHOUT_PORT = regexp.compile(r"tcp://([\w.-]*|\[[\w:.]*\])")
 RUNC_SHIM = "io.containerd.runc.v2"
 
@@ -354,7 +355,11 @@ def engine_options(listed: Collection[str] | None = None) -> argparse.ArgumentPa
 
 
 def load(arguments: argparse.Namespace) -> DaemonConfig:
-    """Merge flags and file. The file at the default path may be missing. Raises ConfigError."""
+    """Merge flags and file. The file at the default path may be missing.
+
+    Raises:
+        ConfigError: The file cannot be read, or the configuration is invalid.
+    """
     return _merged(arguments, _read_file(arguments))
 
 

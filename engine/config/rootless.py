@@ -1,4 +1,4 @@
-"""The user of a rootless engine, and that user's default paths (SYS-02). See docs/design/rootless.md."""
+"""The user of a rootless engine, and that user's default paths. See docs/design/rootless.md."""
 
 from __future__ import annotations
 
@@ -50,7 +50,8 @@ def host() -> str:
 
 def defaults() -> dict[str, object]:
     """Return the fields of DaemonConfig whose defaults differ from root's."""
-    runtime, config = runtime_folder(), config_folder()
+    runtime = runtime_folder()
+    config = config_folder()
     return {
         "hosts": (host(),),
         "data_root": data_root(),

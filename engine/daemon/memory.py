@@ -11,7 +11,9 @@ import trio
 
 YOUNG_OBJECTS = 20_000
 """The number of new objects between two garbage collections: about two megabytes, or ten requests."""
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
 POLL_S = 1.0
 BUSY_S = 0.02
 """An engine that uses less CPU time than this between two polls is idle."""
@@ -45,7 +47,9 @@ def settle() -> None:
 
 async def tidy() -> None:
     """Run until cancelled. Return free memory to the kernel whenever the engine becomes idle."""
-    libc, used_s, was_busy = ctypes.CDLL(None), time.process_time(), True
+    libc = ctypes.CDLL(None)
+    used_s = time.process_time()
+    was_busy = True
     while True:
         await trio.sleep(POLL_S)
         is_busy = time.process_time() - used_s > BUSY_S

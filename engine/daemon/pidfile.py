@@ -1,4 +1,4 @@
-"""The pidfile: one engine per file (SYS-05).
+"""The pidfile: one engine per file.
 
 A lock would be safer, but other tools read dockerd's pidfile as a number, and init scripts write only that. So the rule
 is moby's (pkg/pidfile): if the file has the pid of another living process, the start is refused.
@@ -16,7 +16,11 @@ from engine.config.daemon import ConfigError
 
 @contextlib.contextmanager
 def pidfile(path: str) -> Iterator[None]:
-    """Hold the pidfile while the block runs; "" for none. Raises ConfigError if a living engine holds it."""
+    """Hold the pidfile while the block runs; the path is "" for none.
+
+    Raises:
+        ConfigError: A living process holds it, or it cannot be written.
+    """
     if not path:
         yield
         return

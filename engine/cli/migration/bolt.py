@@ -13,7 +13,8 @@ _META = struct.Struct("<I4xI4xQ24xQQ")  # magic, page size, root page, transacti
 _BRANCH = struct.Struct("<8xQ")  # child page
 _LEAF = struct.Struct("<4xIII")  # offset of the key, its size, the value's size
 _BUCKET = struct.Struct("<Q8x")  # root page; 0 if the page follows inline
-_MAGIC, _IS_BRANCH = 0xED0CDAED, 1
+_MAGIC = 0xED0CDAED
+_IS_BRANCH = 1
 
 
 def bucket(database: bytes, *path: bytes) -> dict[bytes, bytes]:

@@ -28,7 +28,8 @@ from engine.drivers.linux.storage.workers import READ_TREES, TASKS
 from engine.errors import DriverError
 from engine.printable import printable
 
-IMPORTED, EXISTS = "imported", "exists already"
+IMPORTED = "imported"
+EXISTS = "exists already"
 DESCRIBE_ROOT = Task("engine.cli.migration.reading:describe_root", READ_TREES)
 ARCHIVE_IMAGE = Task("engine.cli.migration.reading:archive_image", READ_TREES, imports=("encodings.ascii",))
 _DIRECTORIES = ("containers", "image", "network", "overlay2", "volumes")
@@ -102,7 +103,8 @@ class _Import:
         return list(self._steps(await self._launcher.run(DESCRIBE_ROOT, self._fields, trees=self._trees)))
 
     def _steps(self, objects: Document) -> Iterator[Step]:
-        networks, containers = objects["networks"], objects["containers"]
+        networks = objects["networks"]
+        containers = objects["containers"]
         names = {network["Id"]: network["Name"] for network in networks}
         names |= {container["ID"]: container["Name"][1:] for container in containers}
         for image_id, tags in objects["images"].items():

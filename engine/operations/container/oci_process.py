@@ -114,7 +114,7 @@ class ProcessSpecs:
         files: EtcPaths,
         sandboxing: Sandboxing,
     ) -> dict[str, Any]:
-        """The spec of a start. Raises Rejected or DriverError."""
+        """Return the OCI runtime spec for a start. Raises like `process_spec`."""
         edits = await self._device_edits(state)
         process = ProcessInput(
             owner_id=state.container_id,
@@ -192,7 +192,11 @@ class ProcessSpecs:
         return self._context.env(state)
 
     def namespace_owner(self, state: ContainerState, kind: Kind) -> ContainerState | None:
-        """Return the container whose namespace is shared, if any. Raises Rejected if this is impossible."""
+        """Return the container whose namespace of this kind is shared, if any.
+
+        Raises:
+            Rejected: That container is missing, does not run, or does not share the namespace.
+        """
         reference = namespace_owners(state.host).get(kind)
         if reference is None:
             return None
@@ -206,7 +210,8 @@ class ProcessSpecs:
         return {owner.pid: owner.container_id for owner in owners if owner is not None}
 
     def _shared(self, state: ContainerState, sandboxing: Sandboxing) -> oci.Shared:
-        pids, ipc = self.namespace_owner(state, Kind.PID), self.namespace_owner(state, Kind.IPC)
+        pids = self.namespace_owner(state, Kind.PID)
+        ipc = self.namespace_owner(state, Kind.IPC)
         # To share one of these namespaces, the containers must also share the user namespace to which it belongs.
         owner = self.namespace_owner(state, Kind.NETWORK) or ipc or pids
         return oci.Shared(

@@ -17,7 +17,8 @@ from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.manifest import ImageConfig, index_entries, parse_image_config
 from engine.errors import DriverError, ErrorKind
 
-CACHED_MAX, CACHED_BYTES_MAX = 256, 32 << 20
+CACHED_MAX = 256
+CACHED_BYTES_MAX = 32 << 20
 _BYTES_PER_VALUE = 128
 
 

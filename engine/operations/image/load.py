@@ -70,7 +70,12 @@ class ImageLoader:
     async def load(
         self, archive: AsyncIterator[bytes], request: LoadRequest, emit: Emit, cause: Cause
     ) -> tuple[ImageID, ...]:
-        """Load every image of an archive. Raises DriverError, Rejected; images before the invalid one are kept."""
+        """Load every image of an archive, and return their ids. After an error, the images before it are kept.
+
+        Raises:
+            DriverError: The archive cannot be read or stored.
+            Rejected: An image is invalid, or for another platform.
+        """
 
         async def work(hold: Hold, transfer: Transfer) -> tuple[ImageID, ...]:
             async with self._archives.load(archive, hold.add, request.platforms) as loaded:
@@ -79,7 +84,12 @@ class ImageLoader:
         return await self._transfer("load", "", work, cause)
 
     async def import_image(self, archive: AsyncIterator[bytes], request: ImportRequest, cause: Cause) -> ImageID:
-        """Create an image with one layer from a tar of a root file system. Raises Rejected(INVALID), DriverError."""
+        """Create an image with one layer from a tar of a root file system.
+
+        Raises:
+            DriverError: The archive cannot be read or stored.
+            Rejected: The requested changes are invalid.
+        """
         config = apply_changes(ContainerConfig(), request.changes)
 
         async def work(hold: Hold, transfer: Transfer) -> tuple[ImageID, ...]:

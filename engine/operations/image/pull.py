@@ -149,7 +149,8 @@ class ImagePuller:
     def _is_new(self, image_id: ImageID, reference: Reference, resolved: Resolved) -> bool:
         """Whether the name referred to something else, or to an index of which this image was missing."""
         images = self._context.views.images
-        state, owner = images.get(image_id), images.get(images.owner(str(reference)))
+        state = images.get(image_id)
+        owner = images.get(images.owner(str(reference)))
         if state is None or owner is None:
             return True
         index = images.index_of(owner, str(reference))
@@ -243,7 +244,7 @@ class ImagePuller:
 
 
 def check_config(config: ImageConfig, layers: int) -> None:
-    """Check the requirements for every image. Raises Rejected(INVALID)."""
+    """Raise Rejected unless the configuration is for Linux, and fits the number of layers."""
     if config.os != "linux":
         raise Rejected(Reason.INVALID, f'image for "{config.os}": operating system is not supported')
     if len(config.diff_ids) != layers:

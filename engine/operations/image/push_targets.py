@@ -52,7 +52,11 @@ class TargetResolver:
         self._host = host
 
     async def resolve(self, reference: Reference, platform: Platform | None, hold: Hold) -> Target:
-        """Return the target and hold its content. Raises Rejected: NOT_FOUND, or CONFLICT if the image is ambiguous."""
+        """Return the target, and hold its content.
+
+        Raises:
+            Rejected: NOT_FOUND, or CONFLICT if the image is ambiguous.
+        """
         named = await self._hold_image(reference, hold)
         member = named.indexes.get(named.tagged_indexes.get(str(reference), Digest("")))
         if platform is not None:

@@ -100,7 +100,8 @@ class ImageRegistrar:
     async def hand_over(self, image_id: ImageID, index: Digest, cause: Cause) -> None:
         """Move an image's names that refer to an index to another image of that index, if there is one."""
         async with self._names_lock:
-            images, now = self._context.views.images, self._context.clock.now_ns()
+            images = self._context.views.images
+            now = self._context.clock.now_ns()
             state = images.get(image_id)
             others = [
                 other
@@ -145,7 +146,8 @@ class ImageRegistrar:
         self, image: AddImage, names: Sequence[Reference], source_index: SourceIndex | None
     ) -> Iterator[Command]:
         """Yield the commands that give names to the image, or keep them at a better fitting image of the same index."""
-        images, now = self._context.views.images, self._context.clock.now_ns()
+        images = self._context.views.images
+        now = self._context.clock.now_ns()
         index = source_index.index.digest if source_index is not None else NO_DIGEST
         for reference in dict.fromkeys(map(str, names)):
             owner = images.get(images.owner(reference))

@@ -106,7 +106,7 @@ class LocalNetworks:
 
 
 def _request(settings: NetworkSettings) -> CreateNetworkBody:
-    """Return the request for a network of a local driver, whose subnets each node chooses itself (NET-40)."""
+    """Return the request for a network of a local driver, whose subnets each node chooses itself."""
     body = CreateNetworkBody(
         name=settings.name,
         driver=settings.driver,

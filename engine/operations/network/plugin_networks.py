@@ -83,7 +83,8 @@ class PluginNetworks:
     async def create(self, network_id: NetworkID, correlation: str) -> None:
         """Get the pools of a network, and announce it to its driver."""
         network = self._network(network_id)
-        settings, grants = network.settings, self.grants
+        settings = network.settings
+        grants = self.grants
         await self.catch_up(network_id)
         ipam = await grants.ipams.caught_up(settings.ipam_plugin) if settings.ipam_plugin else None
         async with grants.lock(network_id):
@@ -103,7 +104,8 @@ class PluginNetworks:
                     await self._plugins.create_network(spec_of(network), network.settings.pools, space)
 
     async def _pools(self, ipam: IpamDriver, network: NetworkState) -> tuple[Pool, ...]:
-        network_id, routes = network.network_id, await self._context.drivers.networks.host_subnets()
+        network_id = network.network_id
+        routes = await self._context.drivers.networks.host_subnets()
 
         def used_subnets() -> tuple[str, ...]:
             return taken_subnets(other for other in self._context.views.networks if other.network_id != network_id)
@@ -119,8 +121,11 @@ class PluginNetworks:
 
     async def attach(self, state: ContainerState, endpoint: Endpoint, netns_fd: int, correlation: str) -> None:
         """Complete an allocated endpoint in the log. `Sandboxes.leave` must follow some time, also after an error."""
-        network, sandboxes = self._network(endpoint.network_id), self._context.drivers.sandboxes
-        network_id, settings, config = network.network_id, network.settings, _config(state, endpoint)
+        network = self._network(endpoint.network_id)
+        sandboxes = self._context.drivers.sandboxes
+        network_id = network.network_id
+        settings = network.settings
+        config = _config(state, endpoint)
         await self.catch_up(network_id)  # The container's last run may have had the address that it wants.
         async with self._changing(endpoint):
             if interrupted := self.grants.held_by(network_id, endpoint.endpoint_id):
@@ -136,7 +141,8 @@ class PluginNetworks:
                 endpoint = await self._with_addresses(network, state, endpoint)
             if settings.driver_record.is_plugin:
                 sandbox_key = sandboxes.hold(state.container_id, endpoint.endpoint_id, netns_fd)
-                driver, options = settings.driver, _options(state, endpoint, self._context.vault.decrypt)
+                driver = settings.driver
+                options = _options(state, endpoint, self._context.vault.decrypt)
                 async with self._taking(driver, GrantKind.ENDPOINT, endpoint):
                     endpoint = await self._plugins.create_endpoint(driver, endpoint, options)
                 async with self._taking(driver, GrantKind.JOIN, endpoint):
@@ -144,7 +150,8 @@ class PluginNetworks:
             await self._context.report(NAME, correlation, AssignEndpoint(network_id=network_id, endpoint=endpoint))
 
     async def _with_addresses(self, network: NetworkState, state: ContainerState, endpoint: Endpoint) -> Endpoint:
-        settings, requested = network.settings, _config(state, endpoint).ipam_config or EndpointIPAMConfig()
+        settings = network.settings
+        requested = _config(state, endpoint).ipam_config or EndpointIPAMConfig()
         options = {}
         ipam = await self.grants.ipams.caught_up(settings.ipam_plugin)
         requests = IpamRequests(self.grants, ipam, network.network_id, self._decrypted(network).settings)
@@ -174,13 +181,15 @@ class PluginNetworks:
     async def add_gateway(self, state: ContainerState, correlation: str) -> None:
         """Put a starting container on the gateway network."""
         context = self._context
-        network, endpoint_id = await self.gateway(), EndpointID(context.entropy.hex_id())
+        network = await self.gateway()
+        endpoint_id = EndpointID(context.entropy.hex_id())
         commands = add_gateway(state, network, endpoint_id, context.entropy.token(6), context.host_profile.ephemeral)
         await context.report(NAME, correlation, *commands)
 
     async def publish(self, state: ContainerState, join: Join) -> None:
         """Tell a plugin that its joined endpoint carries the container's default route, and so its ports."""
-        endpoint, driver = join.endpoint, join.network.driver
+        endpoint = join.endpoint
+        driver = join.network.driver
         async with self._changing(endpoint), self._taking(driver, GrantKind.CONNECTIVITY, endpoint):
             await self._plugins.program_connectivity(
                 driver, endpoint, _options(state, endpoint, self._context.vault.decrypt)
@@ -200,7 +209,8 @@ def _config(state: ContainerState, endpoint: Endpoint) -> EndpointConfig:
 
 
 def _options(state: ContainerState, endpoint: Endpoint, decrypt: Decrypt) -> EndpointOptions:
-    exposed, host = state.config.exposed_ports or {}, state.host
+    exposed = state.config.exposed_ports or {}
+    host = state.host
     return EndpointOptions(
         driver_options=_attachment(state, endpoint).opened(decrypt).config.driver_opts or {},
         exposed=exposed_ports(exposed),

@@ -28,8 +28,10 @@ class Remote:
     """Pulls and pushes one plugin reference with one user's credentials. Methods raise Rejected or DriverError."""
 
     def __init__(self, drivers: Drivers, reference: Reference, credentials: Credentials | None) -> None:
-        self._registry, self._files = drivers.registry, drivers.plugin_files
-        self._reference, self._credentials = reference, credentials
+        self._registry = drivers.registry
+        self._files = drivers.plugin_files
+        self._reference = reference
+        self._credentials = credentials
 
     async def describe(self, platform: Platform) -> tuple[Release, Digest]:
         """Return the release without a tree, and the digest of its manifest."""
@@ -62,7 +64,9 @@ class Remote:
         await self._files.unpack(release.tree, [(layer, reported(layer)) for layer in release.layers])
 
     async def upload(self, release: Release, emit: Emit) -> None:
-        reference, credentials, config = self._reference, self._credentials, msgspec.json.encode(release.config)
+        reference = self._reference
+        credentials = self._credentials
+        config = msgspec.json.encode(release.config)
 
         async def config_from(offset: int) -> AsyncIterator[bytes]:
             yield config[offset:]

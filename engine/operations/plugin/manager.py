@@ -43,7 +43,9 @@ class PluginManager:
     """
 
     def __init__(self, context: EngineContext, platform: Platform) -> None:
-        self._context, self._platform, self._config = context, platform, context.config
+        self._context = context
+        self._platform = platform
+        self._config = context.config
         self._processes: dict[str, PluginProcess] = {}
         self._unfinished: set[str] = set()
         """Trees that no event names yet."""

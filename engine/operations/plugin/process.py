@@ -1,4 +1,4 @@
-"""The process of a managed plugin: a container that no list shows (PLG-05). Source: moby daemon/pkg/plugin/v2.
+"""The process of a managed plugin: a container that no list shows. Source: moby daemon/pkg/plugin/v2.
 
 Each start has a new id that begins like the plugin's. A new engine recognises the process by that, and a late report of
 an exit cannot be taken for that of the next process.
@@ -31,7 +31,8 @@ logger = logging.getLogger("ishmael.plugins")
 LISTEN_S = 30.0
 STOP_S = 10.0
 POLL_S = 0.02
-RESTART_S_MIN, RESTART_S_MAX = 0.1, 60.0
+RESTART_S_MIN = 0.1
+RESTART_S_MAX = 60.0
 _ID_PREFIX_LENGTH = 32
 _OUTPUT = {"max-size": "5m", "max-file": "2"}
 _PROPAGATIONS = frozenset({"private", "rprivate", "shared", "rshared", "slave", "rslave"})
@@ -46,7 +47,10 @@ class PluginProcess:
     """
 
     def __init__(self, context: EngineContext, state: PluginState, config: PluginConfig) -> None:
-        self._context, self._drivers, self._state, self._config = context, context.drivers, state, config
+        self._context = context
+        self._drivers = context.drivers
+        self._state = state
+        self._config = config
         folders = self._folders = context.drivers.plugin_files.folders(state.plugin_id, state.release.tree)
         propagated = ((config.propagated_mount, folders.propagated),) if config.propagated_mount else ()
         self.plugin = Plugin(
@@ -65,10 +69,16 @@ class PluginProcess:
         """Take over the process that an earlier engine started, if it runs."""
         for process in inventory.running:
             if process.container_id.startswith(self._state.plugin_id[:_ID_PREFIX_LENGTH]):
-                self.process_id, self.ended = process.container_id, trio.Event()
+                self.process_id = process.container_id
+                self.ended = trio.Event()
 
     async def start(self, listen_s: float = LISTEN_S) -> None:
-        """Start the process unless it runs, and wait until it listens. Raises Rejected or DriverError."""
+        """Start the process unless it runs, and wait until it listens.
+
+        Raises:
+            Rejected: The plugin's configuration is invalid.
+            DriverError: The process has ended, or does not listen in time.
+        """
         if METRICS in self.plugin.kinds:
             self._drivers.plugin_files.metrics_listener()
         async with self._launching:
@@ -105,14 +115,14 @@ class PluginProcess:
             await self.try_to_start()
 
     async def _call_collector(self, method: str) -> None:
-        """Call a method if this is a metrics plugin that runs (PLG-10). A failure is logged."""
+        """Call a method if this is a metrics plugin that runs. A failure is logged."""
         if METRICS in self.plugin.kinds and not self.ended.is_set():
             call = partial(self._drivers.plugins.call, self.plugin.name, f"MetricsCollector.{method}", None, Answer)
             with trio.move_on_after(STOP_S):
                 await log_failure(call, f"plugin {self.plugin.name}")
 
     async def stop(self) -> None:
-        """SIGTERM, then SIGKILL. Raises DriverError."""
+        """End the process with SIGTERM, then SIGKILL, and prevent restarts."""
         self._stopped = True
         if self.plugin.name in self._drivers.plugins.active(METRICS):
             await self._call_collector("StopMetrics")
@@ -141,7 +151,8 @@ class PluginProcess:
             if external_runtime
             else "native",
         )
-        self.process_id, self.ended = process_id, trio.Event()
+        self.process_id = process_id
+        self.ended = trio.Event()
         try:
             await self._drivers.runtime.start(launch)
         except BaseException:
@@ -149,7 +160,8 @@ class PluginProcess:
             raise
 
     async def _input(self, process_id: str) -> ProcessInput:
-        config, linux = self._config, self._config.linux
+        config = self._config
+        linux = self._config.linux
         if not config.entrypoint and not config.args.value:
             raise Rejected(Reason.INVALID, "the plugin has no entrypoint")
         host = HostConfig(
@@ -178,7 +190,8 @@ class PluginProcess:
         )
 
     def _mounts(self) -> list[Mount]:
-        config, folders = self._config, self._folders
+        config = self._config
+        folders = self._folders
         # The pipes are read-only, so that the plugin cannot replace one by a link to a file of the host.
         binds = [(folders.sockets, SOCKETS, "rw"), (folders.pipes, PIPES, "ro")]
         if METRICS in config.kinds:

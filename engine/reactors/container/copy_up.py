@@ -1,4 +1,4 @@
-"""Fills the volumes of a new container from its image, as Docker does at `create` (VOL-06).
+"""Fills the volumes of a new container from its image, as Docker does at `create`.
 
 If the image has files at the mount points of volumes, the container is created with an intent to fill them, and the
 client waits for the outcome. After a restart, an engine repeats an intent without an outcome. Volumes that a crash left

@@ -195,7 +195,8 @@ class HealthReactor:
         if not state.alive:
             self._histories.pop(state.container_id, None)
         elif probe_command(state):
-            container_id, run = state.container_id, state.run
+            container_id = state.container_id
+            run = state.run
 
             def is_running() -> bool:
                 current = self._context.container(container_id)

@@ -53,7 +53,11 @@ class LogPlugins:
 
     @asynccontextmanager
     async def piped(self, state: ContainerState, log: LogSpec) -> AsyncIterator[LogSpec]:
-        """Surround the start of a process, and yield its log with the plugin's pipe, if any. Raises DriverError."""
+        """Surround the start of a process, and yield its log with the plugin's pipe, if any.
+
+        Raises:
+            DriverError: The plugin is missing, or refuses to start logging.
+        """
         if not self.has_plugin(state):
             yield log
             return

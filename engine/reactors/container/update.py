@@ -1,4 +1,4 @@
-"""Updates running containers: applies new limits, and reports the outcome (CTR-28)."""
+"""Updates running containers: applies new limits, and reports the outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The networks of every engine: `bridge`, `host`, `none` (SYS-07).
+"""The networks of every engine: `bridge`, `host`, `none`.
 
 The first start appends them like any user's network, and the same reactor creates them. Later starts find them in the
 log. If the configuration of `bridge` has changed, it is redefined, unless containers are connected to it.

@@ -138,9 +138,8 @@ class Drift:
         After a reboot none of them exist, which is not drift. Only the inspectors of drivers know such objects.
         """
         ledger = self._ledger(recovering=True)
-        differences = [
-            difference.difference for difference in await self._inspect_once(ledger, self._context.drivers.inspectors)
-        ]
+        findings = await self._inspect_once(ledger, self._context.drivers.inspectors)
+        differences = [finding.difference for finding in findings]
         if any(difference.kind == "firewall table" for difference in differences):
             return ()
         return tuple(

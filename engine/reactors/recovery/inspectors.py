@@ -19,9 +19,14 @@ from engine.errors import DriverError, ErrorKind
 from engine.operations.context import EngineContext
 
 NAME = "drift"
-ADDRESS_LEASE, PORT_LEASE = "address lease", "port lease"
-PROCESS, GROUP = "process", "cgroup"
-LAYER, RW_LAYER, FOLDER, VOLUME = "layer", "read-write layer", "container folder", "volume"
+ADDRESS_LEASE = "address lease"
+PORT_LEASE = "port lease"
+PROCESS = "process"
+GROUP = "cgroup"
+LAYER = "layer"
+RW_LAYER = "read-write layer"
+FOLDER = "container folder"
+VOLUME = "volume"
 
 
 def _lives(ledger: Ledger, container_id: str) -> bool:
@@ -127,8 +132,10 @@ class StorageInspector:
 
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         stored = await self._layers.inventory()
-        folders, volumes = set(await self._folders.list_folders()), set(await self._volumes.list())
-        unknown, missing = sorted(volumes - ledger.volumes.keys()), sorted(ledger.volumes.keys() - volumes)
+        folders = set(await self._folders.list_folders())
+        volumes = set(await self._volumes.list())
+        unknown = sorted(volumes - ledger.volumes.keys())
+        missing = sorted(ledger.volumes.keys() - volumes)
         containers = ledger.containers
         started = [owner for owner, holder in containers.items() if holder.has_been_started and holder.alive]
         used_layers = ledger.layers | ledger.leased_layers

@@ -132,7 +132,7 @@ def test_where_every_task_is_can_be_asked(engine: Engine) -> None:
     assert file.stat().st_mode & 0o777 == 0o600
     text = file.read_text()
     assert "task sampling" in text
-    assert "in Lifecycle.run" in text
+    assert "in ContainerReactor.run" in text
     assert "Current thread" in text
     assert "quiet44" not in text
 

@@ -78,14 +78,14 @@ class DnsNames:
         return tuple(address for address in configured if address != RESOLVER_ADDRESS)
 
     def upstreams(self, endpoints: Sequence[Endpoint]) -> tuple[str, ...]:
-        """Return the host's name servers; none for a container that is only on internal networks (NET-26)."""
+        """Return the host's name servers; none for a container that is only on internal networks."""
         networks = [self._context.views.networks.get(endpoint.network_id) for endpoint in endpoints]
         if all(network is not None and network.settings.internal for network in networks):
             return ()
         return tuple(self._context.host_profile.resolv_conf().nameservers)
 
     def private_names(self, state: ContainerState, networks: Sequence[NetworkID]) -> LinkAliases:
-        """Return the names that only this container has for others on these networks (NET-24)."""
+        """Return the names that only this container has for others on these networks."""
         aliases: dict[NetworkID, dict[str, str]] = {}
         for attachment in state.networks:
             network = self._context.views.networks.lookup(attachment.network_id or attachment.name)

@@ -66,7 +66,8 @@ class EtcFiles:
         container_id = state.container_id
         conf = self._resolv_conf(state, endpoints)
         await self._folders.edit(container_id, "resolv.conf", lambda text: conf if render.is_generated(text) else text)
-        old, new = self._hosts(state, state.endpoints), self._hosts(state, endpoints)
+        old = self._hosts(state, state.endpoints)
+        new = self._hosts(state, endpoints)
         await self._folders.edit(container_id, "hosts", lambda text: render.patched(text, old, new))
 
     def _hosts(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:

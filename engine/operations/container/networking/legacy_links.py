@@ -60,7 +60,8 @@ class LegacyLinks:
         """
         env: list[str] = []
         for link in state.links if self._with_variables else ():
-            linked, lease = self._context.container(link.container_id), self._lease(link)
+            linked = self._context.container(link.container_id)
+            lease = self._lease(link)
             if linked.alive and lease is not None:
                 exposed = linked.config.exposed_ports or {}
                 env += variables(f"/{state.name}/{link.alias}", lease.ipv4_address, self._context.env(linked), exposed)
@@ -84,7 +85,8 @@ class LegacyLinks:
         )
 
     def _exposed_ports(self, link: Link) -> Opening | None:
-        lease, linked = self._lease(link), self._context.container(link.container_id)
+        lease = self._lease(link)
+        linked = self._context.container(link.container_id)
         if lease is None:
             return None
         return Opening(endpoint_id=lease.endpoint_id, ports=tuple(linked.config.exposed_ports or ()))
@@ -113,7 +115,8 @@ class LegacyLinks:
 
     def _hosts_records_of(self, link: Link) -> tuple[tuple[str, str], ...]:
         """Return the linked container's records, with its alias, its host name and its name."""
-        lease, linked = self._lease(link), self._context.container(link.container_id)
+        lease = self._lease(link)
+        linked = self._context.container(link.container_id)
         if lease is None:
             return ()
         names = " ".join(dict.fromkeys((link.alias, linked.config.hostname, self._name(link))))
