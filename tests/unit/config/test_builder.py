@@ -35,6 +35,6 @@ def test_the_default_policy_may_have_other_bounds_or_be_off() -> None:
 
 
 @pytest.mark.parametrize("wrong", [True, {"gc": {"enabled": "yes"}}, {"gc": []}, {"other": 1}, {"gc": {"policy": [1]}}])
-def test_what_makes_no_sense_is_refused(wrong: object) -> None:
+def test_invalid_builder_settings_are_refused(wrong: object) -> None:
     with pytest.raises((TypeError, ValueError)):
         read(wrong)

@@ -29,7 +29,7 @@ def host(version: str, *, systemd: bool) -> HostFacts:
         ("1", True, "", "cgroupfs"),
     ],
 )
-def test_the_driver_is_the_one_asked_for_or_the_one_that_suits(
+def test_the_cgroup_driver_is_configured_or_chosen_by_host(
     version: str, systemd: bool, asked: str, driver: str
 ) -> None:
     config = with_cgroup_driver(DaemonConfig(cgroup_driver=asked), host(version, systemd=systemd))
@@ -37,7 +37,7 @@ def test_the_driver_is_the_one_asked_for_or_the_one_that_suits(
 
 
 @pytest.mark.parametrize(("version", "systemd"), [("1", True), ("2", False)])
-def test_systemd_must_be_there_to_own_anything(version: str, systemd: bool) -> None:
+def test_the_systemd_driver_requires_systemd(version: str, systemd: bool) -> None:
     with pytest.raises(ConfigError, match="requires cgroup v2 and a host that runs systemd"):
         with_cgroup_driver(DaemonConfig(cgroup_driver="systemd"), host(version, systemd=systemd))
 

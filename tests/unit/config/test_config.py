@@ -29,7 +29,7 @@ def load(*flags: str, text: str = "") -> DaemonConfig:
     return options.merge({k: v for k, v in vars(given).items() if k in {o.flag for o in OPTIONS}}, text)
 
 
-def test_nothing_said_is_the_defaults() -> None:
+def test_an_empty_configuration_gives_the_defaults() -> None:
     assert load() == DaemonConfig()
     assert load().data_root == "/var/lib/ishmael"
     assert load().live_restore
@@ -107,16 +107,14 @@ def test_the_file_sets_the_same_fields_by_its_keys() -> None:
         (("--icc=false", "--iptables=false"), "", "Please set --icc or --iptables to true"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_in_words_people_search_for(
-    flags: tuple[str, ...], text: str, words: str
-) -> None:
+def test_invalid_values_are_refused_with_dockerds_messages(flags: tuple[str, ...], text: str, words: str) -> None:
     """SYS-03."""
     with pytest.raises(ConfigError, match=r".*") as refused:
         load(*flags, text=text)
     assert words in str(refused.value)
 
 
-def test_everything_that_is_wrong_in_a_file_is_said_at_once() -> None:
+def test_all_errors_in_a_file_are_reported_together() -> None:
     """SYS-03."""
     with pytest.raises(ConfigError) as refused:
         load("--debug", text='{"foo": 1, "bar": 2, "mtu": "wide", "ipv6": "perhaps", "debug": true}')
@@ -124,13 +122,13 @@ def test_everything_that_is_wrong_in_a_file_is_said_at_once() -> None:
     assert all(word in message for word in ("bar, foo", '"wide" for mtu', '"perhaps" for ipv6', "debug: (from flag"))
 
 
-def test_the_name_that_dockerd_has_for_its_own_runtime_is_one_for_ours() -> None:
+def test_dockerds_runtime_name_is_an_alias_of_the_native_runtime() -> None:
     """SYS-23."""
     assert load("--default-runtime", "runc").default_runtime == "runc"
     assert load("--add-runtime", "runc=/x", "--default-runtime", "runc").runtimes["runc"].path == "/x"
 
 
-def test_runtimes_of_flag_and_file_are_put_together() -> None:
+def test_runtimes_of_flag_and_file_are_merged() -> None:
     config = load("--add-runtime", "a=/a", text='{"runtimes": {"b": {"path": "/b", "runtimeArgs": ["--x"]}}}')
     assert set(config.runtimes) == {"a", "b"}
     assert config.runtimes["b"].runtime_args == ("--x",)
@@ -142,12 +140,12 @@ def test_every_field_has_exactly_one_option() -> None:
     assert len({option.key for option in OPTIONS}) == len(OPTIONS)
 
 
-def test_the_reference_page_is_what_the_code_says() -> None:
+def test_the_reference_page_is_up_to_date() -> None:
     assert (ROOT / "docs/reference/config.md").read_text() == config_page()
 
 
 @pytest.mark.parametrize(("text", "status"), [('{"debug": true}', 0), ('{"debug": 1, "x": 2}', 1), ("", 0)])
-def test_validate_says_yes_or_no_without_starting(tmp_path: Path, text: str, status: int) -> None:
+def test_validate_checks_the_configuration_without_starting(tmp_path: Path, text: str, status: int) -> None:
     file = tmp_path / "daemon.json"
     file.write_text(text)
     done = run("--validate", "--config-file", str(file))
@@ -242,7 +240,7 @@ def test_sockets_of_systemd_are_taken_over(tmp_path: Path) -> None:
     assert done.stdout == "127.0.0.1 3\n", done.stderr
 
 
-def test_the_service_manager_hears_that_we_are_ready(tmp_path: Path) -> None:
+def test_the_service_manager_is_notified_of_readiness(tmp_path: Path) -> None:
     """SYS-24."""
     import socket
 

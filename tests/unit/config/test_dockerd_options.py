@@ -70,11 +70,11 @@ NVIDIA = '{"runtimes": {"nvidia": {"args": [], "path": "nvidia-container-runtime
         (("--userland-proxy-path=/usr/libexec/docker-proxy", "--firewall-backend=nftables"), ""),
     ],
 )  # fmt: skip
-def test_configurations_that_people_have_are_taken(flags: tuple[str, ...], text: str) -> None:
+def test_common_configurations_are_accepted(flags: tuple[str, ...], text: str) -> None:
     load(*flags, text=text)
 
 
-def test_what_changes_nothing_is_said_in_one_line_each() -> None:
+def test_each_option_without_effect_is_logged() -> None:
     """The engine must not ignore a setting silently."""
     said = notes("--containerd=/x", "--mtu=1400", text='{"raw-logs": true, "iptables": true}')
     assert said == [
@@ -106,7 +106,7 @@ def test_what_changes_nothing_is_said_in_one_line_each() -> None:
         ('{"swarm-raft-heartbeat-tick": 1}', "don't match any configuration option: swarm-raft-heartbeat-tick"),
     ],
 )
-def test_what_is_not_there_is_refused_by_its_name(text: str, words: str) -> None:
+def test_unimplemented_options_are_refused_by_name(text: str, words: str) -> None:
     with pytest.raises(ConfigError) as refused:
         load(text=text)
     assert words in str(refused.value)

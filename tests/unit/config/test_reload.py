@@ -12,7 +12,7 @@ from engine.config.daemon import ConfigError, DaemonConfig, RuntimeConfig
 from engine.config.reload import RELOADABLE, attributes, log_level, needing_restart, reloaded
 
 
-def test_only_what_can_be_reloaded_is_taken_up() -> None:
+def test_only_reloadable_settings_are_applied() -> None:
     """SYS-04."""
     read = DaemonConfig(labels=("a=b",), debug=True, icc=False, data_root="/elsewhere")
     now = reloaded(DaemonConfig(cgroup_driver="systemd"), read)
@@ -20,7 +20,7 @@ def test_only_what_can_be_reloaded_is_taken_up() -> None:
     assert needing_restart(DaemonConfig(), read) == ("data_root", "icc")
 
 
-def test_every_value_that_is_taken_up_is_told() -> None:
+def test_every_reloadable_setting_is_in_the_event() -> None:
     """SYS-04: by its key in daemon.json."""
     config = DaemonConfig(runtimes={"a": RuntimeConfig(path="/a"), "b": RuntimeConfig(path="/b")})
     told = attributes(config)
@@ -29,7 +29,7 @@ def test_every_value_that_is_taken_up_is_told() -> None:
     assert told["labels"] == "[]"
 
 
-def test_debug_is_louder_than_any_level() -> None:
+def test_debug_overrides_the_log_level() -> None:
     """SYS-04."""
     assert log_level(DaemonConfig(log_level="warn")) == logging.WARNING
     assert log_level(DaemonConfig(log_level="warn", debug=True)) == logging.DEBUG

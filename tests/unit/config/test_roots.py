@@ -34,7 +34,7 @@ def mode(path: Path) -> int:
 @pytest.mark.parametrize(
     "names", [DOCKER, ("containers", "volumes"), ("engine-id",), ("notes.txt",), ("image", "lock")]
 )
-def test_a_data_root_of_somebody_else_is_refused_by_name(names: tuple[str, ...], tmp_path: Path) -> None:
+def test_another_programs_data_root_is_refused_by_name(names: tuple[str, ...], tmp_path: Path) -> None:
     """Users copy Docker's daemon.json with its data-root, and some of its folders have the same names as the
     engine's."""
     root = made(tmp_path / "docker", *names)
@@ -48,13 +48,13 @@ def test_a_data_root_of_somebody_else_is_refused_by_name(names: tuple[str, ...],
     "names",
     [(), ("lost+found",), ("events.db", "image"), ("lock",), ("lock", "keys.db", "containers"), ("100000.100000",)],
 )
-def test_an_empty_data_root_and_an_engines_own_are_taken(names: tuple[str, ...], tmp_path: Path) -> None:
+def test_an_empty_data_root_and_an_engines_own_are_accepted(names: tuple[str, ...], tmp_path: Path) -> None:
     """A new file system has `lost+found`, and an engine may have ended before it created its log."""
     with held(made(tmp_path / "data", *names), tmp_path / "exec"):
         pass
 
 
-def test_an_exec_root_with_folders_of_somebody_else_is_refused(tmp_path: Path) -> None:
+def test_an_exec_root_with_another_programs_folders_is_refused(tmp_path: Path) -> None:
     """Docker's exec root has mounted network namespaces, which the engine would unmount as leftovers."""
     root = made(tmp_path / "docker", "containerd", "netns")
     with pytest.raises(ConfigError, match=rf"{root} is neither .*--exec-root"), held(tmp_path / "data", root):

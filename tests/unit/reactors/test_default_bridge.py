@@ -18,7 +18,7 @@ def pools(*there: str, bridge: str = "", **options: str) -> list[tuple[str, str,
     return [(pool.subnet, pool.ip_range, pool.gateway) for pool in made.pools]
 
 
-def test_a_docker0_that_is_there_keeps_its_addresses() -> None:
+def test_an_existing_docker0_keeps_its_addresses() -> None:
     assert pools("192.168.176.88/24", "fdd1:8161::8888/64") == [
         ("192.168.176.0/24", "", "192.168.176.88"),
         ("fdd1:8161::/64", "", "fdd1:8161::8888"),
@@ -61,7 +61,7 @@ def test_an_administrators_bridge_without_addresses_and_ranges_gets_free_ones() 
 
 
 @pytest.mark.parametrize("fixed", ["192.168.176.0/24", "192.168.177.0/24"])
-def test_of_several_addresses_the_one_counts_whose_subnet_holds_the_range(fixed: str) -> None:
+def test_the_address_whose_subnet_contains_the_range_is_chosen(fixed: str) -> None:
     there = ("192.168.160.88/20", "192.168.176.88/20", "192.168.192.88/20", "fdd1::1/64")
     assert pools(*there, bridge="mine", fixed_cidr=fixed)[0] == ("192.168.176.0/20", fixed, "192.168.176.88")
 

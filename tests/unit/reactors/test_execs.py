@@ -35,7 +35,7 @@ def test_an_exec_is_kept_for_five_minutes_after_its_end() -> None:
     assert overdue(execs, {HERE}, NOW) == ["old", "orphan", "orphan never begun"]
 
 
-async def test_a_sweep_that_the_log_has_no_room_for_comes_again(autojump_clock: object) -> None:
+async def test_a_sweep_is_repeated_after_a_full_disk(autojump_clock: object) -> None:
     removed: list[str] = []
     refusals = [DriverError("append to the log", "no space left on device", kind=ErrorKind.DISK_FULL, retriable=True)]
 

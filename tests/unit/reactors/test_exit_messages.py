@@ -20,7 +20,7 @@ def exited(code: int, **fields: object) -> Exit:
     return Exit(container_id=WEB.container_id, run=1, exit_code=code, finished_at_ns=1, **fields)
 
 
-def test_an_end_that_was_asked_for_or_is_well_has_no_line() -> None:
+def test_a_requested_or_successful_exit_is_not_logged() -> None:
     assert exit_message(WEB, exited(0)) is None
     assert exit_message(replace(WEB, manually_stopped=True), exited(137, signal=9)) is None
     assert exit_message(replace(WEB, status=Status.REMOVING), exited(137, signal=9)) is None

@@ -22,7 +22,7 @@ def container(*test: str, shell: tuple[str, ...] | None = None) -> ContainerStat
     return ContainerState(container_id=ContainerID("c" * 64), config=config)
 
 
-def test_unsaid_times_are_dockers_defaults() -> None:
+def test_unset_times_are_dockers_defaults() -> None:
     plan = schedule(HealthConfig(test=("CMD", "true")))
     assert (plan.interval_s, plan.timeout_s, plan.retries) == (30, 30, 3)
     assert (plan.start_period_s, plan.start_interval_s) == (0, 5)
@@ -37,7 +37,7 @@ def test_unsaid_times_are_dockers_defaults() -> None:
         ((), ()),
     ],
 )
-def test_the_test_says_what_is_run(given: tuple[str, ...], expected: tuple[str, ...]) -> None:
+def test_the_probe_command_comes_from_the_test(given: tuple[str, ...], expected: tuple[str, ...]) -> None:
     assert probe_command(container(*given)) == expected
 
 

@@ -117,7 +117,7 @@ def test_a_plan_is_total_and_asks_for_nothing_twice(states: list[ContainerState]
 
 
 @given(walks)
-def test_what_is_settled_asks_for_nothing_and_what_is_not_asks_for_something(states: list[ContainerState]) -> None:
+def test_only_unsettled_states_have_effects(states: list[ContainerState]) -> None:
     for state in states:
         waits = state.kill_signal or state.stop is not None or state.connecting or state.disconnecting or state.updating
         if state.status in UNSETTLED or state.filling or state.checkpointing:
@@ -157,7 +157,7 @@ def test_every_effect_has_an_outcome() -> None:
 
 
 @given(walks)
-def test_performing_plans_leads_to_a_container_at_rest(states: list[ContainerState]) -> None:
+def test_performing_plans_settles_a_container(states: list[ContainerState]) -> None:
     state = states[-1]
     for _ in range(20):
         asked = plan(state)

@@ -52,7 +52,7 @@ inventories = st.builds(lambda r, x: Inventory(running=tuple(r), exits=tuple(x))
 
 
 @given(containers, inventories)
-def test_each_container_is_found_once_at_most_and_only_where_something_is_open(
+def test_only_open_containers_have_a_finding_and_at_most_one(
     states: list[ContainerState], inventory: Inventory
 ) -> None:
     findings = compare(states, inventory)
@@ -65,7 +65,7 @@ def test_each_container_is_found_once_at_most_and_only_where_something_is_open(
 
 
 @given(containers, inventories)
-def test_whoever_is_adopted_runs_and_whoever_is_lost_is_nowhere(
+def test_adopted_containers_have_a_process_and_lost_ones_do_not(
     states: list[ContainerState], inventory: Inventory
 ) -> None:
     by_id = {state.container_id: state for state in states}
@@ -85,9 +85,7 @@ def test_whoever_is_adopted_runs_and_whoever_is_lost_is_nowhere(
 
 
 @given(containers, inventories)
-def test_what_the_log_believes_alive_is_adopted_lost_or_about_to_be_reported(
-    states: list[ContainerState], inventory: Inventory
-) -> None:
+def test_a_running_container_is_adopted_lost_or_has_an_exit(states: list[ContainerState], inventory: Inventory) -> None:
     found = {finding.container_id for finding in compare(states, inventory)}
     journal = {(it.container_id, it.run) for it in inventory.exits if not it.exec_id}
     for state in states:
@@ -102,7 +100,7 @@ def test_what_the_log_believes_alive_is_adopted_lost_or_about_to_be_reported(
 
 
 @given(containers, inventories, st.randoms())
-def test_the_order_of_what_is_found_changes_nothing(
+def test_the_order_of_the_inventory_does_not_matter(
     states: list[ContainerState], inventory: Inventory, random: object
 ) -> None:
     shuffled = Inventory(running=inventory.running[::-1], exits=inventory.exits[::-1])
@@ -111,7 +109,7 @@ def test_the_order_of_what_is_found_changes_nothing(
 
 
 @given(containers)
-def test_a_supervisor_that_knows_what_the_log_knows_leaves_nothing_to_settle(states: list[ContainerState]) -> None:
+def test_a_supervisor_that_agrees_with_the_log_needs_no_repair(states: list[ContainerState]) -> None:
     agreed = Inventory(
         running=tuple(
             Running(container_id=state.container_id, run=state.run, pid=state.pid) for state in states if state.alive
@@ -162,7 +160,7 @@ class Refusing:
         return Reconcile(*cast("Any", (reactor_context, None, self)))
 
 
-async def test_recovery_begins_anew_when_the_supervisor_is_lost_and_not_for_ever() -> None:
+async def test_recovery_is_repeated_a_few_times_if_the_supervisor_is_lost() -> None:
     lost = DriverError("list", "the supervisor is not reachable", kind=ErrorKind.UNAVAILABLE, retriable=True)
     assert await Refusing(*[lost] * (ATTEMPTS - 1)).recovery().run() == ()
     with pytest.raises(DriverError, match="not reachable"):

@@ -167,7 +167,7 @@ def gone(request: Any, body: bytes) -> None:
         (gone, "blob unknown"),
     ],
 )
-async def test_a_layer_that_can_not_be_had_fails_the_pull(
+async def test_an_unavailable_layer_fails_the_pull(
     tmp_path: Path, handle: Callable[[Any, bytes], None], words: str
 ) -> None:
     """IMG-04, IMG-05."""
@@ -219,7 +219,7 @@ def promised_otherwise(request: Any) -> None:
         (promised_otherwise, "manifest verification failed for digest sha256:0000"),
     ],
 )
-async def test_a_manifest_that_is_none_is_refused_before_anything_is_fetched(
+async def test_an_invalid_manifest_is_refused_before_anything_is_fetched(
     tmp_path: Path, handle: Callable[[Any], None], words: str
 ) -> None:
     """IMG-04."""
@@ -230,7 +230,7 @@ async def test_a_manifest_that_is_none_is_refused_before_anything_is_fetched(
         await check_store(engine)
 
 
-async def test_a_refused_token_is_told_and_not_asked_for_again_and_again(tmp_path: Path) -> None:
+async def test_a_refused_token_is_reported_and_not_requested_endlessly(tmp_path: Path) -> None:
     """IMG-03."""
     asked: list[str] = []
 
@@ -279,7 +279,7 @@ async def test_a_layer_that_is_hostile_or_damaged_is_refused(tmp_path: Path, lay
     assert [each.name for each in tmp_path.iterdir()] == ["engine"]
 
 
-async def test_a_layer_that_grows_behind_its_end_is_read_and_not_kept(tmp_path: Path) -> None:
+async def test_data_after_the_end_of_a_layer_is_read_and_not_kept(tmp_path: Path) -> None:
     """A gzip bomb: 64 MB of zeros after the archive, in 64 kB, and another DiffID."""
     image = image_of(layer_of({"bin": None}))
     bomb = gzip.compress(image.layers[0] + bytes(64 << 20), 9)

@@ -35,7 +35,7 @@ class Refusing(Collector):
         self.done.append(verb)
 
 
-async def test_what_could_not_be_discarded_is_looked_at_again(autojump_clock: object) -> None:
+async def test_a_failed_collection_is_repeated(autojump_clock: object) -> None:
     collector = Refusing(Holds())
     with trio.move_on_after(1.5 * LEASE_CHECK_INTERVAL_S):
         await collector.run()

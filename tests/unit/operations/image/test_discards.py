@@ -32,7 +32,7 @@ class FullLog:
         self.told.append(decision.why)
 
 
-async def test_on_a_full_disk_the_space_comes_before_the_telling(tmp_path: Path) -> None:
+async def test_on_a_full_disk_content_is_discarded_before_it_is_recorded(tmp_path: Path) -> None:
     """IMG-26."""
     storage = LinuxStorage(str(tmp_path))
     blob = await storage.blobs.ingest(once(b"of no use"))

@@ -57,7 +57,7 @@ def seeds() -> list[str]:
 
 
 @pytest.mark.parametrize("seed", seeds())
-async def test_a_pull_ends_whole_or_in_words_and_the_next_one_succeeds(
+async def test_a_pull_completes_or_reports_an_error_and_the_next_succeeds(
     registry: TestRegistry, tmp_path: Path, seed: str
 ) -> None:
     """IMG-05, IMG-30."""

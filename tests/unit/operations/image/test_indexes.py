@@ -143,7 +143,7 @@ async def test_single_platforms_are_removed_and_the_name_stays_with_the_others(t
         assert (await engine.storage.layers.inventory()).blobs == ()
 
 
-async def test_an_index_that_is_all_here_is_pushed_whole(tmp_path: Path) -> None:
+async def test_a_complete_index_is_pushed_with_all_its_images(tmp_path: Path) -> None:
     """IMG-07: byte for byte, also after a restart of the engine."""
     registry = MemoryRegistry()
     index = multi(registry)
@@ -162,7 +162,7 @@ async def test_an_index_that_is_all_here_is_pushed_whole(tmp_path: Path) -> None
         assert f"{REPOSITORY}@{index}" in shown["RepoDigests"]
 
 
-async def test_of_an_index_that_is_not_all_here_one_image_is_pushed_and_that_is_told(tmp_path: Path) -> None:
+async def test_an_incomplete_index_pushes_one_image_with_a_notice(tmp_path: Path) -> None:
     """IMG-07: the image for the host, or for the requested platform."""
     registry = MemoryRegistry()
     index = multi(registry, s390x=on("s390x", BASE))
@@ -187,7 +187,7 @@ async def test_of_an_index_that_is_not_all_here_one_image_is_pushed_and_that_is_
         assert "multiple matching manifests found" in (await push(engine))[-1]["error"]
 
 
-async def test_an_image_that_was_here_before_its_index_is_one_of_it(tmp_path: Path) -> None:
+async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Path) -> None:
     """IMG-04, IMG-07: existing content is not pulled again."""
     registry = MemoryRegistry()
     registry.push(NAME, "mine", AMD64)

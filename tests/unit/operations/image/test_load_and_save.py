@@ -54,7 +54,7 @@ async def test_a_docker_archive_is_loaded_with_its_names(tmp_path: Path, wrap: o
         assert await engine.images.collect() == 0, "nothing is left that is not the image's"
 
 
-async def test_an_oci_layout_without_names_is_told_by_its_id(tmp_path: Path) -> None:
+async def test_an_oci_layout_without_names_is_reported_by_its_id(tmp_path: Path) -> None:
     image = image_of(BASE, oci=True)
     async with running_engine(tmp_path) as engine:
         lines = await engine.lines("POST", "/images/load?quiet=0", image.oci_archive(), headers=TAR)
@@ -62,7 +62,7 @@ async def test_an_oci_layout_without_names_is_told_by_its_id(tmp_path: Path) -> 
         assert lines[0]["status"] == "Loading layer"
 
 
-async def test_a_name_moves_to_the_loaded_image_and_that_is_said(tmp_path: Path) -> None:
+async def test_a_name_moves_to_the_loaded_image_with_a_notice(tmp_path: Path) -> None:
     old, new = image_of(BASE), image_of(TOP)
     async with running_engine(tmp_path) as engine:
         await engine.lines("POST", "/images/load", old.docker_archive("mine:v1"), headers=TAR)
@@ -76,7 +76,7 @@ async def test_a_name_moves_to_the_loaded_image_and_that_is_said(tmp_path: Path)
 
 
 @pytest.mark.parametrize("body", [b"", b"no archive" * 200, layer_of({"something": b"else"})])
-async def test_what_is_no_image_archive_is_refused_and_leaves_nothing(tmp_path: Path, body: bytes) -> None:
+async def test_an_invalid_archive_is_refused_and_leaves_nothing(tmp_path: Path, body: bytes) -> None:
     async with running_engine(tmp_path) as engine:
         lines = await engine.lines("POST", "/images/load", body, headers=TAR)
         assert lines[-1]["error"] == lines[-1]["errorDetail"]["message"] != "", "told in the stream, as dockerd does"
@@ -189,7 +189,7 @@ async def test_an_import_becomes_an_image_with_the_changes_asked_for(tmp_path: P
         assert (status, answer["message"]) == (400, "RUN is not a valid change command")
 
 
-async def test_a_load_that_a_crash_cut_off_leaves_the_layers_that_were_whole_to_the_next_one(tmp_path: Path) -> None:
+async def test_complete_layers_survive_a_crash_during_a_load(tmp_path: Path) -> None:
     """IMG-26: they are leased, and the lease ends with the load that has brought all of them."""
     image = image_of(BASE, TOP)
     chain = chain_ids([DiffID(each) for each in image.diff_ids])
@@ -209,7 +209,7 @@ async def test_a_load_that_a_crash_cut_off_leaves_the_layers_that_were_whole_to_
         assert engine.reactor_context.application.live(TRANSFER) == ()
 
 
-async def test_the_layers_of_a_load_that_failed_go_at_once(tmp_path: Path) -> None:
+async def test_the_layers_of_a_failed_load_are_discarded_at_once(tmp_path: Path) -> None:
     """IMG-26: an invalid archive is not loaded again."""
     image = image_of(BASE, TOP)
     image.layers = [BASE, BASE]

@@ -42,7 +42,7 @@ def history(engine: TestEngine, kind: str) -> list[Recorded]:
     return [recorded for recorded in application.read(0, 10_000) if recorded.kind == kind]
 
 
-async def test_a_pull_tells_each_layer_and_ends_with_an_image_of_that_name(tmp_path: Path) -> None:
+async def test_a_pull_reports_each_layer_and_tags_the_image(tmp_path: Path) -> None:
     """IMG-01, IMG-02."""
     registry = MemoryRegistry()
     image = image_of(BASE, TOP, Cmd=["/bin/sh"], Labels={"a": "b"})
@@ -150,7 +150,7 @@ async def test_without_a_tag_every_tag_is_pulled(tmp_path: Path) -> None:
         assert tags == ["127.0.0.1:5000/app:one", "127.0.0.1:5000/app:two"]
 
 
-async def test_a_missing_image_is_404_before_anything_is_told(tmp_path: Path) -> None:
+async def test_a_missing_image_is_404_before_any_progress_message(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         status, answer = await engine.ask("POST", pull("nowhere"))
         assert status == 404
@@ -160,7 +160,7 @@ async def test_a_missing_image_is_404_before_anything_is_told(tmp_path: Path) ->
         assert "manifest unknown" in failed.error
 
 
-async def test_a_broken_connection_goes_on_where_it_broke(tmp_path: Path) -> None:
+async def test_a_download_resumes_after_a_broken_connection(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     noise = layer_of({"noise": __import__("random").Random(1).randbytes(400_000)})
     image = image_of(noise)
@@ -190,7 +190,7 @@ async def test_a_blob_with_the_wrong_digest_fails_the_pull_and_leaves_nothing(tm
         assert (await engine.storage.layers.inventory()).blobs == ()
 
 
-async def test_a_blob_that_came_in_pieces_that_do_not_fit_is_fetched_anew(tmp_path: Path) -> None:
+async def test_a_resumed_blob_with_the_wrong_digest_is_fetched_again(tmp_path: Path) -> None:
     """IMG-04, IMG-05: the existing part differs from the registry's blob."""
     registry = breaking_registry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -202,7 +202,7 @@ async def test_a_blob_that_came_in_pieces_that_do_not_fit_is_fetched_anew(tmp_pa
         assert [offset for name, offset in registry.begun if name == LARGE_BLOB] == [3 << 20, 0]
 
 
-async def test_only_a_layer_without_a_place_waits(tmp_path: Path) -> None:
+async def test_only_layers_beyond_the_download_limit_wait(tmp_path: Path) -> None:
     """IMG-02, IMG-05."""
     registry = MemoryRegistry()
     registry.push("docker.io/library/alpine", "latest", image_of(*(layer_of({f"{n}": b""}) for n in range(4))))
@@ -243,7 +243,7 @@ async def test_a_client_that_leaves_ends_its_download_but_not_one_that_another_w
         assert "cancelled by the client" in {event.error for event in interrupted}
 
 
-async def test_a_download_that_nobody_waits_for_is_given_up(tmp_path: Path) -> None:
+async def test_a_download_without_watchers_is_cancelled(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     image = image_of(BASE)
     registry.push("docker.io/library/alpine", "latest", image)
@@ -328,7 +328,7 @@ class StuckRegistry(MemoryRegistry):
                 yield chunk
 
 
-async def test_an_interrupted_pull_is_gone_on_with_by_the_next_one_after_a_restart(tmp_path: Path) -> None:
+async def test_an_interrupted_pull_resumes_after_a_restart(tmp_path: Path) -> None:
     """IMG-26: the received content is leased, partial and complete, and the restart does not delete it."""
     registry = StuckRegistry()
     registry.push("docker.io/library/alpine", "latest", LARGE)
@@ -366,7 +366,7 @@ async def test_an_interrupted_pull_is_gone_on_with_by_the_next_one_after_a_resta
         assert engine.reactor_context.application.live(TRANSFER) == ()
 
 
-async def test_a_blob_that_came_in_part_and_then_whole_another_way_is_kept_once(tmp_path: Path) -> None:
+async def test_the_partial_copy_of_a_complete_blob_is_discarded(tmp_path: Path) -> None:
     """IMG-26: also if the interrupted pull has nothing left to do."""
     registry = breaking_registry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -378,7 +378,7 @@ async def test_a_blob_that_came_in_part_and_then_whole_another_way_is_kept_once(
         await settled(engine, blobs=3)
 
 
-async def test_what_a_pull_left_goes_with_the_next_when_the_tag_has_moved_on(tmp_path: Path) -> None:
+async def test_leftovers_of_a_pull_are_discarded_when_the_tag_has_moved(tmp_path: Path) -> None:
     """IMG-26."""
     registry = breaking_registry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -398,7 +398,7 @@ async def settled(engine: TestEngine, blobs: int) -> None:
             await trio.sleep(0.001)
 
 
-async def test_a_lease_ends_when_its_time_has_come_and_so_does_what_only_it_kept(tmp_path: Path) -> None:
+async def test_an_expired_lease_is_released_with_its_content(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     image = image_of(BASE)
     registry.push("docker.io/library/alpine", "latest", image)

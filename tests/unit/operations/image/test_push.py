@@ -145,7 +145,7 @@ async def test_a_layer_is_mounted_from_a_repository_that_has_it(tmp_path: Path) 
         (f"{REPOSITORY}@sha256:{'0' * 64}", "", "cannot push a digest reference"),
     ],
 )
-async def test_what_is_not_here_is_refused_in_the_stream(tmp_path: Path, name: str, tag: str, refusal: str) -> None:
+async def test_a_missing_image_is_refused_in_the_stream(tmp_path: Path, name: str, tag: str, refusal: str) -> None:
     """IMG-07."""
     async with running_engine(tmp_path) as engine:
         await load(engine, image_of(TOP), f"{REPOSITORY}:latest")
@@ -222,7 +222,7 @@ async def test_pushes_at_once_compress_a_layer_once_and_send_it_to_a_repository_
         assert set((await engine.storage.layers.inventory()).blobs) == {*before.blobs, blob}
 
 
-async def test_who_waits_for_a_push_that_is_given_up_brings_the_layer_itself(tmp_path: Path) -> None:
+async def test_a_waiting_push_uploads_the_layer_of_a_cancelled_one(tmp_path: Path) -> None:
     """IMG-07, IMG-30."""
     registry = MemoryRegistry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -245,7 +245,7 @@ async def test_who_waits_for_a_push_that_is_given_up_brings_the_layer_itself(tmp
         assert "Pushed" in [line.get("status") for line in told]
 
 
-async def test_at_most_five_layers_are_on_their_way_and_the_others_wait(tmp_path: Path) -> None:
+async def test_at_most_five_layers_are_uploaded_at_a_time(tmp_path: Path) -> None:
     """IMG-05."""
     registry = MemoryRegistry()
     image = image_of(*(layer_of({f"f{number}": b"x"}) for number in range(7)))

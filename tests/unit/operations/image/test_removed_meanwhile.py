@@ -49,7 +49,7 @@ async def is_empty(engine: TestEngine) -> bool:
 
 
 @pytest.mark.parametrize("verb", ["load", "import_layer"])
-async def test_what_comes_stays_when_an_image_with_the_same_content_is_removed_meanwhile(
+async def test_new_content_survives_a_concurrent_removal(
     tmp_path: Path, verb: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """IMG-15, IMG-16: the removal ends after the blobs have arrived, but before the image is created."""
@@ -71,7 +71,7 @@ async def test_what_comes_stays_when_an_image_with_the_same_content_is_removed_m
         assert await is_empty(engine)
 
 
-async def test_what_was_read_while_its_image_was_removed_goes_when_it_has_been_read(tmp_path: Path) -> None:
+async def test_held_content_of_a_removed_image_is_discarded_afterwards(tmp_path: Path) -> None:
     """IMG-07, IMG-12: a push continues although its image is removed."""
     registry = MemoryRegistry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -95,7 +95,7 @@ async def test_what_was_read_while_its_image_was_removed_goes_when_it_has_been_r
                 await trio.sleep(0.001)
 
 
-async def test_of_two_removals_at_once_the_later_takes_the_layer_they_share(
+async def test_the_later_of_two_concurrent_removals_discards_their_shared_layer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """IMG-12: also if the log is slow to record the end of the first."""
