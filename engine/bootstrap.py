@@ -178,7 +178,7 @@ async def _serve(
 
 
 async def _serve_collectors(engine: Engine) -> None:
-    listener = await engine.until_plugin_collects()
+    listener = await engine.wait_for_metrics_plugin()
     await _serve_readers(engine.metrics_app(_load_metrics()), [listener])
 
 

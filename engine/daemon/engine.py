@@ -1,8 +1,8 @@
-"""Creates an engine from given drivers, starts its parts in order, and stops them.
+"""Creates an engine from given drivers, starts its parts in order, and stops them in reverse order.
 
 Every start is a recovery: the log is opened, projections are brought up to date, the drivers are asked what exists, and
-differences are repaired. Only then requests can be served. Parts are stopped in reverse order. Does not know: concrete
-drivers, sockets, signals (bootstrap.py, and simulations).
+differences are repaired. Only then can requests be served. Concrete drivers, sockets and signals are left to
+bootstrap.py, or to a simulation.
 """
 
 from __future__ import annotations
@@ -83,7 +83,19 @@ HISTORY_AFTER_S = 5.0
 
 
 class Engine:
-    """Everything except listening. `async with Engine(config, drivers, ...).running() as engine:`"""
+    """A whole engine, except for listening on sockets.
+
+    Use it as `async with Engine(...).running() as engine`.
+
+    Args:
+        config: The configuration at the start.
+        drivers: Real or simulated ones.
+        host_profile: Facts about the host.
+        clock: The source of event times.
+        entropy: The source of ids and keys.
+        load_builder: Imports the builder at its first use.
+        load_tracer: Imports the tracer, if the environment asks for traces; None for no tracing.
+    """
 
     app: EngineApp
     metrics_app: Callable[[type[Metrics]], EngineApp]
@@ -134,28 +146,32 @@ class Engine:
                 await self._serve_read_only(stack, damaged.message)
                 yield self
                 return
-            chronicle = DaemonEventRecorder(self.reactor_context, self.config.data_root, self._drivers.host.facts())
-            await chronicle.begin()
+            recorder = DaemonEventRecorder(self.reactor_context, self.config.data_root, self._drivers.host.facts())
+            await recorder.begin()
             await start_webhooks(self.reactor_context, nursery)
             await self._reactors.start(nursery)
-            await self._make_app(nursery)
+            await self._create_app(nursery)
             run_forever(nursery, "history keeper", self._keep_history)
-            run_forever(nursery, "signs of life", chronicle.keep)
+            run_forever(nursery, "signs of life", recorder.keep)
             yield self
             await self._reactors.swarm.stop()
             await self._reactors.plugins.stop_if_unneeded()
-            await chronicle.end()
+            await recorder.end()
 
     async def until_booted(self) -> None:
-        """Wait for the containers that start with the engine. As with dockerd, a service that is ordered after the
-        engine then finds them running."""
+        """Wait for the containers that start with the engine.
+
+        As with dockerd, a systemd unit that is ordered after the engine then finds them running.
+        """
         if not self.damage:
             with trio.move_on_after(BOOT_S_MAX + (0 if self.config.live_restore else SURVIVORS_S)):
                 await self._reactors.containers.booted.wait()
 
-    async def _serve_read_only(self, stack: AsyncExitStack, why: str) -> None:
-        """WIN-09: serve the valid part of a damaged log. Neither the log nor the machine is changed, because the engine
-        does not know their complete state."""
+    async def _serve_read_only(self, stack: AsyncExitStack, reason: str) -> None:
+        """Serve the valid part of a damaged log.
+
+        Neither the log nor the machine is changed, because the engine does not know their complete state.
+        """
         root = Path(self.config.data_root)
         views = Views(
             containers=Containers(),
@@ -165,7 +181,7 @@ class Engine:
             execs=Execs(),
             events=EventsFeed(),
         )
-        salvaged = await trio.to_thread.run_sync(salvage, root, views.all(), why)
+        salvaged = await trio.to_thread.run_sync(salvage, root, views.all(), reason)
         logger.error("read only: %s", salvaged.statement)
         log = ReadOnlyLog(root, salvaged)
         stack.callback(log.close)
@@ -174,10 +190,10 @@ class Engine:
         self._create_context(log, views, vault)
         self._create_reactors(nursery)
         self.damage = salvaged.statement
-        await self._make_app(nursery)
+        await self._create_app(nursery)
         self.app.refusal = salvaged.statement
 
-    async def _make_app(self, nursery: trio.Nursery) -> None:
+    async def _create_app(self, nursery: trio.Nursery) -> None:
         self._backends = create_backends(
             self.reactor_context,
             self._settings,
@@ -196,16 +212,15 @@ class Engine:
     def _begin_metrics(self, nursery: trio.Nursery, recovery_s: float, metrics_class: type[Metrics]) -> EngineApp:
         probes = self._reactors.containers.health
         after = self._first_position if self.config.metrics_addr else self.reactor_context.application.position
-        return metrics_class(self.reactor_context, self.conditions.current, probes, recovery_s).observe(
-            self.app, nursery, after
-        )
+        metrics = metrics_class(self.reactor_context, self.conditions.current, probes, recovery_s)
+        return metrics.observe(self.app, nursery, after)
 
     def diagnostic_app(self) -> EngineApp:
         """Return the application for `--network-diagnostic-port`."""
         swarm = self._reactors.swarm
         return diagnostic_app(lambda: swarm.router.in_force if swarm.router is not None else None)
 
-    async def until_plugin_collects(self) -> socket.socket:
+    async def wait_for_metrics_plugin(self) -> socket.socket:
         """Wait until a metrics plugin is enabled, and return the socket at which it expects `metrics_app`."""
         await self._reactors.plugins.metrics_plugin_enabled.wait()
         return self._drivers.plugin_files.metrics_listener()
@@ -250,8 +265,7 @@ class Engine:
             return await self._reactors.drift.inspect()
 
     async def recover(self) -> tuple[Outcome, ...]:
-        """Execute the first half of a start: repair the differences, and return them with their outcomes. Nothing is
-        started or served."""
+        """Repair the differences as a start would, and return them with their outcomes. Nothing is served."""
         async with self._opened():
             await self._reactors.plugins.recover()
             return await self._reactors.reconcile.run()
@@ -337,27 +351,30 @@ class Engine:
         await self._drivers.networks.teardown()
         await self._drivers.end_processes()
 
-    async def restore_swarm(self, backup: Path, wishes: AddressRequest, unlock_key: bytes) -> list[str]:
+    async def restore_swarm(self, backup: Path, addresses: AddressRequest, unlock_key: bytes) -> list[str]:
         """See `SwarmRestorer.restore_backup`."""
         cause = Cause(actor="ishmaeld restore-swarm", correlation="restore")
-        return await self._reactors.swarm.restore(backup, wishes, unlock_key, cause)
+        return await self._reactors.swarm.restore(backup, addresses, unlock_key, cause)
 
-    async def reload(self, read: DaemonConfig) -> None:
-        """Apply the reloadable settings of a configuration, and record it (SYS-04). When the event is visible, all
-        parts have the new values. If it cannot be recorded, nothing changes."""
-        before, middleware = self.config, self.app.middleware
-        self.app.middleware = self._tracing + await authorization(self.reactor_context, read)
-        self._apply(reloaded(before, read))
-        told = {**attributes(self.config), "name": self._drivers.host.facts().name}
-        report = ReportReloaded(engine_id=self.reactor_context.engine_id, attributes=told)
+    async def reload(self, new_config: DaemonConfig) -> None:
+        """Apply the reloadable settings of a configuration, and record it.
+
+        When the event is visible, all parts have the new values. If it cannot be recorded, nothing changes.
+        """
+        old_config = self.config
+        old_middleware = self.app.middleware
+        self.app.middleware = self._tracing + await authorization(self.reactor_context, new_config)
+        self._apply(reloaded(old_config, new_config))
+        event_attributes = {**attributes(self.config), "name": self._drivers.host.facts().name}
+        report = ReportReloaded(engine_id=self.reactor_context.engine_id, attributes=event_attributes)
         try:
             await self._configure_nri()
             await self.reactor_context.application.execute(
                 report, cause=Cause(actor="signal:SIGHUP", correlation="reload")
             )
         except BaseException as error:
-            self.app.middleware = middleware
-            self._apply(before)
+            self.app.middleware = old_middleware
+            self._apply(old_config)
             if isinstance(error, Exception):  # a cancellation ends the engine, and the plugins with it
                 await self._configure_nri()
             raise

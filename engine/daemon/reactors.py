@@ -1,7 +1,7 @@
-"""Creates all reactor packages from one context.
+"""Creates the reactors and the operations that they share, and starts them in order.
 
-Owns: the dependencies between packages, and the order in which they start. A new package is a line in `__init__` and
-its name in `in_order`. Creating them has no effect on the machine, so a read-only engine has the same ones.
+A new reactor is a line in `Reactors.__init__` and an entry in `in_order`. Creating them has no effect on the machine,
+so a read-only engine has the same ones.
 """
 
 from __future__ import annotations
@@ -36,16 +36,18 @@ from engine.reactors.volume import VolumeReactor
 
 
 class Reactor(Protocol):
-    """The interface of a package for the start of an engine."""
+    """A part of the engine that follows the log."""
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = ...) -> None:
-        """Execute the effects that the log requires now, then follow it from `after`, until cancelled. `started` is
-        called when others may rely on this package."""
+        """Execute the effects that the log requires now, then follow it from `after`, until cancelled.
+
+        `started` is called when others may rely on this part.
+        """
         ...
 
 
 class Reactors:
-    """See the module. `start` runs them."""
+    """All reactors of one engine, connected to each other. `start` runs them."""
 
     def __init__(
         self,
@@ -68,7 +70,8 @@ class Reactors:
         self.networks = NetworkReactorGroup(context, network, self.reconcile.unrestored)
         self.volumes = VolumeReactor(context, self.mounts)
         self.containers = ContainerReactorGroup(context, network, self.mounts, self._other_ended)
-        drivers, removal_delay = context.drivers, self.containers.removal_delay
+        drivers = context.drivers
+        removal_delay = self.containers.removal_delay
         self.sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, context.views, nursery)
         creator = ContainerCreator(context, settings, self.images, adjuster, removal_delay)
         self.container_operations = ContainerOperations(
@@ -102,8 +105,7 @@ class Reactors:
         return self.builds.processes.ended(exited)
 
     def _inspectors(self) -> tuple[Inspector, ...]:
-        """Return the inspectors in the order of repairs: processes are ended before the objects that they hold are
-        repaired."""
+        """Return the inspectors in the order of repairs: processes end before what they hold is repaired."""
         context = self._context
         return (
             LeaseInspector(context),
@@ -113,7 +115,13 @@ class Reactors:
         )
 
     async def start(self, nursery: trio.Nursery) -> None:
-        """Recover, and then start the packages one after the other. Raises ConfigError, Rejected or DriverError."""
+        """Recover, and then start the reactors one after the other.
+
+        Raises:
+            ConfigError: The configuration does not work on this host.
+            Rejected: A default network cannot be created.
+            DriverError: Recovery has failed.
+        """
         await self.plugins.recover()
         await self.reconcile.run()
         await self.images.recover()

@@ -118,7 +118,8 @@ class ContainerReactor:
 
         They end before others start, which may need their namespaces; but a slow one does not hold the others up.
         """
-        context, config = self._context, self._context.config
+        context = self._context
+        config = self._context.config
         for state in self._survivors:
             if context.container(state.container_id).alive:
                 await request_shutdown_stop(context, state, config.default_stop_timeout_s)
