@@ -26,7 +26,7 @@ class Entry(NamedTuple):
 
 
 def node_addresses(assigned: Assigned) -> dict[NodeID, str]:
-    return {key: peer.address for key, peer in assigned.cluster.peers.items()}
+    return {key: peer.address for key, peer in assigned.swarm.peers.items()}
 
 
 def tables_of(assigned: Assigned, reference: str) -> dict[str, dict[str, Entry]]:

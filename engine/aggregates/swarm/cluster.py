@@ -1,7 +1,7 @@
-"""A cluster: its spec, its root certificate, its join tokens, and its list of managers. Stored in the cluster's log.
+"""A swarm: its spec, root certificate, join tokens and list of managers. Stored in the swarm's log.
 
-A cluster has no final event: when the last manager leaves, the log is deleted. Small aggregate in one module: commands,
-events, state, decide.
+It has no final event: when the last manager leaves, the log is deleted. Its stream, events and commands are called
+"cluster", as in swarmkit.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class ClusterCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateCluster(ClusterCommand, frozen=True, kw_only=True):
-    """worker_token, manager_token: complete join tokens, encrypted. unlock_key: encrypted, too."""
+    """Begin a swarm with one manager. The join tokens and the unlock key are complete and encrypted."""
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -54,9 +54,14 @@ class CreateCluster(ClusterCommand, frozen=True, kw_only=True):
 
 
 class UpdateCluster(ClusterCommand, frozen=True, kw_only=True):
-    """version: the version that the client has read. A given token replaces the old one. unlock_key: used if autolock
-    needs a key and there is none, or if the key is rotated; without autolock there is no key. next_root: starts a
-    rotation of the root certificate."""
+    """Change a swarm's settings, and rotate its tokens, unlock key or root.
+
+    Attributes:
+        version: The version that the client has read.
+        worker_token: Replaces the old one unless it is None, like `manager_token`.
+        unlock_key: Used if autolock needs a key and there is none, or if `rotates_unlock_key` is set.
+        next_root: Starts a rotation of the root certificate.
+    """
 
     at: int
     version: int
@@ -69,8 +74,11 @@ class UpdateCluster(ClusterCommand, frozen=True, kw_only=True):
 
 
 class EndRootRotation(ClusterCommand, frozen=True, kw_only=True):
-    """All nodes have certificates signed by the next root. certificate: the next root's, PEM. The new tokens contain
-    its digest."""
+    """End a rotation, because all nodes have certificates signed by the next root.
+
+    Attributes:
+        certificate: The next root's, as PEM. The new tokens contain its digest.
+    """
 
     at: int
     certificate: str
@@ -86,8 +94,13 @@ class ReportLeader(ClusterCommand, frozen=True, kw_only=True):
 
 
 class ReportForked(ClusterCommand, frozen=True, kw_only=True):
-    """One manager continues alone (`swarm init --force-new-cluster`). history: the name of the history that begins
-    here. position, seal, uncertain_from: see `ForkPoint`. lost: nodes that are no longer managers."""
+    """One manager continues alone (`swarm init --force-new-cluster`).
+
+    Attributes:
+        history: The name of the history that begins here.
+        position: See `ForkPoint`, also for `seal` and `uncertain_from`.
+        lost: The nodes that are no longer managers.
+    """
 
     at: int
     history: str
@@ -102,7 +115,7 @@ class AddManager(ClusterCommand, frozen=True, kw_only=True):
 
 
 class DropManager(ClusterCommand, frozen=True, kw_only=True):
-    """The last manager cannot be removed."""
+    """Take a node off the list of managers. Refused for the last one."""
 
     node_id: NodeID
 
@@ -128,7 +141,7 @@ class ClusterUpdated(Event, frozen=True, kw_only=True):
 
 
 class ClusterTokensRotated(Event, frozen=True, kw_only=True):
-    """None: the token is unchanged."""
+    """Join tokens were replaced. A token that is None is unchanged."""
 
     NAME: ClassVar[str] = "cluster.tokens_rotated"
     worker_token: EncryptedValue | None = None
@@ -136,15 +149,17 @@ class ClusterTokensRotated(Event, frozen=True, kw_only=True):
 
 
 class ClusterUnlockKeyChanged(Event, frozen=True, kw_only=True):
-    """None: managers are no longer locked."""
+    """The unlock key was replaced, or removed (None) because managers are no longer locked."""
 
     NAME: ClassVar[str] = "cluster.unlock_key_changed"
     unlock_key: EncryptedValue | None = None
 
 
 class ClusterRootRotationBegan(Event, frozen=True, kw_only=True):
-    """From now on the new root signs certificates, and nodes trust both roots. A rotation that was in progress is
-    abandoned."""
+    """From now on the new root signs certificates, and nodes trust both roots.
+
+    A rotation that was in progress is abandoned.
+    """
 
     NAME: ClassVar[str] = "cluster.root_rotation_began"
     at: int
@@ -205,9 +220,16 @@ ClusterEvent = (
 
 
 class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
-    """root: None before the cluster is created. next_root: set during a rotation. version: counts changes by users.
-    managers: the nodes that should be managers. history: the name from the last fork, "" if there was none. term: the
-    term in which the current leader was elected."""
+    """A swarm's settings and credentials.
+
+    Attributes:
+        version: Counts the changes by users.
+        root: None before the swarm is created.
+        next_root: Set during a rotation.
+        managers: The nodes that should be managers.
+        history: The name given at the last fork; "" if there was none.
+        term: The term in which the current leader was elected.
+    """
 
     id: ClusterID
     created_at: int = 0
@@ -237,7 +259,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def trusted(self) -> tuple[str, ...]:
         """The root certificates that nodes trust (PEM), the signing one first."""
-        return tuple(dict.fromkeys(each.trust.certificate for each in (self.next_root, self.root) if each is not None))
+        return tuple(dict.fromkeys(root.trust.certificate for root in (self.next_root, self.root) if root is not None))
 
 
 def evolve(state: ClusterState, event: ClusterEvent) -> ClusterState:

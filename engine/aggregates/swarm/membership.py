@@ -1,7 +1,7 @@
-"""This node's membership in a cluster: one stream in the node's own log, for all clusters that it joins.
+"""This node's membership in a swarm: one stream in the node's own log, for all swarms that it joins.
 
-When the engine restarts, it learns here whether it must open a cluster's log, and which of that log's changes were
-already reported to clients of `/events`. Small aggregate in one module: commands, events, state, lifecycle, decide.
+When the engine restarts, it learns here whether it must open a swarm's log, and which of that log's events were already
+forwarded to clients of `/events`.
 """
 
 from __future__ import annotations
@@ -35,10 +35,16 @@ class AddressRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeAddresses(msgspec.Struct, frozen=True, kw_only=True):
-    """listen, advertise: `host:port`; other nodes connect to the second. local: this host's address. data_path: the
-    address for container traffic between nodes; "" means the advertised address. requested: what these were
-    derived from; None if an earlier version did not record it. has_data_path: whether the host had `data_path`,
-    which may also be the address of a router in front of it."""
+    """The addresses of a node.
+
+    Attributes:
+        listen: The `host:port` on which it listens as a manager.
+        advertise: The `host:port` to which other nodes connect.
+        local: The host's own IP address.
+        data_path: The IP address for container traffic between nodes; "" means the advertised one.
+        requested: What these were derived from; None in a log that did not record it.
+        has_data_path: Whether the host had `data_path`, which may also be the address of a router in front of it.
+    """
 
     listen: str
     advertise: str
@@ -55,8 +61,13 @@ class MembershipCommand(Command, frozen=True, kw_only=True):
 
 
 class ReportJoined(MembershipCommand, frozen=True, kw_only=True):
-    """peer: this node's number among Raft's members; 0 for a worker. managers: addresses to connect to. history: see
-    `ClusterState.history`."""
+    """This node has created or joined a swarm.
+
+    Attributes:
+        peer: Its Raft id; 0 for a worker.
+        managers: The addresses to connect to.
+        history: See `ClusterState.history`.
+    """
 
     at: int
     cluster_id: ClusterID
@@ -68,7 +79,7 @@ class ReportJoined(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportRole(MembershipCommand, frozen=True, kw_only=True):
-    """This node became a manager (peer is its number) or a worker (0). history: the cluster's, for a manager."""
+    """This node became a manager with the Raft id `peer` in the swarm's `history`, or a worker (0)."""
 
     at: int
     peer: int
@@ -88,8 +99,11 @@ class ReportAddresses(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ForkCluster(MembershipCommand, frozen=True, kw_only=True):
-    """This node continues alone with its copy of the cluster's log. peer: its new number among Raft's members, because
-    workers may know the old one as retired, from a part of the history that is given up."""
+    """Continue alone with this node's copy of the swarm's log.
+
+    Attributes:
+        peer: A new Raft id. Workers may know the old one as retired, from a part of the history that is given up.
+    """
 
     at: int
     peer: int
@@ -104,7 +118,7 @@ class ReportLogForked(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportQuorum(MembershipCommand, frozen=True, kw_only=True):
-    """lost_at: since when this manager has known no leader; 0 if it knows one."""
+    """This manager has known no leader since `lost_at`, or knows one again (0)."""
 
     lost_at: int
 
@@ -130,8 +144,11 @@ class LeaveCluster(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportClusterChange(MembershipCommand, frozen=True, kw_only=True):
-    """A change of the cluster to report to clients of `/events`. position: the change's position in the cluster's log;
-    reporting it again has no effect."""
+    """Forward an event of the swarm to clients of `/events`.
+
+    Attributes:
+        position: The event's position in the swarm's log. Reporting it again has no effect.
+    """
 
     position: int
     type: str
@@ -170,8 +187,12 @@ class MembershipMoved(Event, frozen=True, kw_only=True):
 
 
 class MembershipForked(Event, frozen=True, kw_only=True):
-    """From now on this manager does not talk to managers of the old history. pending: `membership.log_forked` must
-    follow; earlier versions did not record that. peer: its new number; 0 if it kept the old one."""
+    """From now on this manager does not talk to managers of the old history.
+
+    Attributes:
+        pending: Whether `membership.log_forked` must follow. False in a log that did not record it.
+        peer: Its new Raft id; 0 if it kept the old one.
+    """
 
     NAME: ClassVar[str] = "membership.forked"
     at: int
@@ -270,7 +291,15 @@ TRANSITIONS: dict[tuple[MembershipStatus, type[Event]], tuple[MembershipStatus, 
 
 
 class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
-    """forwarded_position: the position in the cluster's log up to which changes were reported to clients."""
+    """This node's place in its swarm, if it has one.
+
+    Attributes:
+        peer: Its Raft id; 0 for a worker.
+        forwarded_position: The position in the swarm's log up to which events were forwarded to clients.
+        recovering: Whether its copy of the swarm's log lacks entries that it had acknowledged.
+        must_fork: Whether a `--force-new-cluster` is recorded here, but not yet applied to the swarm's log.
+        fork: Where the last one was applied.
+    """
 
     status: MembershipStatus = MembershipStatus.NONE
     cluster_id: ClusterID = ClusterID("")

@@ -1,7 +1,8 @@
-"""A network of the whole cluster. Stored in the cluster's log.
+"""A network of the whole swarm. Stored in the swarm's log.
 
 A node that needs the network makes a copy with the same id in its own log (network.py). The addresses of tasks and
-services are in their own streams; those of plain containers, the network's guests, are here.
+services are in their own streams; those of standalone containers, the network's attachments, are here. Stored events,
+and the commands that managers send to each other, call an attachment a "guest".
 """
 
 from __future__ import annotations
@@ -24,8 +25,13 @@ from engine.errors import Reason, Rejected
 
 
 class Guest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A plain container on an attachable network. wanted, mac_address: what its user chose. names: in DNS; none while
-    it does not run. The leader sets either addresses or error."""
+    """A standalone container on an attachable network. The leader sets either `addresses` or `error`.
+
+    Attributes:
+        wanted: The addresses that its user chose.
+        names: Its names in DNS; none while it does not run.
+        mac_address: The one that its user chose, or "".
+    """
 
     node_id: NodeID
     wanted: tuple[str, ...] = ()
@@ -44,8 +50,12 @@ class SwarmNetworkCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReserveName` for each of `unique_names`. vni: its number in VXLAN; 0 if each node has a
-    separate network of a local driver. The number of a plugin's network is not used for a tunnel."""
+    """Create a network, in one transaction with `ReserveName` for each of `unique_names`.
+
+    Attributes:
+        vni: Its VXLAN id; 0 if each node has a separate network of a local driver. That of a plugin's network is not
+            used for a tunnel.
+    """
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -54,7 +64,12 @@ class CreateSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class AssignSwarmPools(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """The network's plugins have answered. options: what its driver adds. secrets: replaces the settings'."""
+    """Record the answers of the network's plugins.
+
+    Attributes:
+        options: What its driver adds.
+        secrets: Replaces those of the settings.
+    """
 
     pools: tuple[Pool, ...]
     options: Mapping[str, str] = {}
@@ -78,14 +93,18 @@ class AllocateGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class ReleaseGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """Does nothing if the container is another node's."""
+    """Remove an attachment. Does nothing if the container is another node's."""
 
     container_id: str
     node_id: NodeID
 
 
 class RemoveSwarmNetwork(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReleaseName` for each of `unique_names`. error: how one of its plugins has failed."""
+    """Remove a network, in one transaction with `ReleaseName` for each of `unique_names`.
+
+    Attributes:
+        error: How one of its plugins has failed, if that is the reason.
+    """
 
     error: str = ""
 
@@ -106,7 +125,7 @@ class SwarmPoolsAssigned(Event, frozen=True, kw_only=True):
 
 
 class GuestChanged(Event, frozen=True, kw_only=True):
-    """guest: None if the container has left."""
+    """A container's attachment was added or changed, or removed (None)."""
 
     NAME: ClassVar[str] = "swarm_network.guest_changed"
     container_id: str
@@ -138,8 +157,13 @@ TRANSITIONS: dict[tuple[SwarmNetworkStatus, type[Event]], tuple[SwarmNetworkStat
 
 
 class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
-    """guests: by the id of their container. awaits_plugins: they have not answered yet, so its pools and options
-    are not final. error: why the leader has removed it."""
+    """A network of the swarm.
+
+    Attributes:
+        attachments: By the id of their container.
+        awaits_plugins: Its plugins have not answered yet, so its pools and options are not final.
+        error: Why the leader has removed it.
+    """
 
     id: NetworkID
     status: SwarmNetworkStatus = SwarmNetworkStatus.ABSENT
@@ -180,9 +204,11 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def unique_names(network: SwarmNetworkState | CreateSwarmNetwork) -> tuple[str, ...]:
-    """Return what no other network may have. Two requests that were planned on the same state choose the same VNI, so
-    one is refused and planned again. That also keeps their subnets apart, because none is planned while a network
-    awaits its plugins."""
+    """Return what no other network may have.
+
+    Two requests that were planned on the same state choose the same VNI, so one is refused and planned again. That also
+    keeps their subnets apart, because none is planned while a network awaits its plugins.
+    """
     return (network.settings.name, *([f"vni/{network.vni}"] if network.vni else []))
 
 
@@ -204,7 +230,9 @@ def evolve(state: SwarmNetworkState, event: SwarmNetworkEvent) -> SwarmNetworkSt
             return replace(state, settings=settings, awaits_plugins=False)
         case GuestChanged():
             guests = {**state.guests, event.container_id: event.guest}
-            return replace(state, guests={key: guest for key, guest in guests.items() if guest is not None})
+            return replace(
+                state, guests={key: attachment for key, attachment in guests.items() if attachment is not None}
+            )
         case SwarmNetworkRemoved():
             return replace(state, awaits_plugins=False, error=event.error)
         case _:
@@ -223,8 +251,8 @@ def decide(state: SwarmNetworkState, command: SwarmNetworkCommands) -> tuple[Eve
     if state.status is not SwarmNetworkStatus.PRESENT:
         raise Rejected(Reason.NOT_FOUND, f"network {state.id} not found")
     if isinstance(command, RemoveSwarmNetwork):
-        for container_id, guest in state.guests.items():
-            if guest.names and not state.awaits_plugins:
+        for container_id, attachment in state.guests.items():
+            if attachment.names and not state.awaits_plugins:
                 raise refused("FailedPrecondition", f"network {state.id} is in use by container {container_id}")
         return (SwarmNetworkRemoved(name=state.name, error=command.error),)
     if isinstance(command, AssignSwarmPools):
@@ -234,22 +262,22 @@ def decide(state: SwarmNetworkState, command: SwarmNetworkCommands) -> tuple[Eve
             else ()
         )
     if not state.settings.attachable:
-        words = f"rpc error: code = PermissionDenied desc = network {state.name} not manually attachable"
-        raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.name}: {words}")
+        message = f"rpc error: code = PermissionDenied desc = network {state.name} not manually attachable"
+        raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.name}: {message}")
     before = state.guests.get(command.container_id)
-    after = _guest(before, command)
+    after = _attachment_after(before, command)
     return () if after == before else (GuestChanged(container_id=command.container_id, guest=after),)
 
 
-def _guest(known: Guest | None, command: ReportGuest | AllocateGuest | ReleaseGuest) -> Guest | None:
+def _attachment_after(current: Guest | None, command: ReportGuest | AllocateGuest | ReleaseGuest) -> Guest | None:
     if isinstance(command, AllocateGuest):
-        return known and replace(known, addresses=command.addresses, error=command.error)
-    if known is not None and known.node_id != command.node_id:
-        return known
+        return current and replace(current, addresses=command.addresses, error=command.error)
+    if current is not None and current.node_id != command.node_id:
+        return current
     if isinstance(command, ReleaseGuest):
         return None
-    guest = known or Guest(node_id=command.node_id, wanted=command.wanted, mac_address=command.mac_address)
-    return replace(guest, names=command.names)
+    attachment = current or Guest(node_id=command.node_id, wanted=command.wanted, mac_address=command.mac_address)
+    return replace(attachment, names=command.names)
 
 
 DECIDER: Decider[SwarmNetworkState] = Decider(

@@ -1,9 +1,7 @@
-"""A node of a cluster: its spec from users, its own description, and whether it is reachable. Stored in the cluster's
-log.
+"""A node of a swarm: its spec, its own description, and whether it is reachable. Stored in the swarm's log.
 
-The list of managers is stored in the cluster as well (aggregates/swarm/cluster.py), because the rule that the last
-manager must stay concerns all nodes. Both change in one transaction. Small aggregate in one module: commands, events,
-state, lifecycle, decide.
+The list of managers is stored in the swarm's stream as well (cluster.py), because the rule that the last manager must
+stay concerns all nodes. Both change in one transaction.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ class NodeCommand(Command, frozen=True, kw_only=True):
 
 
 class AdmitNode(NodeCommand, frozen=True, kw_only=True):
-    """A node presented a join token, or created the cluster. peer: its number among Raft's members; 0 for a worker."""
+    """A node presented a join token, or created the swarm. `peer` is its Raft id, or 0 for a worker."""
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -55,7 +53,7 @@ class UpdateNode(NodeCommand, frozen=True, kw_only=True):
 
 
 class ReportNodeReady(NodeCommand, frozen=True, kw_only=True):
-    """A node is reachable. address: of its engine. peer, manager_address: set for managers."""
+    """A node is reachable at the IP address `address`, and can work."""
 
     at: int
     description: NodeDescription
@@ -63,14 +61,14 @@ class ReportNodeReady(NodeCommand, frozen=True, kw_only=True):
 
 
 class ReportNodeDown(NodeCommand, frozen=True, kw_only=True):
-    """A node has been silent for too long."""
+    """A node is silent, has stopped or left, or cannot work. `message` says which."""
 
     at: int
     message: str
 
 
 class ReportManager(NodeCommand, frozen=True, kw_only=True):
-    """A node became a manager (peer is its number among Raft's members) or gave up that role (0)."""
+    """A node became a manager with the Raft id `peer`, or gave up that role (0)."""
 
     at: int
     peer: int
@@ -85,7 +83,7 @@ class MoveNode(NodeCommand, frozen=True, kw_only=True):
 
 
 class ReportReplication(NodeCommand, frozen=True, kw_only=True):
-    """unreachable: why the leader's entries do not arrive at this manager; "" if they do."""
+    """The leader's entries do not arrive at this manager for the reason `unreachable`, or arrive again ("")."""
 
     at: int
     unreachable: str
@@ -106,7 +104,7 @@ class NumberNode(NodeCommand, frozen=True, kw_only=True):
 
 
 class RemoveNode(NodeCommand, frozen=True, kw_only=True):
-    """force: remove the node even if it is ready. A manager must be demoted first."""
+    """Remove a node; with `force` even if it is ready. A manager must be demoted first."""
 
     at: int
     force: bool
@@ -153,7 +151,7 @@ class NodeMoved(Event, frozen=True, kw_only=True):
 
 
 class NodeReplicationChanged(Event, frozen=True, kw_only=True):
-    """unreachable: why the leader's entries do not arrive at this manager; "" if they do again."""
+    """The leader's entries do not arrive at this manager for the reason `unreachable`, or arrive again ("")."""
 
     NAME: ClassVar[str] = "node.replication_changed"
     at: int
@@ -194,7 +192,7 @@ NodeEvent = (
 
 
 class NodeStatus(enum.Enum):
-    """Docker's words for the states of a node."""
+    """The state of a node, as Docker names it."""
 
     ABSENT = "absent"
     UNKNOWN = "unknown"
@@ -227,8 +225,14 @@ UNMOVED: dict[type[Event], frozenset[enum.Enum]] = {
 
 
 class NodeState(msgspec.Struct, frozen=True, kw_only=True):
-    """version: counts changes by users. peer: the node's number among Raft's members, 0 for a worker.
-    former_peers: the numbers that it had as a manager before."""
+    """A node of the swarm.
+
+    Attributes:
+        version: Counts the changes by users.
+        peer: Its Raft id; 0 for a worker.
+        former_peers: The Raft ids that it had as a manager before.
+        message: Why it is down.
+    """
 
     id: NodeID
     status: NodeStatus = NodeStatus.ABSENT
@@ -276,31 +280,31 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
         row = TRANSITIONS.get((state.status, type(event)))
         assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
         status = row[0]
-    now = replace(state, status=status, updated_at=event.at)
+    updated = replace(state, status=status, updated_at=event.at)
     match event:
         case NodeAdmitted():
             peer, address = event.peer, event.manager_address
-            return replace(now, created_at=event.at, version=1, spec=event.spec, peer=peer, manager_address=address)
+            return replace(updated, created_at=event.at, version=1, spec=event.spec, peer=peer, manager_address=address)
         case NodeUpdated():
-            return replace(now, version=state.version + 1, spec=event.spec)
+            return replace(updated, version=state.version + 1, spec=event.spec)
         case NodeReady():
-            return replace(now, description=event.description, address=event.address, message="")
+            return replace(updated, description=event.description, address=event.address, message="")
         case NodeWentDown():
-            return replace(now, message=event.message, down_at=event.at, conditions=())
+            return replace(updated, message=event.message, down_at=event.at, conditions=())
         case NodeNumbered():
-            return replace(now, number=event.number)
+            return replace(updated, number=event.number)
         case NodeManagerChanged():
             former = state.former_peers if state.peer in (0, event.peer) else (*state.former_peers, state.peer)
-            now = replace(now, unreachable=state.unreachable if event.peer == state.peer else "")
-            return replace(now, peer=event.peer, former_peers=former, manager_address=event.address)
+            updated = replace(updated, unreachable=state.unreachable if event.peer == state.peer else "")
+            return replace(updated, peer=event.peer, former_peers=former, manager_address=event.address)
         case NodeMoved():
-            return replace(now, manager_address=event.address)
+            return replace(updated, manager_address=event.address)
         case NodeReplicationChanged():
-            return replace(now, unreachable=event.unreachable)
+            return replace(updated, unreachable=event.unreachable)
         case NodeConditionsChanged():
-            return replace(now, conditions=event.conditions)
+            return replace(updated, conditions=event.conditions)
         case NodeRemoved():
-            return now
+            return updated
         case _:
             assert_never(event)
 
@@ -364,11 +368,11 @@ def decide(state: NodeState, command: NodeCommands) -> tuple[Event, ...]:
 
 def _remove(state: NodeState, command: RemoveNode) -> tuple[Event, ...]:
     if state.spec.role is Role.MANAGER or state.peer:
-        words = (
+        message = (
             f"node {state.id} is a cluster manager and is a member of the raft cluster. "
             "It must be demoted to worker before removal"
         )
-        raise refused("FailedPrecondition", words)
+        raise refused("FailedPrecondition", message)
     if not command.force and state.status is NodeStatus.READY:
         raise refused("FailedPrecondition", f"node {state.id} is not down and can't be removed")
     return (NodeRemoved(at=command.at),)

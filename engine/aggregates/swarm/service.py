@@ -28,7 +28,12 @@ class UpdateState(enum.Enum):
 
 
 class UpdateProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """slots: how many had to be updated at the start. failed: those whose new task has failed."""
+    """The state of a rolling update or a rollback.
+
+    Attributes:
+        slots: How many had to be updated at the start.
+        failed: The slots whose new task has failed.
+    """
 
     state: UpdateState
     message: str
@@ -51,7 +56,7 @@ class ServiceCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateService(ServiceCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReserveName`."""
+    """Create a service, in one transaction with `ReserveName`."""
 
     BEGINS: ClassVar[bool] = True
     at: int
@@ -65,7 +70,11 @@ class UpdateService(ServiceCommand, frozen=True, kw_only=True):
 
 
 class RollBackService(ServiceCommand, frozen=True, kw_only=True):
-    """Return to the previous spec. failure: why the leader does it; "" if a user asks."""
+    """Return to the previous spec.
+
+    Attributes:
+        failure: Why the leader does it; "" if a user asks.
+    """
 
     at: int
     version: int
@@ -73,14 +82,19 @@ class RollBackService(ServiceCommand, frozen=True, kw_only=True):
 
 
 class RemoveService(ServiceCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReleaseName`. The stream ends when the service's tasks are gone."""
+    """Remove a service, in one transaction with `ReleaseName`. The stream ends when its tasks are gone."""
 
     at: int
 
 
 class BeginPlan(ServiceCommand, frozen=True, kw_only=True):
-    """The first command of each plan of the leader: refuses the transaction unless the service still has this version
-    and has made this many tasks. new_tasks: how many the plan makes."""
+    """The first command of each plan of the leader.
+
+    It refuses the transaction unless the service still has this `version` and `tasks_made`.
+
+    Attributes:
+        new_tasks: How many tasks the plan makes.
+    """
 
     version: int
     tasks_made: int
@@ -113,7 +127,11 @@ class ServiceCreated(Event, frozen=True, kw_only=True):
 
 
 class ServiceUpdated(Event, frozen=True, kw_only=True):
-    """changes: the attributes of its message in `/events`, as in the next three events."""
+    """The service has a new spec.
+
+    Attributes:
+        changes: The attributes of its message in `/events`, as in the next three events.
+    """
 
     NAME: ClassVar[str] = "service.updated"
     at: int
@@ -195,8 +213,13 @@ TRANSITIONS: dict[tuple[ServiceStatus, type[Event]], tuple[ServiceStatus, str]] 
 
 
 class ServiceState(msgspec.Struct, frozen=True, kw_only=True):
-    """version: counts changes of the spec, and is the key of the current one among the revisions. previous: the key of
-    the one that a rollback returns to; 0 if there is none. ports, vips: as allocated."""
+    """A service of the swarm.
+
+    Attributes:
+        version: Counts the changes of the spec, and is the key of the current one in `revisions`.
+        previous: The key of the revision that a rollback returns to; 0 if there is none.
+        ports: As allocated, like `vips`.
+    """
 
     id: ServiceID
     status: ServiceStatus = ServiceStatus.ABSENT
@@ -235,9 +258,9 @@ def evolve(state: ServiceState, event: ServiceEvent) -> ServiceState:
         case ServiceRolledBack():
             message = event.failure or "manually requested rollback"
             progress = UpdateProgress(state=UpdateState.ROLLBACK_STARTED, message=message, started_at=event.at)
-            back = _revised(state, state.revisions[state.previous], event.at)
+            rolled_back = _revised(state, state.revisions[state.previous], event.at)
             # A spec that has failed is not offered for another rollback.
-            return replace(back, update=progress, previous=0 if event.failure else back.previous)
+            return replace(rolled_back, update=progress, previous=0 if event.failure else rolled_back.previous)
         case ServiceUpdateMoved():
             return replace(state, update=event.progress)
         case ServiceTasksCounted():
@@ -246,7 +269,8 @@ def evolve(state: ServiceState, event: ServiceEvent) -> ServiceState:
             return replace(state, ports=event.ports, vips=event.vips)
         case ServiceRevisionsDropped():
             return replace(
-                state, revisions={key: kept for key, kept in state.revisions.items() if key not in event.versions}
+                state,
+                revisions={key: revision for key, revision in state.revisions.items() if key not in event.versions},
             )
         case ServiceRemoveRequested():
             return replace(state, ports=(), vips={})
@@ -328,11 +352,11 @@ def _changes(state: ServiceState, spec: ServiceSpec, update: UpdateState | None 
     }
     if update is not None:
         pairs["updatestate"] = (state.update.state.value if state.update else "", update.value)
-    found = {"name": state.name}
+    attributes = {"name": state.name}
     for name, (old, new) in pairs.items():
         if old != new:
-            found |= {f"{name}.new": new} | ({f"{name}.old": old} if old else {})
-    return found
+            attributes |= {f"{name}.new": new} | ({f"{name}.old": old} if old else {})
+    return attributes
 
 
 DECIDER: Decider[ServiceState] = Decider(

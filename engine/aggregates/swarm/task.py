@@ -37,7 +37,7 @@ class Phase(enum.Enum):
     REMOVE = "remove"
     ORPHANED = "orphaned"
 
-    def __init__(self, _word: str) -> None:
+    def __init__(self, _value: str) -> None:
         self.rank: int = len(type(self).__members__)
 
     @property
@@ -46,7 +46,11 @@ class Phase(enum.Enum):
 
 
 class Observation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is known of a task. ports: those that it publishes on its own node."""
+    """What is known of a task.
+
+    Attributes:
+        ports: Those that it publishes on its own node.
+    """
 
     phase: Phase
     error: str = ""
@@ -61,16 +65,22 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     cannot fill the log."""
 
     def follows(self, earlier: Observation) -> bool:
-        now, before = ((each.phase.rank, each.is_unhealthy, len(each.ipv6_ports)) for each in (self, earlier))
-        return now > before
+        progress, earlier_progress = (
+            (observation.phase.rank, observation.is_unhealthy, len(observation.ipv6_ports))
+            for observation in (self, earlier)
+        )
+        return progress > earlier_progress
 
 
 class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Why a task was made, and what it inherits from the one that it replaces.
 
-    not_before: when it may start. attempts: restarts of its slot since the spec has changed. attempted_at: their times,
-    as far as they are within the policy's window. failures: (node, time) of the slot's recent failures.
-    crashes: how many of its predecessors in a row have ended soon after their start.
+    Attributes:
+        not_before: When it may start.
+        attempts: The restarts of its slot since the spec has changed.
+        attempted_at: Their times, as far as they are within the policy's window.
+        failures: The node and the time of each recent failure of the slot.
+        crashes: How many of its predecessors in a row have ended soon after their start.
     """
 
     reason: str = ""
@@ -84,7 +94,11 @@ class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class VolumeAttachment(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster volume that a task has got for one of its mounts. source: a name, or `group:` and a group."""
+    """The cluster volume that a task has got for one of its mounts.
+
+    Attributes:
+        source: A volume's name, or `group:` and a group.
+    """
 
     id: str
     source: str
@@ -112,7 +126,7 @@ class TaskCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateTask(TaskCommand, frozen=True, kw_only=True):
-    """In one transaction with the service's `BeginPlan`. See `TaskState`."""
+    """Create a task, in one transaction with the service's `BeginPlan`. `TaskState` explains the fields."""
 
     BEGINS: ClassVar[bool] = True
     service_id: ServiceID
@@ -131,8 +145,10 @@ class AssignTask(TaskCommand, frozen=True, kw_only=True):
 
 
 class WantTask(TaskCommand, frozen=True, kw_only=True):
-    """Does nothing if a later phase is desired already, except that it makes a provisional shutdown final. given_up,
-    provisional: see `TaskState`."""
+    """Set a task's desired phase. `TaskState` explains the fields.
+
+    Does nothing if a later phase is desired already, except that it makes a provisional shutdown final.
+    """
 
     desired: Phase
     reason: str
@@ -149,8 +165,11 @@ class ReportTaskWithdrawn(TaskCommand, frozen=True, kw_only=True):
 
 
 class ReportTask(TaskCommand, frozen=True, kw_only=True):
-    """Does nothing for a task of another node, and for a report that is repeated or late. node_id: "" if the task has
-    no node yet."""
+    """Record what is seen of a task. Does nothing for another node's task, or if the report is repeated or late.
+
+    Attributes:
+        node_id: "" if the task has no node yet.
+    """
 
     node_id: NodeID
     seen: Observation
@@ -251,11 +270,17 @@ TRANSITIONS: dict[tuple[TaskStatus, type[Event]], tuple[TaskStatus, str]] = {
 
 
 class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """serial: its number among the tasks of its service. revision: the service's version when it was made. slot: the
-    number of a replica or completion, or for the global modes a node's id. given_up: the service's version at which the
-    restart policy left the slot empty after this task; else 0. running_at: 0 if it was never seen running.
-    provisional: it was shut down because its node was lost, and the node is not told before the leader has decided
-    whether it may keep the task."""
+    """A task of a service.
+
+    Attributes:
+        serial: Its number among the tasks of its service.
+        revision: The service's version when it was made.
+        slot: The number of a replica or completion, or in the global modes a node's id.
+        given_up: The service's version at which the restart policy left the slot empty after this task; else 0.
+        running_at: When it was first seen running; 0 for never.
+        provisional: It was shut down because its node was lost, and the node is not told before the leader has
+            decided whether it may keep the task.
+    """
 
     id: TaskID
     status: TaskStatus = TaskStatus.ABSENT
@@ -409,14 +434,14 @@ def _want(state: TaskState, command: WantTask) -> tuple[Event, ...]:
     confirms = state.provisional and not command.provisional and command.desired is state.desired
     if command.desired.rank <= state.desired.rank and not confirms:
         return ()
-    wanted = TaskWanted(
+    event = TaskWanted(
         at=command.at,
         desired=command.desired,
         reason=command.reason,
         given_up=command.given_up,
         provisional=command.provisional,
     )
-    return (wanted,)
+    return (event,)
 
 
 DECIDER: Decider[TaskState] = Decider(

@@ -30,7 +30,11 @@ class FileCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateFile(FileCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReserveName`. driver: the plugin that has a secret's value; `value` is None then."""
+    """Create a secret or config, in one transaction with `ReserveName`.
+
+    Attributes:
+        driver: The plugin that has a secret's value; `value` is None then.
+    """
 
     BEGINS: ClassVar[bool] = True
     name: str
@@ -41,7 +45,11 @@ class CreateFile(FileCommand, frozen=True, kw_only=True):
 
 
 class UpdateFile(FileCommand, frozen=True, kw_only=True):
-    """Only labels can change. other_value: whether the client sent a value that differs from the file's."""
+    """Change the labels. Anything else is refused.
+
+    Attributes:
+        other_value: Whether the client sent a value that differs from the file's.
+    """
 
     version: int
     name: str
@@ -50,7 +58,7 @@ class UpdateFile(FileCommand, frozen=True, kw_only=True):
 
 
 class RemoveFile(FileCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReleaseName`."""
+    """Remove a secret or config, in one transaction with `ReleaseName`."""
 
 
 class FileCreated(Event, frozen=True, kw_only=True):
@@ -94,7 +102,12 @@ S = TypeVar("S", bound=FileState)
 
 
 class FileKind(Generic[S]):
-    """The rules of one kind of file. name: of its aggregate. bytes_limit: each value is shorter than this."""
+    """The rules of one kind of file.
+
+    Args:
+        name: That of its aggregate.
+        bytes_limit: Each value is shorter than this.
+    """
 
     def __init__(
         self,
@@ -127,21 +140,21 @@ class FileKind(Generic[S]):
     def check_size(self, size: int) -> None:
         """Check the size of a value in bytes, before it is encrypted. Raises Rejected."""
         if not 1 <= size < self._bytes_limit:
-            words = f"{self.name} data must be larger than 0 and less than {self._bytes_limit} bytes"
-            raise refused("InvalidArgument", words)
+            message = f"{self.name} data must be larger than 0 and less than {self._bytes_limit} bytes"
+            raise refused("InvalidArgument", message)
 
     def _evolve(self, state: S, event: FileCreated | FileUpdated | FileRemoved) -> S:
         row = self.transitions.get((state.status, type(event)))
         assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
-        now = replace(state, status=row[0], updated_at=event.at, version=state.version + 1)
+        updated = replace(state, status=row[0], updated_at=event.at, version=state.version + 1)
         match event:
             case FileCreated(name=name, labels=labels, value=value, templating=templating):
-                now = replace(now, created_at=event.at, name=name, labels=labels)
-                return replace(now, value=value, templating=templating, driver=event.driver)
+                updated = replace(updated, created_at=event.at, name=name, labels=labels)
+                return replace(updated, value=value, templating=templating, driver=event.driver)
             case FileUpdated():
-                return replace(now, labels=event.labels)
+                return replace(updated, labels=event.labels)
             case FileRemoved():
-                return now
+                return updated
             case _:
                 assert_never(event)
 

@@ -1,4 +1,4 @@
-"""A volume of the whole cluster, which a CSI plugin provides (VOL-12). Stored in the cluster's log.
+"""A volume of the whole swarm, which a CSI plugin provides. Stored in the swarm's log.
 
 Its status and its publications say which call of the plugin is due: docs/design/cluster-volumes.md.
 """
@@ -32,8 +32,14 @@ _WHEN_WITHDRAWN = {_P.ATTACHING: _P.DETACHING, _P.PUBLISHED: _P.UNMOUNTING}
 
 
 class Publication(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A volume on one node. serial: its number among all that the volume has had. csi_node_id: the plugin's name for
-    the node. context: from the plugin on the leader, for the one on the node. error: of the pending call."""
+    """A volume on one node.
+
+    Attributes:
+        serial: Its number among all publications that the volume has had.
+        csi_node_id: The plugin's name for the node.
+        context: From the plugin on the leader, for the one on the node.
+        error: That of the pending call.
+    """
 
     serial: int
     state: PublishState
@@ -58,7 +64,7 @@ class ClusterVolumeCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """In one transaction with `ReserveName`."""
+    """Create a volume, in one transaction with `ReserveName`."""
 
     BEGINS: ClassVar[bool] = True
     settings: VolumeSettings
@@ -82,7 +88,7 @@ class ReportProvisionFailed(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 
 class PublishVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """Does nothing if another node has the volume under this CSI id: detaching one would detach both."""
+    """Publish a volume on a node, unless another has it under this CSI id: detaching one would detach both."""
 
     node_id: NodeID
     csi_node_id: str
@@ -138,7 +144,7 @@ class ClusterVolumeFailed(Event, frozen=True, kw_only=True):
 
 
 class PublicationChanged(Event, frozen=True, kw_only=True):
-    """publication: None if it has ended."""
+    """The publication on a node has begun or moved on, or has ended (None)."""
 
     NAME: ClassVar[str] = "cluster_volume.publication_changed"
     at: int
@@ -194,9 +200,16 @@ TRANSITIONS: dict[tuple[ClusterVolumeStatus, type[Event]], tuple[ClusterVolumeSt
 
 
 class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
-    """info: None until the plugin has created it. error: of its creation or deletion. version: counts the changes by
-    users. serial: of the newest publication. settings_secrets, info_secrets: the complete values, if these
-    have placeholders."""
+    """A cluster volume.
+
+    Attributes:
+        info: None until the plugin has created it.
+        error: That of its creation or deletion.
+        serial: That of the newest publication.
+        version: Counts the changes by users.
+        settings_secrets: The complete `settings`, if those have placeholders.
+        info_secrets: The same for `info`.
+    """
 
     id: str
     status: ClusterVolumeStatus = ClusterVolumeStatus.ABSENT
@@ -228,7 +241,9 @@ class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def trouble(self) -> str:
         """The error of a call that is being repeated; "" if there is none."""
-        return self.error or next((each.error for each in self.publications.values() if each.error), "")
+        return self.error or next(
+            (publication.error for publication in self.publications.values() if publication.error), ""
+        )
 
 
 def evolve(state: ClusterVolumeState, event: ClusterVolumeEvent) -> ClusterVolumeState:
@@ -248,8 +263,12 @@ def evolve(state: ClusterVolumeState, event: ClusterVolumeEvent) -> ClusterVolum
         case ClusterVolumeFailed():
             return replace(state, error=event.error)
         case PublicationChanged(publication=changed):
-            kept = {key: each for key, each in {**state.publications, event.node_id: changed}.items() if each}
-            return replace(state, publications=kept, serial=max(state.serial, changed.serial if changed else 0))
+            publications = {
+                key: publication
+                for key, publication in {**state.publications, event.node_id: changed}.items()
+                if publication
+            }
+            return replace(state, publications=publications, serial=max(state.serial, changed.serial if changed else 0))
         case ClusterVolumeRemoveRequested() | ClusterVolumeRemoved():
             return replace(state, error="")
         case _:
@@ -304,21 +323,23 @@ def decide(state: ClusterVolumeState, command: ClusterVolumeCommands) -> tuple[E
 def _publication(
     state: ClusterVolumeState, command: PublishVolume | WithdrawVolume | ReportPublication
 ) -> Publication | None:
-    known = state.publications.get(command.node_id)
+    current = state.publications.get(command.node_id)
     if isinstance(command, PublishVolume):
-        if known is None and not any(each.csi_node_id == command.csi_node_id for each in state.publications.values()):
-            known = Publication(serial=state.serial + 1, state=_P.ATTACHING, csi_node_id=command.csi_node_id)
-        return known and replace(known, is_written=known.is_written or command.is_written)
-    if known is None:
+        if current is None and not any(
+            publication.csi_node_id == command.csi_node_id for publication in state.publications.values()
+        ):
+            current = Publication(serial=state.serial + 1, state=_P.ATTACHING, csi_node_id=command.csi_node_id)
+        return current and replace(current, is_written=current.is_written or command.is_written)
+    if current is None:
         return None
     if isinstance(command, WithdrawVolume):
-        return known if known.is_withdrawn else replace(known, state=_WHEN_WITHDRAWN[known.state], error="")
-    if (known.serial, known.state) != (command.serial, command.state) or known.state is _P.PUBLISHED:
-        return known
+        return current if current.is_withdrawn else replace(current, state=_WHEN_WITHDRAWN[current.state], error="")
+    if (current.serial, current.state) != (command.serial, command.state) or current.state is _P.PUBLISHED:
+        return current
     if command.error:
-        return replace(known, error=command.error)
-    following = _WHEN_DONE.get(known.state)
-    return following and replace(known, state=following, context=command.context, error="")
+        return replace(current, error=command.error)
+    next_state = _WHEN_DONE.get(current.state)
+    return next_state and replace(current, state=next_state, context=command.context, error="")
 
 
 def call_outcome(volume: ClusterVolumeState, node_id: NodeID, at: int, error: str = "") -> ReportPublication:

@@ -22,8 +22,8 @@ _VALUE = regexp.compile(r"(?i)[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+")
 def parse_constraint(text: str) -> tuple[str, bool, str]:
     """Return (key, whether it must be equal, value). Raises Rejected."""
     for operator in ("==", "!="):
-        key, found, value = (part.strip() for part in text.partition(operator))
-        if not found:
+        key, separator, value = (part.strip() for part in text.partition(operator))
+        if not separator:
             continue
         if not _KEY.fullmatch(key):
             raise refused("Unknown", f"key '{key}' is invalid")
@@ -35,39 +35,40 @@ def parse_constraint(text: str) -> tuple[str, bool, str]:
 
 def node_property(node: NodeState, key: str) -> str | None:
     """Return "" for a label that the node lacks, None for an unknown key. Only the name of a label keeps its case."""
-    said = node.description
-    for prefix, labels in (("node.labels.", node.spec.labels), ("engine.labels.", said.engine_labels)):
+    description = node.description
+    for prefix, labels in (("node.labels.", node.spec.labels), ("engine.labels.", description.engine_labels)):
         if key.lower().startswith(prefix):
             return labels.get(key[len(prefix) :], "")
     return {
         "node.id": node.id,
-        "node.hostname": said.hostname,
+        "node.hostname": description.hostname,
         "node.role": node.spec.role.value,
-        "node.platform.os": said.os,
-        "node.platform.arch": said.architecture,
+        "node.platform.os": description.os,
+        "node.platform.arch": description.architecture,
     }.get(key.lower())
 
 
 def broken_constraint(node: NodeState, placement: Placement) -> str:
     """Return the first constraint that the node does not satisfy; "" if there is none."""
-    return next((text for text in placement.constraints if not _holds(node, *parse_constraint(text))), "")
+    return next((text for text in placement.constraints if not _satisfies(node, *parse_constraint(text))), "")
 
 
-def _holds(node: NodeState, key: str, equal: bool, value: str) -> bool:
+def _satisfies(node: NodeState, key: str, must_equal: bool, value: str) -> bool:
     if key.lower() == "node.ip":
         try:
-            return overlap(node.address, value) == equal
+            return overlap(node.address, value) == must_equal
         except ValueError:
             return False
-    found = node_property(node, key)
-    return found is not None and (found.lower() == value.lower()) == equal
+    actual = node_property(node, key)
+    return actual is not None and (actual.lower() == value.lower()) == must_equal
 
 
 def has_platform(node: NodeState, placement: Placement) -> bool:
-    said = node.description
+    description = node.description
     return not placement.platforms or any(
-        each.os in ("", said.os) and (not each.architecture or _family(each.architecture) == _family(said.architecture))
-        for each in placement.platforms
+        platform.os in ("", description.os)
+        and (not platform.architecture or _family(platform.architecture) == _family(description.architecture))
+        for platform in placement.platforms
     )
 
 

@@ -69,7 +69,7 @@ class Rotations(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LocalState(enum.Enum):
-    """Docker's words for the state of a node's membership."""
+    """The state of a node's membership, as Docker names it."""
 
     INACTIVE = "inactive"
     PENDING = "pending"
@@ -79,8 +79,13 @@ class LocalState(enum.Enum):
 
 
 class SwarmStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """This node's membership in a cluster. manages: whether it can answer requests about the cluster. managers: the
-    addresses of the managers that it knows. manager_ids: by address, once a leader has told them."""
+    """This node's membership in a swarm, for `docker info`.
+
+    Attributes:
+        manages: Whether it can answer requests about the swarm.
+        managers: The addresses of the managers that it knows.
+        manager_ids: Their node ids by address, once a leader has sent them.
+    """
 
     state: LocalState = LocalState.INACTIVE
     node_id: str = ""
@@ -93,7 +98,7 @@ class SwarmStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class InitSwarm(msgspec.Struct, frozen=True, kw_only=True):
-    """data_path_port, subnet_size: 0 for the default; pools: none for the default."""
+    """A request of `docker swarm init`. Empty `pools`, and 0 as `subnet_size` or `data_path_port`, mean the default."""
 
     addresses: AddressRequest = AddressRequest()
     spec: ClusterSpec = ClusterSpec()
@@ -106,7 +111,7 @@ class InitSwarm(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JoinSwarm(msgspec.Struct, frozen=True, kw_only=True):
-    """managers: one or more `host:port`."""
+    """A request of `docker swarm join`, with one or more managers as `host:port`."""
 
     addresses: AddressRequest = AddressRequest()
     managers: tuple[str, ...]
@@ -118,28 +123,32 @@ class JoinSwarm(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def leaving_manager(reachable: int, unreachable: int) -> str:
-    """The warning for a manager that is about to leave. reachable: the number of reachable managers, including this
-    one; 0 if unknown."""
-    words = "You are attempting to leave the swarm on a node that is participating as a manager. "
+    """Return the warning for a manager that is about to leave.
+
+    Args:
+        reachable: The number of reachable managers, including this one; 0 if unknown.
+        unreachable: The number of the others.
+    """
+    message = "You are attempting to leave the swarm on a node that is participating as a manager. "
     if (reachable, unreachable) == (1, 0):
-        return words + (
+        return message + (
             "Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message. "
         )
     if not reachable:
-        words += "Doing so may lose the consensus of your cluster. "
+        message += "Doing so may lose the consensus of your cluster. "
     elif reachable - 2 <= unreachable:
-        words += (
+        message += (
             f"Removing this node leaves {reachable - 1} managers out of {reachable + unreachable}."
             " Without a Raft quorum your swarm will be inaccessible. "
         )
-    return words + (
+    return message + (
         "The only way to restore a swarm that has lost consensus is to reinitialize it with `--force-new-cluster`."
         " Use `--force` to suppress this message."
     )
 
 
 def address_pools(request: InitSwarm) -> tuple[tuple[str, ...], int]:
-    """Return (pools, subnet size) for the cluster's networks. Raises Rejected."""
+    """Return the pools and the subnet size for the swarm's networks. Raises Rejected."""
     size = request.subnet_size or DEFAULT_SUBNET_SIZE
     if not 0 < size <= (SUBNET_SIZE_MAX if request.pools else ipaddress.IPV4LENGTH):
         raise Rejected(Reason.SYSTEM, f"subnet size is out of range: {size}")
@@ -149,8 +158,8 @@ def address_pools(request: InitSwarm) -> tuple[tuple[str, ...], int]:
         except ValueError as error:
             raise Rejected(Reason.INVALID, f'invalid JSON: netip.ParsePrefix("{pool}"): {error}') from error
         if size < length:
-            words = f'invalid CIDR: "{pool}". Subnet size is too small for pool: {size}'
-            raise Rejected(Reason.SYSTEM, words)
+            message = f'invalid CIDR: "{pool}". Subnet size is too small for pool: {size}'
+            raise Rejected(Reason.SYSTEM, message)
     return request.pools or DEFAULT_POOLS, size
 
 
@@ -162,51 +171,59 @@ def data_path_port(port: int) -> int:
 
 
 def node_addresses(
-    wishes: AddressRequest, interfaces: Sequence[HostInterface], *, reached_by: str = ""
+    requested: AddressRequest, interfaces: Sequence[HostInterface], *, reached_by: str = ""
 ) -> NodeAddresses:
-    """The addresses on which a node listens and which other nodes use. reached_by: for a node that joins, its own
-    address on the connection to the manager; used if the user gave none. Raises Rejected INVALID."""
-    listen_host, listen_port = split_address(wishes.listen or ANY_ADDRESS, PORT)
+    """Return the addresses on which a node listens, and those that other nodes use.
+
+    Args:
+        requested: The user's flags.
+        interfaces: Those of the host.
+        reached_by: A joining node's own address on its connection to the manager; used if the user gave none.
+
+    Raises:
+        Rejected: An address is invalid, or the host has several and the user must choose.
+    """
+    listen_host, listen_port = split_address(requested.listen or ANY_ADDRESS, PORT)
     listen_ip = _resolve(listen_host, interfaces, _BAD_LISTEN, any_address=True)
-    advertise_ip, advertise_port = _advertised(wishes.advertise, listen_port, interfaces, reached_by)
-    data_path = _resolve(wishes.data_path, interfaces, _BAD_DATA_PATH) if wishes.data_path else ""
+    advertise_ip, advertise_port = _advertised(requested.advertise, listen_port, interfaces, reached_by)
+    data_path = _resolve(requested.data_path, interfaces, _BAD_DATA_PATH) if requested.data_path else ""
     if listen_ip == ANY_ADDRESS and ":" in advertise_ip:
         listen_ip = "::"  # To Go, and so to Docker's users, 0.0.0.0 means both families.
     local = listen_ip
     if ipaddress.ip_address(listen_ip).is_unspecified:
-        local = advertise_ip if advertise_ip in _all(interfaces) else reached_by or _local(interfaces)
+        local = advertise_ip if advertise_ip in _all_addresses(interfaces) else reached_by or _local_address(interfaces)
     return NodeAddresses(
         listen=join_address(listen_ip, listen_port),
         advertise=join_address(advertise_ip, advertise_port),
         local=local,
         data_path=data_path,
-        requested=wishes,
-        has_data_path=data_path in _all(interfaces),
+        requested=requested,
+        has_data_path=data_path in _all_addresses(interfaces),
     )
 
 
 def has_address(interfaces: Sequence[HostInterface], address: str) -> bool:
     """Return whether a host has an IP address."""
-    return address in _all(interfaces) or ipaddress.ip_address(address).is_loopback
+    return address in _all_addresses(interfaces) or ipaddress.ip_address(address).is_loopback
 
 
 def own_data_address(addresses: NodeAddresses) -> str:
     return addresses.data_path or split_address(addresses.advertise, PORT)[0]
 
 
-def split_address(text: str, port: int) -> tuple[str, int]:
-    """Parse `host`, `host:port`, `tcp://host:port` or `[::1]:port`. port: the default. Raises Rejected INVALID."""
+def split_address(text: str, default_port: int) -> tuple[str, int]:
+    """Parse `host`, `host:port`, `tcp://host:port` or `[::1]:port`. Raises Rejected INVALID."""
     text = text.removeprefix("tcp://")
     match = _ADDRESS.fullmatch(text)
     if match is None:
         try:
-            return str(ipaddress.IPv6Address(text)), port
+            return str(ipaddress.IPv6Address(text)), default_port
         except ValueError as error:
             raise Rejected(Reason.INVALID, f"could not parse listen address {text}") from error
-    given = int(match["port"]) if match["port"] else port
-    if given > 65535:
+    number = int(match["port"]) if match["port"] else default_port
+    if number > 65535:
         raise Rejected(Reason.INVALID, f"invalid port in address {text}")
-    return match["six"] or match["host"] or ANY_ADDRESS, given
+    return match["six"] or match["host"] or ANY_ADDRESS, number
 
 
 def ca_address(url: str) -> tuple[str, int, str]:
@@ -232,70 +249,83 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _advertised(wanted: str, listen_port: int, interfaces: Sequence[HostInterface], reached_by: str) -> tuple[str, int]:
-    if wanted:
-        host, port = split_address(wanted, listen_port)
+def _advertised(
+    requested: str, listen_port: int, interfaces: Sequence[HostInterface], reached_by: str
+) -> tuple[str, int]:
+    if requested:
+        host, port = split_address(requested, listen_port)
         return _resolve(host, interfaces, _BAD_ADVERTISE), port
     return reached_by or _system_address(interfaces), listen_port
 
 
-def _resolve(text: str, interfaces: Sequence[HostInterface], words: str, *, any_address: bool = False) -> str:
+def _resolve(text: str, interfaces: Sequence[HostInterface], message: str, *, any_address: bool = False) -> str:
     """The only address of an interface (IPv4 before IPv6), or the given address. Raises Rejected."""
-    found = next((each for each in interfaces if each.name == text), None)
-    if found is not None:
-        return _one_of(found, f"interface {text} has")
+    interface = next((candidate for candidate in interfaces if candidate.name == text), None)
+    if interface is not None:
+        return _only_address(interface, f"interface {text} has")
     try:
         address = ipaddress.ip_address(text)
     except ValueError:
         address = None
     if address is None or (address.is_unspecified and not any_address):
-        raise Rejected(Reason.INVALID, words)
+        raise Rejected(Reason.INVALID, message)
     return str(address)
 
 
-def _one_of(interface: HostInterface, words: str) -> str:
+def _only_address(interface: HostInterface, subject: str) -> str:
     for version in (4, 6):
-        found = [each for each in interface.addresses if ipaddress.ip_address(each).version == version]
-        if len(found) > 1:
-            raise Rejected(Reason.INVALID, f"{words} more than one IPv{version} address ({found[0]} and {found[1]})")
-        if found:
-            return found[0]
-    raise Rejected(Reason.INVALID, f"{words} no usable IPv4 or IPv6 address")
+        addresses = [address for address in interface.addresses if ipaddress.ip_address(address).version == version]
+        if len(addresses) > 1:
+            raise Rejected(
+                Reason.INVALID, f"{subject} more than one IPv{version} address ({addresses[0]} and {addresses[1]})"
+            )
+        if addresses:
+            return addresses[0]
+    raise Rejected(Reason.INVALID, f"{subject} no usable IPv4 or IPv6 address")
 
 
 def _system_address(interfaces: Sequence[HostInterface]) -> str:
-    """The host's only address. Hardware interfaces are preferred; if there are none, as in a container, all interfaces
-    except those of container networks count. Raises Rejected."""
-    hardware = [each for each in interfaces if not each.kind and _usable(each)]
-    chosen: list[tuple[str, str]] = []
-    for interface in hardware or [each for each in interfaces if not each.engine_made and _usable(each)]:
-        usable = _usable(interface)
+    """Return the host's only address. Raises Rejected.
+
+    Hardware interfaces are preferred. If there are none, as in a container, all interfaces count except those of
+    container networks.
+    """
+    hardware = [link for link in interfaces if not link.kind and _usable_addresses(link)]
+    candidates: list[tuple[str, str]] = []
+    for interface in hardware or [
+        address for address in interfaces if not address.engine_made and _usable_addresses(address)
+    ]:
+        usable = _usable_addresses(interface)
         for version in (4, 6):
-            found = [each for each in usable if ipaddress.ip_address(each).version == version]
-            if len(found) > 1:
-                raise Rejected(Reason.INVALID, f"{_CHOOSE} interface {interface.name} ({found[0]} and {found[1]})")
-            if found:
-                chosen.append((found[0], interface.name))
+            addresses = [address for address in usable if ipaddress.ip_address(address).version == version]
+            if len(addresses) > 1:
+                raise Rejected(
+                    Reason.INVALID, f"{_CHOOSE} interface {interface.name} ({addresses[0]} and {addresses[1]})"
+                )
+            if addresses:
+                candidates.append((addresses[0], interface.name))
                 break
-    if not chosen:
+    if not candidates:
         raise Rejected(Reason.INVALID, _NO_ADDRESS)
-    if len(chosen) > 1:
-        (one, here), (other, there) = chosen[:2]
-        raise Rejected(Reason.INVALID, f"{_CHOOSE} different interfaces ({one} on {here} and {other} on {there})")
-    return chosen[0][0]
+    if len(candidates) > 1:
+        (first, first_name), (second, second_name) = candidates[:2]
+        raise Rejected(
+            Reason.INVALID, f"{_CHOOSE} different interfaces ({first} on {first_name} and {second} on {second_name})"
+        )
+    return candidates[0][0]
 
 
-def _usable(interface: HostInterface) -> list[str]:
-    addresses = [(each, ipaddress.ip_address(each)) for each in interface.addresses]
+def _usable_addresses(interface: HostInterface) -> list[str]:
+    addresses = [(entry, ipaddress.ip_address(entry)) for entry in interface.addresses]
     return [text for text, address in addresses if not (address.is_loopback or address.is_link_local)]
 
 
-def _local(interfaces: Sequence[HostInterface]) -> str:
+def _local_address(interfaces: Sequence[HostInterface]) -> str:
     try:
         return _system_address(interfaces)
     except Rejected as error:
         raise Rejected(Reason.INVALID, _MUST_LISTEN) from error
 
 
-def _all(interfaces: Iterable[HostInterface]) -> set[str]:
+def _all_addresses(interfaces: Iterable[HostInterface]) -> set[str]:
     return {address for interface in interfaces for address in interface.addresses}

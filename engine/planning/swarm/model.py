@@ -1,6 +1,6 @@
-"""A cluster in memory: the real deciders, views and planners, with nodes that do at once what they are told.
+"""A swarm in memory: the real deciders, views and planners, with nodes that do at once what they are told.
 
-`replay fork` looks at a change with it before the change is made, and tests and benchmarks run the planners on it.
+`replay fork` previews a change with it, and tests and benchmarks run the planners on it.
 """
 
 from __future__ import annotations
@@ -34,7 +34,12 @@ def succeeds(_task: TaskState, spec: ServiceSpec) -> Phase:
 
 
 class ClusterModel:
-    """now: UTC ns. log: the events of each transaction since the model was made. Names are not reserved."""
+    """A swarm without a log on disk. Names are not reserved.
+
+    Attributes:
+        now: The model's time, in ns since the epoch.
+        log: The events of each transaction since the model was made.
+    """
 
     def __init__(self, now: int, behaviour: Behaviour = succeeds) -> None:
         self.now = now
@@ -44,7 +49,10 @@ class ClusterModel:
         self._orchestrator = Orchestrator(self.views)
         self._by_kind = {kind: view for view in self.views.all() if isinstance(view, States) for kind in view.kinds}
         self._deciders = {
-            command: each for each in CLUSTER_DECIDERS if each.name in self._by_kind for command in each.commands
+            command: decider
+            for decider in CLUSTER_DECIDERS
+            if decider.name in self._by_kind
+            for command in decider.commands
         }
 
     def put(self, stream: str, state: object) -> None:
@@ -59,7 +67,7 @@ class ClusterModel:
         self.log.append(transaction)
 
     def execute(self, *commands: Command) -> None:
-        """Raises Rejected; then nothing has changed."""
+        """Apply commands as one transaction. Raises Rejected; then nothing has changed."""
         states: dict[str, object] = {}
         transaction = []
         for command in commands:
@@ -83,7 +91,8 @@ class ClusterModel:
 
     def obey(self) -> bool:
         """Let the nodes that are up report their tasks, and plugins their calls. Return whether any had news."""
-        before, reports = len(self.log), []
+        before = len(self.log)
+        reports = []
         for task in self.views.tasks:
             if task.occupies and self._is_up(task.node_id):
                 phase = Phase.READY if task.is_wanted else Phase.SHUTDOWN
@@ -95,10 +104,10 @@ class ClusterModel:
                     reports.append(
                         ReportTask(task_id=task.id, at=self.now, node_id=task.node_id, seen=Observation(phase=phase))
                     )
-        calls = [call_outcome(each, node_id, self.now) for each in self.views.volumes for node_id in each.publications]
+        calls = [call_outcome(volume, node_id, self.now) for volume in self.views.volumes for node_id in volume.publications]
         self.execute(
             *reports,
-            *(each for each in calls if each.state is not PublishState.UNMOUNTING or self._is_up(each.node_id)),
+            *(call for call in calls if call.state is not PublishState.UNMOUNTING or self._is_up(call.node_id)),
         )
         for network in self.views.networks:
             self._grant_addresses(network)
@@ -108,12 +117,12 @@ class ClusterModel:
         """An IPAM plugin is assumed to give any free address."""
         if not network.ipam_plugin or (ledger := self.views.grants.get(network.id)) is None:
             return
-        self.execute(*(ReportGrantReleased(network_id=network.id, grant=each) for each in ledger.withdrawn))
-        held = {each.address for each in ledger.held}
+        self.execute(*(ReportGrantReleased(network_id=network.id, grant=entry) for entry in ledger.withdrawn))
+        granted = {entry.address for entry in ledger.held}
         for demand in PluginAddresses(self.views, network).unmet():
             with contextlib.suppress(Rejected):
-                pool, address = free_address(demand.pools, held, demand.wanted, {})
-                held.add(address)
+                pool, address = free_address(demand.pools, granted, demand.wanted, {})
+                granted.add(address)
                 grant = Grant(
                     plugin=network.ipam_plugin,
                     kind=GrantKind.ADDRESS,

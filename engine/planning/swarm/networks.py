@@ -1,4 +1,4 @@
-"""Plans the creation and removal of a cluster's networks (SWM-24, NET-31, NET-40).
+"""Plans the creation and removal of a swarm's networks.
 
 Messages are those of swarmkit manager/controlapi/network.go.
 """
@@ -40,22 +40,36 @@ INGRESS = CreateNetworkBody(name="ingress", driver=OVERLAY.name, ingress=True)
 def create_swarm_network(
     views: ClusterViews, body: CreateNetworkBody, network_id: NetworkID, at: int, plugin: NetworkDriver | None = None
 ) -> tuple[Command, ...]:
-    """plugin: the driver, if it is a plugin that spans nodes. The last command is the CreateSwarmNetwork. Raises
-    Rejected."""
-    _check(views, body)
-    options, asked = dict(body.options or {}), body.ipam or IPAMBody()
+    """Return the transaction that creates a network. Its last command is the CreateSwarmNetwork.
+
+    Args:
+        views: Those of the swarm's log.
+        body: The user's request.
+        network_id: The new network's id.
+        at: The time, in ns since the epoch.
+        plugin: The driver, if it is a plugin that spans nodes.
+
+    Raises:
+        Rejected: The request is invalid, or conflicts with another network.
+    """
+    _check_request(views, body)
+    options = dict(body.options or {})
+    requested_ipam = body.ipam or IPAMBody()
     if body.enable_ipv4 is False:
         raise Rejected(Reason.INVALID, _NEEDS_IPV4)
     enable_ipv4, enable_ipv6 = ipam.families(body, options)
-    vni, pools = 0, ipam.asked_pools(asked, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
+    vni = 0
+    pools = ipam.asked_pools(requested_ipam, enable_ipv4=enable_ipv4, enable_ipv6=enable_ipv6)
     if body.driver == OVERLAY.name or plugin is not None:
         require(not config_networks.source_of(body), "an overlay network cannot take its configuration from a node")
         if not enable_ipv4:
             raise Rejected(Reason.INVALID, _NEEDS_IPV4)
         require(len(pools) <= SUBNETS_MAX, f"a network can have at most {SUBNETS_MAX} subnets")
         if body.ipam_driver == DEFAULT_IPAM:  # The leader asks a plugin later.
-            pools = ipam.choose_pools(asked, enable_ipv4=True, enable_ipv6=enable_ipv6, space=address_space(views))
-        vni = _vni(views, options.get(VNI_OPTION, "").partition(",")[0])  # All subnets share one.
+            pools = ipam.choose_pools(
+                requested_ipam, enable_ipv4=True, enable_ipv6=enable_ipv6, space=address_space(views)
+            )
+        vni = _choose_vni(views, options.get(VNI_OPTION, "").partition(",")[0])  # All subnets share one.
         if plugin is None:
             options[VNI_OPTION] = str(vni)
     settings = NetworkSettings(
@@ -67,7 +81,7 @@ def create_swarm_network(
         enable_ipv4=enable_ipv4,
         enable_ipv6=enable_ipv6,
         ipam_driver=body.ipam_driver,
-        ipam_options=asked.options or None,
+        ipam_options=requested_ipam.options or None,
         options=options,
         labels=dict(body.labels or {}),
         config_from=config_networks.source_of(body),
@@ -79,7 +93,7 @@ def create_swarm_network(
     return (*(ReserveName(kind=NameKind.NETWORK, name=name, owner=network_id) for name in unique_names(create)), create)
 
 
-def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
+def _check_request(views: ClusterViews, body: CreateNetworkBody) -> None:
     check_dns_name(body.name)
     for other in views.networks:
         if other.name == body.name:
@@ -96,24 +110,24 @@ def _check(views: ClusterViews, body: CreateNetworkBody) -> None:
 
 
 def check_one_ingress(views: ClusterViews) -> None:
-    """Raises Rejected if the cluster has an ingress network already."""
+    """Raise Rejected if the swarm has an ingress network already."""
     for network in views.networks:
         if network.ingress:
             raise refused("AlreadyExists", f"ingress network ({network.id}) is already present")
 
 
 def address_space(views: ClusterViews) -> ipam.AddressSpace:
-    """A subnet that the cluster chooses never contains the address of a node."""
-    cluster = views.cluster
-    assert cluster is not None, "networks belong to a cluster"
+    """Return what new subnets are chosen from, and must avoid: other networks, and the addresses of nodes."""
+    swarm = views.cluster
+    assert swarm is not None, "networks belong to a swarm"
     return ipam.AddressSpace(
         networks=tuple(pool.subnet for network in views.networks for pool in network.pools),
         host_routes=tuple(filter(None, map(data_address, views.nodes))),
         pools=tuple(
-            AddressPool(base=str(ipaddress.ip_network(base, strict=False)), size=cluster.subnet_size)
-            for base in cluster.pools
+            AddressPool(base=str(ipaddress.ip_network(base, strict=False)), size=swarm.subnet_size)
+            for base in swarm.pools
         ),
-        host_id=cluster.id,
+        host_id=swarm.id,
     )
 
 
@@ -153,21 +167,21 @@ def tunnel_key(node: NodeState) -> bytes:
     return node.description.tunnel_key if len(node.description.tunnel_key) == 32 else b""
 
 
-def _vni(views: ClusterViews, wanted: str) -> int:
+def _choose_vni(views: ClusterViews, requested: str) -> int:
     taken = {network.vni for network in views.networks}
-    if not wanted:
+    if not requested:
         return next(vni for vni in itertools.count(FIRST_VNI) if vni not in taken)
     require(
-        regexp.fullmatch(r"[0-9]{1,8}", wanted) and 0 < int(wanted) < 1 << 24,
-        f'invalid vxlan id value "{wanted}" passed',
+        regexp.fullmatch(r"[0-9]{1,8}", requested) and 0 < int(requested) < 1 << 24,
+        f'invalid vxlan id value "{requested}" passed',
     )
-    require(int(wanted) not in taken, f"vxlan id {wanted} is already in use")
-    return int(wanted)
+    require(int(requested) not in taken, f"vxlan id {requested} is already in use")
+    return int(requested)
 
 
 def remove_swarm_network(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:
     """Tasks that are being stopped do not keep a network: their nodes remove it after them. Raises Rejected."""
-    for service in (each for each in views.services if each.is_present):
+    for service in (other for other in views.services if other.is_present):
         if network.id in service.spec.network_ids:
             raise refused("FailedPrecondition", f"network {network.id} is in use by service {service.id}")
         if network.ingress and service.spec.needs_ingress:

@@ -1,7 +1,7 @@
 """Addresses from an IPAM plugin, on a network that spans nodes: which are needed, and which no longer.
 
-A planner cannot call a plugin. So the leader first gets a grant for each task, service and guest that waits, and the
-allocator hands out only those. A planner withdraws a grant before its release. Plans follow each other, so none can
+A planner cannot call a plugin. So the leader first gets a grant for each task, service and attachment that waits, and
+the allocator hands out only those. A planner withdraws a grant before its release. Plans follow each other, so none can
 hand out an address that is being released.
 """
 
@@ -25,7 +25,13 @@ class AddressPending(Rejected):
 
 
 class Demand(NamedTuple):
-    """One address. owner: the id of a task, service or guest. pools: of one family. wanted: a user's choice, or ""."""
+    """The need for one address.
+
+    Attributes:
+        owner: The id of a task, a service or an attached container.
+        pools: Those of one address family.
+        wanted: The address that a user has chosen, or "".
+    """
 
     owner: str
     pools: Sequence[Pool]
@@ -33,13 +39,13 @@ class Demand(NamedTuple):
 
     @property
     def subnets(self) -> str:
-        return ", ".join(each.subnet for each in self.pools)
+        return ", ".join(pool.subnet for pool in self.pools)
 
 
-def demands_of(owner: str, network: SwarmNetworkState, wanted: Sequence[str]) -> Iterator[Demand]:
+def demands_of(owner: str, network: SwarmNetworkState, requested: Sequence[str]) -> Iterator[Demand]:
     """Yield one for each family of the network."""
-    for six, pools in by_family(network.pools):
-        yield Demand(owner, pools, next((address for address in wanted if (":" in address) == six), ""))
+    for is_ipv6, pools in by_family(network.pools):
+        yield Demand(owner, pools, next((address for address in requested if (":" in address) == is_ipv6), ""))
 
 
 class PluginAddresses:
@@ -50,24 +56,24 @@ class PluginAddresses:
         self._network = network
         self._ledger = views.grants.get(network.id) or GrantsState(network_id=network.id)
         withdrawn = set(self._ledger.withdrawn)
-        self._usable = [each for each in self._ledger.held if each.owner and each not in withdrawn]
-        self._by_owner = {(each.owner, ":" in each.subnet): each for each in self._usable}
+        self._usable = [grant for grant in self._ledger.held if grant.owner and grant not in withdrawn]
+        self._by_owner = {(grant.owner, ":" in grant.subnet): grant for grant in self._usable}
 
     def granted(self, demand: Demand) -> str:
         """Return the address. Raises AddressPending."""
         if grant := self._grant(demand):
             return grant.address
         network, error = self._network, self._ledger.error
-        words = f"network {network.name}: waiting for an address from plugin {network.ipam_plugin}"
-        raise AddressPending(Reason.UNAVAILABLE, f"{words}: {error}" if error else words)
+        message = f"network {network.name}: waiting for an address from plugin {network.ipam_plugin}"
+        raise AddressPending(Reason.UNAVAILABLE, f"{message}: {error}" if error else message)
 
     def unmet(self) -> list[Demand]:
         return [demand for demand in self._demands() if self._grant(demand) is None]
 
     def surplus(self, taken: Collection[str]) -> list[Grant]:
-        """Return the grants that are neither used nor awaited. taken: the addresses in use."""
+        """Return the grants that are neither awaited nor among the addresses in use, `taken`."""
         awaited = set(map(self._grant, self._demands()))
-        return [each for each in self._usable if each.address not in taken and each not in awaited]
+        return [grant for grant in self._usable if grant.address not in taken and grant not in awaited]
 
     def _grant(self, demand: Demand) -> Grant | None:
         grant = self._by_owner.get((demand.owner, ":" in demand.pools[0].subnet))
@@ -79,14 +85,18 @@ class PluginAddresses:
             return None
 
     def _demands(self) -> Iterator[Demand]:
-        for owner, wanted in self._waiting():
-            yield from demands_of(owner, self._network, wanted)
+        for owner, requested in self._waiting():
+            yield from demands_of(owner, self._network, requested)
 
     def _waiting(self) -> Iterator[tuple[str, Sequence[str]]]:
         network = self._network
-        yield from ((key, it.wanted) for key, it in network.guests.items() if not (it.addresses or it.error))
-        for service in (each for each in self._views.services if each.is_present):
-            revisions = {key for key, each in service.revisions.items() if network.id in each.spec.network_ids}
+        yield from (
+            (key, attachment.wanted)
+            for key, attachment in network.guests.items()
+            if not (attachment.addresses or attachment.error)
+        )
+        for service in (other for other in self._views.services if other.is_present):
+            revisions = {key for key, revision in service.revisions.items() if network.id in revision.spec.network_ids}
             if service.version in revisions and service.spec.endpoint.mode == "vip" and network.id not in service.vips:
                 yield service.id, ()
             for task in self._views.tasks.of(service.id) if revisions else ():

@@ -1,4 +1,4 @@
-"""The rules between a service and the other objects of its cluster: networks, ports, secrets and configs.
+"""The rules between a service and the other objects of its swarm: networks, ports, secrets and configs.
 
 The manager that gets a request checks them, and the leader again in the order of the log (swarm/manager/rules.py).
 Messages are those of swarmkit manager/controlapi.
@@ -17,8 +17,19 @@ from engine.projections.swarm.views import ClusterViews
 
 
 def resolved_spec(views: ClusterViews, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
-    """Return the spec with the ids of its networks. service_id: of the service that is updated. Raises Rejected."""
-    networks = tuple(replace(each, target=_network_id(views, each.target)) for each in spec.task_template.networks)
+    """Check a spec against the other objects, and return it with the ids of its networks.
+
+    Args:
+        views: Those of the swarm's log.
+        spec: The spec, which may name networks.
+        service_id: The service that is updated; "" for a new one.
+
+    Raises:
+        Rejected: An object is missing, or a port is taken.
+    """
+    networks = tuple(
+        replace(network, target=_network_id(views, network.target)) for network in spec.task_template.networks
+    )
     spec = replace(spec, task_template=replace(spec.task_template, networks=networks))
     require(len(set(spec.network_ids)) == len(networks), "a service can be attached to a network only once")
     require(
@@ -29,9 +40,9 @@ def resolved_spec(views: ClusterViews, spec: ServiceSpec, service_id: str = "") 
     check_ports(spec.endpoint.ports, ((other, (*other.ports, *other.spec.endpoint.ports)) for other in others))
     if spec.needs_ingress and not any(network.ingress for network in views.networks):
         raise refused("FailedPrecondition", "service needs ingress network, but no ingress network is present")
-    for kind, known in (("secret", views.secrets), ("config", views.configs)):
-        wanted = (each for each in spec.container.references if kind == each.KIND)
-        missing = [each.name for each in wanted if (found := known.get(each.id)) is None or found.name != each.name]
+    for kind, objects in (("secret", views.secrets), ("config", views.configs)):
+        references = (ref for ref in spec.container.references if kind == ref.KIND)
+        missing = [ref.name for ref in references if (state := objects.get(ref.id)) is None or state.name != ref.name]
         require(not missing, f"{kind}{'s' if len(missing) > 1 else ''} not found: {', '.join(missing)}")
     return spec
 

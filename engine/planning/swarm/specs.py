@@ -53,10 +53,10 @@ _DNS_NAME = regexp.compile(r"[a-zA-Z0-9](?:[-_a-zA-Z0-9]*[a-zA-Z0-9])?")
 _OWNER = regexp.compile(r"[0-9]{0,9}")
 
 
-def require(holds: object, words: str) -> None:
-    """Raises Rejected INVALID."""
-    if not holds:
-        raise refused("InvalidArgument", words)
+def require(condition: object, message: str) -> None:
+    """Raise Rejected INVALID unless the condition is true."""
+    if not condition:
+        raise refused("InvalidArgument", message)
 
 
 def unsupported(what: str) -> Rejected:
@@ -71,7 +71,7 @@ def check_dns_name(name: str) -> None:
 
 
 def checked_spec(spec: ServiceSpec) -> ServiceSpec:
-    """Return the spec as it is stored: with one mode, and a word for each choice. Raises Rejected."""
+    """Return the spec as it is stored: with one mode, and a value for each choice. Raises Rejected."""
     task, restart = spec.task_template, spec.task_template.restart_policy
     require(len(msgspec.msgpack.encode(spec)) <= SPEC_BYTES_MAX, f"a spec must be at most {SPEC_BYTES_MAX} bytes")
     check_dns_name(spec.name)
@@ -89,7 +89,7 @@ def checked_spec(spec: ServiceSpec) -> ServiceSpec:
     require(not (spec.mode.is_job and spec.update_config), "Jobs may not have an update config")
     task = replace(
         task,
-        container_spec=spec.container if task.plugin_spec else _container(spec.container),
+        container_spec=spec.container if task.plugin_spec else _checked_container(spec.container),
         restart_policy=restart,
         networks=task.networks or spec.networks,
         runtime=task.runtime or "container",
@@ -97,11 +97,11 @@ def checked_spec(spec: ServiceSpec) -> ServiceSpec:
     spec = replace(
         spec,
         task_template=task,
-        mode=ServiceMode(everywhere=Empty()) if task.plugin_spec else _mode(spec.mode),
+        mode=ServiceMode(everywhere=Empty()) if task.plugin_spec else _checked_mode(spec.mode),
         networks=(),
-        update_config=spec.update_config and _update(spec.update_config),
-        rollback_config=spec.rollback_config and _update(spec.rollback_config),
-        endpoint_spec=spec.endpoint_spec and _endpoint(spec.endpoint_spec),
+        update_config=spec.update_config and _checked_update_policy(spec.update_config),
+        rollback_config=spec.rollback_config and _checked_update_policy(spec.rollback_config),
+        endpoint_spec=spec.endpoint_spec and _checked_endpoint(spec.endpoint_spec),
     )
     try:
         TaskTemplates(spec, TaskState(id=TaskID("")), NodeDescription()).container()
@@ -127,17 +127,17 @@ def with_defaults(spec: ServiceSpec) -> ServiceSpec:
     if spec.mode.is_job:
         return replace(spec, task_template=task)
     update, rollback = (
-        replace(each, monitor=each.monitor or MONITOR_NS) if each else DEFAULT_UPDATE
-        for each in (spec.update_config, spec.rollback_config)
+        replace(policy, monitor=policy.monitor or MONITOR_NS) if policy else DEFAULT_UPDATE
+        for policy in (spec.update_config, spec.rollback_config)
     )
     return replace(spec, task_template=task, update_config=update, rollback_config=rollback)
 
 
-def choice(word: str, allowed: Sequence[str], refusal: str) -> str:
-    """The first of the allowed words is the default."""
-    if word and word.lower() not in allowed:
-        raise Rejected(Reason.INVALID, refusal.format(word))
-    return word.lower() or allowed[0]
+def choice(value: str, allowed: Sequence[str], refusal: str) -> str:
+    """Return one of the allowed values in lower case, by default the first. Raises Rejected with `refusal`."""
+    if value and value.lower() not in allowed:
+        raise Rejected(Reason.INVALID, refusal.format(value))
+    return value.lower() or allowed[0]
 
 
 def _check_plugin(spec: ServiceSpec) -> None:
@@ -149,8 +149,8 @@ def _check_plugin(spec: ServiceSpec) -> None:
     require(plugin.remote and parse(plugin.remote) and plugin.local_name, "PluginSpec: remote must be provided")
 
 
-def _mode(mode: ServiceMode) -> ServiceMode:
-    if sum(each is not None for each in msgspec.structs.astuple(mode)) > 1:
+def _checked_mode(mode: ServiceMode) -> ServiceMode:
+    if sum(field is not None for field in msgspec.structs.astuple(mode)) > 1:
         raise Rejected(Reason.INVALID, "must specify only one service mode")
     if (job := mode.replicated_job) is not None:
         concurrent = 1 if job.max_concurrent is None else job.max_concurrent
@@ -162,7 +162,7 @@ def _mode(mode: ServiceMode) -> ServiceMode:
     return mode
 
 
-def _update(policy: UpdatePolicy) -> UpdatePolicy:
+def _checked_update_policy(policy: UpdatePolicy) -> UpdatePolicy:
     require(policy.delay >= 0, "TaskSpec: update-delay cannot be negative")
     require(policy.monitor >= 0, "TaskSpec: update-monitor cannot be negative")
     require(
@@ -173,7 +173,7 @@ def _update(policy: UpdatePolicy) -> UpdatePolicy:
     return replace(policy, failure_action=action, order=order)
 
 
-def _endpoint(endpoint: EndpointSpec) -> EndpointSpec:
+def _checked_endpoint(endpoint: EndpointSpec) -> EndpointSpec:
     mode = choice(endpoint.mode, ("vip", "dnsrr"), 'invalid resolution mode: "{}"')
     ports = tuple(
         replace(
@@ -211,7 +211,7 @@ def _check_placement(placement: Placement) -> None:
         parse_constraint(constraint)
 
 
-def _container(container: ContainerSpec) -> ContainerSpec:
+def _checked_container(container: ContainerSpec) -> ContainerSpec:
     require(container.image, "ContainerSpec: image reference must be provided")
     try:
         parse(container.image)
@@ -242,10 +242,10 @@ def _container(container: ContainerSpec) -> ContainerSpec:
     for server in filter(None, container.dns_config.nameservers if container.dns_config else ()):
         parse_address(server)
     isolation = choice(container.isolation, ("default",), "invalid isolation '{}' on linux")
-    return replace(container, isolation=isolation, mounts=tuple(map(_mount, container.mounts)))
+    return replace(container, isolation=isolation, mounts=tuple(map(_checked_mount, container.mounts)))
 
 
-def _mount(mount: Mount) -> Mount:
+def _checked_mount(mount: Mount) -> Mount:
     kind = choice(mount.type, ("bind", "volume", "tmpfs", "image", "cluster"), 'invalid MountType: "{}"')
     if kind == "cluster":
         require(mount.source, "ContainerSpec: a cluster mount needs a volume or a group as its source")
@@ -260,13 +260,13 @@ def _mount(mount: Mount) -> Mount:
 def _check_credentials(credentials: CredentialSpec, container: ContainerSpec) -> None:
     kinds = [f'"{kind}"' for kind in credentials.sources]
     if len(kinds) != 1:
-        words = 'must either provide "file", "registry", or "config" for credential spec'
+        message = 'must either provide "file", "registry", or "config" for credential spec'
         if kinds:
             first = ", ".join(kinds[:-1]) + ("," if len(kinds) > 2 else "")
-            words = f"cannot specify both {first} and {kinds[-1]} credential specs"
-        raise Rejected(Reason.INVALID, f"invalid CredentialSpec: {words}")
+            message = f"cannot specify both {first} and {kinds[-1]} credential specs"
+        raise Rejected(Reason.INVALID, f"invalid CredentialSpec: {message}")
     require(
-        credentials.config in ("", *(each.id for each in container.configs if each.runtime is not None)),
+        credentials.config in ("", *(config.id for config in container.configs if config.runtime is not None)),
         f"CredentialSpec references config '{credentials.config}', "
         "but that config isn't in config references with RuntimeTarget",
     )
@@ -275,8 +275,8 @@ def _check_credentials(credentials: CredentialSpec, container: ContainerSpec) ->
 def _check_references(container: ContainerSpec) -> None:
     for config in container.configs:
         if (config.file is None) == (config.runtime is None):
-            words = "cannot specify both File and Runtime" if config.file else "either File or Runtime should be set"
-            raise Rejected(Reason.INVALID, f"invalid Config: {words}")
+            message = "cannot specify both File and Runtime" if config.file else "either File or Runtime should be set"
+            raise Rejected(Reason.INVALID, f"invalid Config: {message}")
     targets: dict[tuple[str, str], str] = {}
     for reference in container.references:
         kind, file = reference.KIND, reference.file or FileTarget()

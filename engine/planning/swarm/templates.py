@@ -32,7 +32,7 @@ class _Fields(dict[str, object]):
 
 
 class TaskTemplates:
-    """Methods raise Rejected."""
+    """Expands the templates in a spec for one task. All methods raise Rejected."""
 
     def __init__(self, spec: ServiceSpec, task: TaskState, node: NodeDescription) -> None:
         self._spec = spec
@@ -53,21 +53,21 @@ class TaskTemplates:
 
     def cluster_mounts(self) -> tuple[Mount, ...]:
         """Return the mounts of cluster volumes, with their sources filled in."""
-        mounts = (each for each in self._spec.container.mounts if each.type == "cluster")
-        return tuple(replace(each, source=self._name(each.source, "mount source")) for each in mounts)
+        mounts = (mount for mount in self._spec.container.mounts if mount.type == "cluster")
+        return tuple(replace(mount, source=self._name(mount.source, "mount source")) for mount in mounts)
 
     def hostname(self) -> str:
         return self._name(self._spec.container.hostname, "hostname")
 
     def content(self, name: str, data: bytes, values: Mapping[str, bytes]) -> bytes:
-        """Fill in a secret or config. values: of those that the task has, by id."""
+        """Expand the `data` of a secret or config. `values` has those of the task's secrets and configs, by id."""
         container = self.container()
         env = dict(entry.partition("=")[::2] for entry in container.env)
 
         def read(kind: str, target: str) -> str:
-            for each in container.references:
-                if kind == each.KIND and each.file is not None and each.file.name == target:
-                    return values[each.id].decode(errors="surrogateescape")
+            for reference in container.references:
+                if kind == reference.KIND and reference.file is not None and reference.file.name == target:
+                    return values[reference.id].decode(errors="surrogateescape")
             raise ValueError(f"{kind} target {target} not found")
 
         text = self._expand(
@@ -88,23 +88,23 @@ class TaskTemplates:
         source, target = self._expand(mount.source, "mount source"), self._expand(mount.target, "mount target")
         return replace(mount, source=source, target=target, volume_options=options)
 
-    def _values(self, given: Mapping[str, str] | None) -> Mapping[str, str] | None:
-        return given and {key: self._expand(value, f"volume option {key}") for key, value in given.items()}
+    def _values(self, options: Mapping[str, str] | None) -> Mapping[str, str] | None:
+        return options and {key: self._expand(value, f"volume option {key}") for key, value in options.items()}
 
-    def _name(self, text: str, what: str) -> str:
+    def _name(self, text: str, label: str) -> str:
         if "{{" in text and len(text) > NAME_LENGTH_MAX:
-            raise Rejected(Reason.INVALID, f"expanding {what} failed: the template is too long")
-        return self._expand(text, what, Allowance(8 * NAME_LENGTH_MAX, NAME_STEPS_MAX))
+            raise Rejected(Reason.INVALID, f"expanding {label} failed: the template is too long")
+        return self._expand(text, label, Allowance(8 * NAME_LENGTH_MAX, NAME_STEPS_MAX))
 
-    def _expand(self, text: str, what: str, allowance: Allowance | None = None, /, **functions: Call) -> str:
+    def _expand(self, text: str, label: str, allowance: Allowance | None = None, /, **functions: Call) -> str:
         if "{{" not in text:
             return text
         functions |= {
-            "join": lambda between, *parts: joined(parts, between),
-            "index": lambda held, key: held.get(key, ""),
+            "join": lambda separator, *parts: joined(parts, separator),
+            "index": lambda mapping, key: mapping.get(key, ""),
         }
         try:
             template = Template("expansion", text, functions, type_name="*template.Context")
             return template.execute(self._fields, allowance or self._allowance)
         except (TemplateError, RecursionError) as error:
-            raise Rejected(Reason.INVALID, f"expanding {what} failed: {error}") from error
+            raise Rejected(Reason.INVALID, f"expanding {label} failed: {error}") from error

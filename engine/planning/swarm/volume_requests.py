@@ -23,7 +23,7 @@ SECRETS_BYTES_MAX = 512 << 10
 def create_cluster_volume(
     views: ClusterViews, settings: VolumeSettings, volume_id: str, at: int
 ) -> tuple[Command, ...]:
-    """Raises Rejected."""
+    """Return the transaction that creates a volume. Raises Rejected."""
     spec, capacity = settings.spec, settings.spec.capacity_range or CapacityRange()
     require(settings.driver, "driver must be specified")
     require(settings.name, "meta: name must be provided")
@@ -45,9 +45,9 @@ def create_cluster_volume(
     )
 
 
-def checked_availability(word: str) -> str:
-    """Raises Rejected."""
-    return choice(word, ("active", "pause", "drain"), 'invalid availability: "{}"')
+def checked_availability(availability: str) -> str:
+    """Return the availability as it is stored. Raises Rejected."""
+    return choice(availability, ("active", "pause", "drain"), 'invalid availability: "{}"')
 
 
 def forget_cluster_volume(volume: ClusterVolumeState, at: int) -> tuple[Command, ...]:
@@ -71,12 +71,12 @@ def _access_mode(mode: AccessMode) -> AccessMode:
     )
 
 
-def resolved_secrets(views: ClusterViews, wanted: Sequence[VolumeSecret]) -> tuple[VolumeSecret, ...]:
+def resolved_secrets(views: ClusterViews, references: Sequence[VolumeSecret]) -> tuple[VolumeSecret, ...]:
     """Return a volume's secrets with their ids. Raises Rejected."""
-    known = {word: each for each in views.secrets for word in (each.name, each.id)}
-    missing = [each.secret for each in wanted if each.secret not in known]
+    by_name_or_id = {key: state for state in views.secrets for key in (state.name, state.id)}
+    missing = [reference.secret for reference in references if reference.secret not in by_name_or_id]
     require(not missing, f"secret{'s' if len(missing) > 1 else ''} not found: {', '.join(missing)}")
-    values = [known[each.secret].value for each in wanted]
+    values = [by_name_or_id[reference.secret].value for reference in references]
     require(all(values), "a volume cannot use the secrets of a driver")
-    require(sum(len(each.box) for each in values if each) <= SECRETS_BYTES_MAX, "the volume's secrets are too long")
-    return tuple(replace(each, secret=known[each.secret].id) for each in wanted)
+    require(sum(len(value.box) for value in values if value) <= SECRETS_BYTES_MAX, "the volume's secrets are too long")
+    return tuple(replace(reference, secret=by_name_or_id[reference.secret].id) for reference in references)

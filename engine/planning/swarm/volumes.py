@@ -46,7 +46,7 @@ class VolumeBook:
                 self._on_node[node_id, _plugin(volume)].add(volume.id)
             for task in views.tasks.of(volume.id):
                 if task.occupies:
-                    self.take(task.node_id, [each for each in task.volumes if each.id == volume.id])
+                    self.take(task.node_id, [use for use in task.volumes if use.id == volume.id])
 
     def choose(self, mounts: Sequence[Mount], node: NodeState) -> tuple[VolumeAttachment, ...] | str:
         """Return a volume for each mount, or why the node cannot have one."""
@@ -72,48 +72,52 @@ class VolumeBook:
         return tuple(chosen)
 
     def take(self, node_id: NodeID, attachments: Iterable[VolumeAttachment]) -> None:
-        for each in attachments:
-            self._users[each.id].add(node_id)
-            self._on_node[node_id, _plugin(self._views.volumes.find(each.id))].add(each.id)
-            if not each.read_only:
-                self._written.add(each.id)
+        for use in attachments:
+            self._users[use.id].add(node_id)
+            self._on_node[node_id, _plugin(self._views.volumes.find(use.id))].add(use.id)
+            if not use.read_only:
+                self._written.add(use.id)
 
     def _unreachable(self, volume: ClusterVolumeState, node: NodeState, chosen: Sequence[VolumeAttachment]) -> str:
-        csi, plugin = _csi_of(node, volume), _plugin(volume)
+        csi = _csi_of(node, volume)
+        plugin = _plugin(volume)
         if csi is None:
             return f"needs the plugin {plugin}, with an id of its own for the node"
-        places = volume.info.accessible_topology if volume.info else ()
-        if places and not any(each.segments.items() <= csi.topology.items() for each in places):
+        topologies = volume.info.accessible_topology if volume.info else ()
+        if topologies and not any(topology.segments.items() <= csi.topology.items() for topology in topologies):
             return "is in another topology"
-        held = self._on_node[node.id, plugin] | {
-            each.id for each in chosen if _plugin(self._views.volumes.find(each.id)) == plugin
+        on_node = self._on_node[node.id, plugin] | {
+            use.id for use in chosen if _plugin(self._views.volumes.find(use.id)) == plugin
         }
         return (
-            "exceeds the node's limit of volumes" if volume.id not in held and 0 < csi.volumes_max <= len(held) else ""
+            "exceeds the node's limit of volumes"
+            if volume.id not in on_node and 0 < csi.volumes_max <= len(on_node)
+            else ""
         )
 
     def _sharing_conflict(
         self, volume: ClusterVolumeState, node_id: NodeID, mount: Mount, chosen: Sequence[VolumeAttachment]
     ) -> str:
-        mode, users = volume.settings.spec.access_mode, self._users[volume.id]
-        own = [each for each in chosen if each.id == volume.id]
+        mode = volume.settings.spec.access_mode
+        users = self._users[volume.id]
+        task_uses = [use for use in chosen if use.id == volume.id]
         if mode.sharing == "readonly" and not mount.read_only:
             return "is read-only"
         writes_alone = mode.sharing == "onewriter" and not mount.read_only
         if (
-            (mode.sharing == "none" and (users or own))
+            (mode.sharing == "none" and (users or task_uses))
             or (mode.scope == "single" and users - {node_id})
-            or (writes_alone and (volume.id in self._written or not all(each.read_only for each in own)))
+            or (writes_alone and (volume.id in self._written or not all(use.read_only for use in task_uses)))
         ):
             return self._held_by(users, "is in use")
-        if (here := volume.publications.get(node_id)) and here.is_withdrawn:
+        if (local := volume.publications.get(node_id)) and local.is_withdrawn:
             return "is being unpublished"
         # Another node may still have it mounted, with data that it has not written yet.
         is_exclusive = mode.scope == "single" or mode.sharing == "none"
         leaving = [
             key
-            for key, each in volume.publications.items()
-            if key != node_id and (is_exclusive or (writes_alone and each.is_written))
+            for key, publication in volume.publications.items()
+            if key != node_id and (is_exclusive or (writes_alone and publication.is_written))
             if key not in users or self._is_down(key)
         ]
         return self._held_by(leaving, "is being unpublished") if leaving else ""
@@ -122,9 +126,9 @@ class VolumeBook:
         node = self._views.nodes.get(node_id)
         return node is not None and node.status is NodeStatus.DOWN
 
-    def _held_by(self, holders: Iterable[NodeID], words: str) -> str:
+    def _held_by(self, holders: Iterable[NodeID], default: str) -> str:
         down = min(filter(self._is_down, holders), default="")
-        return f"stays on node {down}, which is down, until that returns or is removed" if down else words
+        return f"stays on node {down}, which is down, until that returns or is removed" if down else default
 
 
 def _unavailable(volume: ClusterVolumeState) -> str:
@@ -139,17 +143,20 @@ def _plugin(volume: ClusterVolumeState) -> str:
 
 def _csi_of(node: NodeState, volume: ClusterVolumeState) -> CsiNode | None:
     """A node chooses its own CSI id. An empty one would stand for all nodes, and another's for that node."""
-    found = next((each for each in node.description.csi if volume.settings.is_of(each.plugin) and each.node_id), None)
-    others = (each.csi_node_id for key, each in volume.publications.items() if key != node.id)
-    return found if found is not None and found.node_id not in others else None
+    csi = next(
+        (plugin for plugin in node.description.csi if volume.settings.is_of(plugin.plugin) and plugin.node_id), None
+    )
+    others = (publication.csi_node_id for key, publication in volume.publications.items() if key != node.id)
+    return csi if csi is not None and csi.node_id not in others else None
 
 
 def volume_objection(views: ClusterViews, task: TaskState) -> str:
     """Return why a task cannot keep its volumes, or ""."""
-    for each in task.volumes:
-        volume, node = views.volumes.get(each.id), views.nodes.get(task.node_id)
+    for use in task.volumes:
+        volume = views.volumes.get(use.id)
+        node = views.nodes.get(task.node_id)
         if volume is None or volume.status is not ClusterVolumeStatus.READY:
-            return f"its volume {each.source} was removed"
+            return f"its volume {use.source} was removed"
         if volume.settings.spec.availability == "drain":
             return f"its volume {volume.name} is drained"
         if node is not None and node.id not in volume.publications and _csi_of(node, volume) is None:
@@ -160,7 +167,9 @@ def volume_objection(views: ClusterViews, task: TaskState) -> str:
 def plan_publications(views: ClusterViews, now: int) -> tuple[Command, ...]:
     """Publish each volume on the nodes of its tasks, and withdraw it from all others."""
     ready = (volume for volume in views.volumes if volume.status is ClusterVolumeStatus.READY)
-    return tuple(itertools.islice((each for volume in ready for each in _changes(views, volume, now)), STEP_COMMANDS))
+    return tuple(
+        itertools.islice((command for volume in ready for command in _changes(views, volume, now)), STEP_COMMANDS)
+    )
 
 
 def _changes(views: ClusterViews, volume: ClusterVolumeState, now: int) -> Iterator[Command]:
@@ -168,9 +177,9 @@ def _changes(views: ClusterViews, volume: ClusterVolumeState, now: int) -> Itera
     writers = {
         task.node_id
         for task in views.tasks.of(volume.id)
-        if task.occupies and any(each.id == volume.id and not each.read_only for each in task.volumes)
+        if task.occupies and any(use.id == volume.id and not use.read_only for use in task.volumes)
     }
-    settled = {key for key, each in volume.publications.items() if each.is_written or key not in writers}
+    settled = {key for key, published in volume.publications.items() if published.is_written or key not in writers}
     for node in filter(None, map(views.nodes.get, sorted(needed - settled))):
         if csi := _csi_of(node, volume):
             yield PublishVolume(
@@ -192,6 +201,8 @@ def for_plugin(
 ) -> CsiVolume:
     """Return the volume with the values of its secrets and options."""
     volume = volume.opened(decrypt)
-    found = {each.key: views.secrets.get(each.secret) for each in volume.settings.spec.secrets}
-    secrets = {key: decrypt(each.value) for key, each in found.items() if each is not None and each.value is not None}
+    by_key = {reference.key: views.secrets.get(reference.secret) for reference in volume.settings.spec.secrets}
+    secrets = {
+        key: decrypt(secret.value) for key, secret in by_key.items() if secret is not None and secret.value is not None
+    }
     return CsiVolume(id=volume.id, settings=volume.settings, info=volume.info or VolumeInfo(), secrets=secrets)

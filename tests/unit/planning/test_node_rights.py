@@ -95,4 +95,4 @@ def test_a_node_that_has_left_loses_its_guests_and_its_tunnels(model: ModelSwarm
     model.down(2, LEFT)
     model.wait()
     assert not model.views.networks.find("front").guests
-    assert list(assignments(model, 0).cluster.peers) == [node_key(0), node_key(1)]
+    assert list(assignments(model, 0).swarm.peers) == [node_key(0), node_key(1)]

@@ -1,4 +1,4 @@
-"""Values of clusters: the specs of clusters and nodes, root certificates, descriptions of nodes.
+"""Values of swarms: the specs of swarms and nodes, root certificates, and descriptions of nodes.
 
 Source of fields and defaults: Engine API `SwarmSpec`, `NodeSpec`, `NodeDescription`; swarmkit manager/manager.go.
 """
@@ -57,14 +57,16 @@ def base36(data: bytes, length: int) -> str:
 
 
 def new_id(random: bytes) -> str:
-    """A new identifier for an object of a cluster. random: ID_BYTES random bytes."""
+    """Return an identifier for an object of a swarm, from `ID_BYTES` random bytes."""
     return base36(random, ID_LENGTH)
 
 
-def refused(code: str, words: str) -> Rejected:
-    """A refusal as clients of dockerd read it: its cluster is behind gRPC, whose code stands in front of the words.
-    Clients compare the whole text (docker-py: `update out of sequence`)."""
-    return Rejected(_REASONS.get(code, Reason.SYSTEM), f"rpc error: code = {code} desc = {words}")
+def refused(code: str, message: str) -> Rejected:
+    """Return a refusal as clients of dockerd read it, with gRPC's code in front of the message.
+
+    Clients compare the whole text (docker-py: `update out of sequence`).
+    """
+    return Rejected(_REASONS.get(code, Reason.SYSTEM), f"rpc error: code = {code} desc = {message}")
 
 
 TASK_LABEL = "com.docker.swarm.task.id"
@@ -73,9 +75,9 @@ OUT_OF_SEQUENCE = "update out of sequence"
 LABELS_ONLY = "only updates to Labels are allowed"
 
 
-def check_version(current: int, asked: int) -> None:
+def check_version(current: int, requested: int) -> None:
     """Check that an update names the current version, as read by its client. Raises Rejected."""
-    if current != asked:
+    if current != requested:
         raise refused("Unknown", OUT_OF_SEQUENCE)
 
 
@@ -103,7 +105,11 @@ class Availability(enum.Enum):
 
 
 class ExternalCA(msgspec.Struct, frozen=True, kw_only=True):
-    """A server with CFSSL's API that signs for the managers. certificate: its root, PEM; "" for the current one."""
+    """A server with CFSSL's API that signs for the managers.
+
+    Attributes:
+        certificate: Its root, as PEM; "" for the swarm's current one.
+    """
 
     url: str
     certificate: str = ""
@@ -111,9 +117,15 @@ class ExternalCA(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of a cluster; the defaults are those of a new cluster. Times in ns. snapshot_interval: the events
-    in one sealed segment. slow_follower_entries: the newest entries that stay unsealed. The other Raft settings are
-    only stored and shown: all segments are kept, and an election takes ten ticks of a tenth of a second."""
+    """The settings of a swarm. The defaults are those of a new one.
+
+    Of the Raft settings, only the two below have an effect. The others are stored and shown: all segments are kept, and
+    an election takes ten ticks of a tenth of a second.
+
+    Attributes:
+        snapshot_interval: The number of events in one archived segment.
+        slow_follower_entries: How many of the newest entries are not archived.
+    """
 
     labels: Mapping[str, str] = {}
     task_history_limit: int = 5
@@ -139,8 +151,13 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ForkPoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The end of the old history at `--force-new-cluster`. seal: hexadecimal. uncertain_from: the first event that was
-    kept although it was not known to be committed; position + 1 if there is none."""
+    """The end of the old history at `--force-new-cluster`.
+
+    Attributes:
+        seal: The chain hash at `position`, in hexadecimal.
+        uncertain_from: The first event that was kept although it was not known to be committed; `position` + 1 if
+            there is none.
+    """
 
     position: int = 0
     seal: str = ""
@@ -156,8 +173,12 @@ class TrustRoot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RootCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """The root certificate, which signs the nodes' certificates. key: its private key, PEM, encrypted. cross: the same
-    root signed by the previous one, PEM, for nodes that do not trust this one yet."""
+    """The root certificate, which signs the nodes' certificates.
+
+    Attributes:
+        key: Its private key, as encrypted PEM.
+        cross: The same root signed by the previous one, as PEM, for nodes that do not trust this one yet.
+    """
 
     trust: TrustRoot
     key: EncryptedValue | None
@@ -182,7 +203,12 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CsiNode(msgspec.Struct, frozen=True, kw_only=True):
-    """What a CSI plugin says of its node. node_id: its own name for it. volumes_max: 0 for no limit."""
+    """What a CSI plugin says about its node.
+
+    Attributes:
+        node_id: The plugin's own name for it.
+        volumes_max: 0 for no limit.
+    """
 
     plugin: str
     node_id: str
@@ -191,8 +217,14 @@ class CsiNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeDescription(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's description of itself. plugins: (type, name). trust: the root certificate that it trusts.
-    data_address: for the traffic of containers. generic_resources: amounts by kind; a named one is `GPU=name`: 1."""
+    """A node's description of itself.
+
+    Attributes:
+        plugins: The type and the name of each.
+        trust: The root that has signed its certificate.
+        data_address: The IP address for the traffic of containers.
+        generic_resources: Amounts by kind. A named resource has a key such as `GPU=name`, and the amount 1.
+    """
 
     hostname: str = ""
     architecture: str = ""

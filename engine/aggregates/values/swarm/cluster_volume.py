@@ -19,8 +19,12 @@ class MountVolume(Value, frozen=True, kw_only=True):
 
 
 class AccessMode(Value, frozen=True, kw_only=True):
-    """scope: `single` or `multi`, how many nodes may have the volume at once. sharing: between tasks; `none`,
-    `readonly`, `onewriter` or `all`. One of the other two fields is set."""
+    """How a volume may be used. Either `mount_volume` or `block_volume` is set.
+
+    Attributes:
+        scope: `single` or `multi`: how many nodes may have the volume at once.
+        sharing: Between tasks: `none`, `readonly`, `onewriter` or `all`.
+    """
 
     scope: str = ""
     sharing: str = ""
@@ -40,21 +44,30 @@ class TopologyRequirement(Value, frozen=True, kw_only=True):
 
 
 class CapacityRange(Value, frozen=True, kw_only=True, omit_defaults=False):
-    """0 leaves a bound to the plugin."""
+    """The bounds of a volume's size. 0 leaves a bound to the plugin."""
 
     required_bytes: Count = 0
     limit_bytes: Count = 0
 
 
 class VolumeSecret(Value, frozen=True, kw_only=True):
-    """key: under which the plugin gets the value. secret: its id; in a request also its name."""
+    """A secret that the volume's plugin gets.
+
+    Attributes:
+        key: The name under which the plugin gets the value.
+        secret: Its id; in a request also its name.
+    """
 
     key: str = ""
     secret: str = ""
 
 
 class ClusterVolumeSpec(Value, frozen=True, kw_only=True):
-    """availability: `active`; `pause`, no new tasks; or `drain`, no tasks."""
+    """What a user asks of a cluster volume.
+
+    Attributes:
+        availability: `active`; `pause` for no new tasks; or `drain` for no tasks.
+    """
 
     group: str = ""
     access_mode: AccessMode = AccessMode()
@@ -65,7 +78,7 @@ class ClusterVolumeSpec(Value, frozen=True, kw_only=True):
 
 
 class VolumeSettings(Value, frozen=True, kw_only=True):
-    """The body of `POST /volumes/create`. driver: the name of a plugin."""
+    """The body of `POST /volumes/create`. `driver` is the name of a plugin."""
 
     name: str = ""
     driver: str = ""
@@ -74,7 +87,7 @@ class VolumeSettings(Value, frozen=True, kw_only=True):
     spec: ClusterVolumeSpec = field(default=ClusterVolumeSpec(), name="ClusterVolumeSpec")
 
     def is_of(self, plugin: str) -> bool:
-        """plugin: a name with its tag."""
+        """Return whether the volume belongs to a plugin, whose name includes its tag."""
         return plugin in (self.driver, f"{self.driver}:latest")
 
     def masked(self) -> VolumeSettings:
@@ -88,7 +101,12 @@ class VolumeSettings(Value, frozen=True, kw_only=True):
 
 
 class VolumeInfo(Value, frozen=True, kw_only=True):
-    """What a plugin has created. volume_id: its own. accessible_topology: empty for everywhere."""
+    """What a plugin has created.
+
+    Attributes:
+        volume_id: The plugin's own id.
+        accessible_topology: Empty if the volume can be used everywhere.
+    """
 
     capacity_bytes: int = 0
     volume_context: Mapping[str, str] = {}
@@ -101,7 +119,12 @@ class VolumeInfo(Value, frozen=True, kw_only=True):
 
 
 class CsiVolume(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a call of a plugin needs. id: the cluster's. secrets: values by key."""
+    """All that a call of a plugin needs.
+
+    Attributes:
+        id: The swarm's id of the volume.
+        secrets: Their values, by `VolumeSecret.key`.
+    """
 
     id: str
     settings: VolumeSettings

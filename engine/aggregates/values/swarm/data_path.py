@@ -1,4 +1,4 @@
-"""How packets of a cluster's containers travel from one node: what the port `Overlays` makes of the kernel."""
+"""How packets of a swarm's containers travel from one node: what the driver `Overlays` sets up in the kernel."""
 
 from __future__ import annotations
 
@@ -18,8 +18,13 @@ VirtualIPs = Mapping[str, tuple[str, ...]]
 
 
 class DataPeer(msgspec.Struct, frozen=True, array_like=True):
-    """A node. number: 1 to 65534, unique in the cluster. address: of the same family for all nodes. key: public, for
-    WireGuard; or b""."""
+    """A node in the data path.
+
+    Attributes:
+        number: 1 to 65534, unique in the swarm.
+        address: Of the same family for all nodes.
+        key: Its public key for WireGuard, or b"".
+    """
 
     number: int
     address: str
@@ -41,8 +46,13 @@ class PathFault(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
-    """Joins the bridge of an overlay network to those of other nodes. mtu: of the containers' interfaces. remotes: for
-    each address of a container elsewhere, its MAC address and its node. Only those nodes may send into it."""
+    """Joins the bridge of an overlay network to those of other nodes.
+
+    Attributes:
+        mtu: That of the containers' interfaces.
+        remotes: For each address of a container elsewhere, its MAC address and its node. Only those nodes may send
+            into the tunnel.
+    """
 
     network_id: NetworkID
     vni: int
@@ -57,8 +67,12 @@ class Tunnel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MeshPort(msgspec.Struct, frozen=True, kw_only=True):
-    """A port that every node answers. local: the endpoints of this node's tasks on the gateway bridge, each with
-    its port. remote: how many tasks each other node has, by its number."""
+    """A port that every node answers.
+
+    Attributes:
+        local: The endpoints of this node's tasks on the gateway bridge, each with its target port.
+        remote: How many tasks each other node has, by its number.
+    """
 
     protocol: str
     port: int
@@ -71,9 +85,16 @@ class MeshPort(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Mesh(msgspec.Struct, frozen=True, kw_only=True):
-    """The routing mesh. bridge, subnet: of the gateway bridge. hidden: subnets of clients whose address may mean
-    another host where the task runs; tasks see this node's address instead. ipv6_ports: the ports with only those tasks
-    that answer IPv6; None if no node has IPv6. bridge_has_ipv6: its user has given the gateway bridge such a subnet."""
+    """The routing mesh.
+
+    Attributes:
+        bridge: The name of the gateway bridge.
+        subnet: That of the gateway bridge.
+        hidden: Subnets of clients whose address may mean another host where the task runs. Tasks see this node's
+            address instead.
+        ipv6_ports: The ports with only those tasks that answer IPv6; None if no node has IPv6.
+        bridge_has_ipv6: Whether the user has given the gateway bridge an IPv6 subnet.
+    """
 
     vni: int
     mtu: int
@@ -87,7 +108,12 @@ class Mesh(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DataPath(msgspec.Struct, frozen=True, kw_only=True):
-    """The default is a node without any. peers: the other nodes. port: UDP, for VXLAN; WireGuard has the next."""
+    """All tunnels of one node, and its routing mesh. The default has none.
+
+    Attributes:
+        peers: The other nodes.
+        port: The UDP port of VXLAN. WireGuard has the next one.
+    """
 
     own: DataPeer = DataPeer(0, "")
     peers: tuple[DataPeer, ...] = ()

@@ -30,7 +30,7 @@ MONITOR_NS = 5 * SECOND_NS
 
 
 class FileTarget(Value, frozen=True, kw_only=True):
-    """Where a task finds a secret or config. uid, gid: decimal numbers."""
+    """Where a task finds a secret or config. `uid` and `gid` are decimal numbers."""
 
     name: str = ""
     uid: str = field(default="", name="UID")
@@ -74,14 +74,14 @@ class SELinuxContext(Value, frozen=True, kw_only=True):
 
 
 class Confinement(Value, frozen=True, kw_only=True):
-    """The settings of seccomp or AppArmor. profile: JSON, for seccomp's mode `custom`."""
+    """The settings of seccomp or AppArmor. `profile` is JSON, for seccomp's mode `custom`."""
 
     mode: str = ""
     profile: bytes = b""
 
 
 class CredentialSpec(Value, frozen=True, kw_only=True, omit_defaults=False):
-    """Where Windows finds a managed service account: one of the three. config: an id."""
+    """Where Windows finds a managed service account: the id of a config, a file or a registry key."""
 
     config: str = ""
     file: str = ""
@@ -102,7 +102,13 @@ class Privileges(Value, frozen=True, kw_only=True):
 
 
 class ContainerSpec(Value, frozen=True, kw_only=True):
-    """command: replaces the image's entrypoint. hosts: lines of /etc/hosts. env: never stored, see `Revision`."""
+    """The container of each task.
+
+    Attributes:
+        command: Replaces the image's entrypoint.
+        env: Never stored in clear; see `Revision`.
+        hosts: Lines of /etc/hosts.
+    """
 
     image: str = ""
     labels: Mapping[str, str] = {}
@@ -167,7 +173,11 @@ class Amounts(Value, frozen=True, kw_only=True):
 
 
 class Requirements(Value, frozen=True, kw_only=True):
-    """swap_bytes: in addition to the limit of memory; -1 means unlimited."""
+    """The resources of each task.
+
+    Attributes:
+        swap_bytes: In addition to the limit of memory; -1 means unlimited.
+    """
 
     limits: Amounts | None = None
     reservations: Amounts | None = None
@@ -176,7 +186,12 @@ class Requirements(Value, frozen=True, kw_only=True):
 
 
 class TaskRestartPolicy(Value, frozen=True, kw_only=True):
-    """condition: none, on-failure or any. max_attempts: within the window; 0 means unlimited, for both."""
+    """When a task that has ended is replaced.
+
+    Attributes:
+        condition: `none`, `on-failure` or `any`.
+        max_attempts: Within `window`. 0 means unlimited, for both.
+    """
 
     condition: str = ""
     delay: int | None = None
@@ -202,7 +217,7 @@ class NodePlatform(Value, frozen=True, kw_only=True):
 
 
 class Placement(Value, frozen=True, kw_only=True):
-    """max_replicas: on one node; 0 means unlimited."""
+    """Which nodes may get the tasks. `max_replicas` is for one node, and 0 means unlimited."""
 
     constraints: tuple[str, ...] = ()
     preferences: tuple[Preference, ...] = ()
@@ -211,7 +226,7 @@ class Placement(Value, frozen=True, kw_only=True):
 
 
 class ServiceNetwork(Value, frozen=True, kw_only=True):
-    """target: a network's id, once the spec is stored."""
+    """A network of a service. Once the spec is stored, `target` is the network's id."""
 
     target: str = ""
     aliases: tuple[str, ...] = ()
@@ -225,7 +240,7 @@ class PluginPrivilege(Value, frozen=True, kw_only=True, rename="lower"):
 
 
 class PluginSpec(Value, frozen=True, kw_only=True, rename="lower"):
-    """What a task of the runtime `plugin` installs. remote: its reference in a registry."""
+    """What a task of the runtime `plugin` installs. `remote` is its reference in a registry."""
 
     name: str = ""
     remote: str = ""
@@ -235,12 +250,12 @@ class PluginSpec(Value, frozen=True, kw_only=True, rename="lower"):
 
     @property
     def local_name(self) -> str:
-        """Raises Rejected(INVALID)."""
+        """The name under which the plugin is installed. Raises Rejected."""
         return replace(parse(self.name or self.remote), digest="").with_default_tag().familiar
 
 
 class TaskSpec(Value, frozen=True, kw_only=True):
-    """force_update: a counter whose change replaces all tasks."""
+    """The template of a service's tasks. A change of the counter `force_update` replaces all of them."""
 
     container_spec: ContainerSpec = ContainerSpec()
     plugin_spec: PluginSpec | None = None
@@ -291,8 +306,14 @@ class ServiceMode(Value, frozen=True, kw_only=True):
 
 
 class UpdatePolicy(Value, frozen=True, kw_only=True):
-    """Docker's UpdateConfig. parallelism: 0 means all at once. failure_action: pause, continue or rollback. monitor:
-    how long after its start the end of a task counts as a failure. order: stop-first or start-first."""
+    """Docker's `UpdateConfig`.
+
+    Attributes:
+        parallelism: 0 means all slots at once.
+        failure_action: `pause`, `continue` or `rollback`.
+        monitor: How long after its start the end of a task counts as a failure.
+        order: `stop-first` or `start-first`.
+    """
 
     parallelism: Count = 0
     delay: int = 0
@@ -306,7 +327,12 @@ DEFAULT_UPDATE = UpdatePolicy(parallelism=1, failure_action="pause", monitor=MON
 
 
 class PortConfig(Value, frozen=True, kw_only=True):
-    """published_port: 0 asks for any. publish_mode: ingress (every node answers) or host (the task's node does)."""
+    """A published port.
+
+    Attributes:
+        published_port: 0 asks for any.
+        publish_mode: `ingress` if every node answers, or `host` if only the task's node does.
+    """
 
     name: str = ""
     protocol: str = ""
@@ -330,14 +356,18 @@ class PortConfig(Value, frozen=True, kw_only=True):
 
 
 class EndpointSpec(Value, frozen=True, kw_only=True):
-    """mode: vip or dnsrr."""
+    """How clients reach a service. `mode` is `vip` or `dnsrr`."""
 
     mode: str = ""
     ports: tuple[PortConfig, ...] = ()
 
 
 class ServiceSpec(Value, frozen=True, kw_only=True):
-    """networks: where clients before API 1.44 may name them; never stored."""
+    """What a user asks of a service.
+
+    Attributes:
+        networks: Where clients before API 1.44 may name them; never stored.
+    """
 
     name: str = ""
     labels: Mapping[str, str] = {}
@@ -394,7 +424,7 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
         return replace(self, task_template=replace(self.task_template, log_driver=driver))
 
     def with_network_options(self, options: Iterable[Mapping[str, str]]) -> ServiceSpec:
-        """options: the `driver_opts` of each network, in order."""
+        """Return the spec with these `driver_opts` for its networks, in order."""
         pairs = zip(self.task_template.networks, options, strict=True)
         networks = tuple(replace(network, driver_opts=driver_opts) for network, driver_opts in pairs)
         return replace(self, task_template=replace(self.task_template, networks=networks))
@@ -404,10 +434,17 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A spec as the log has it. env: the environment, a JSON list. Revisions of a service with equal environments share
-    one ciphertext, so planners compare them without a key. auth: the credentials for the image's registry. log_secrets:
-    the secret options of the log driver, a JSON object, shared like `env`. mount_secrets: the same for the
-    options of volumes (operations/volume/secrets.py). network_secrets: and for those of endpoints."""
+    """A spec as the log has it, with its secret values encrypted.
+
+    Revisions of a service with equal values share one ciphertext, so planners compare them without a key.
+
+    Attributes:
+        env: The environment, a JSON list.
+        auth: The credentials for the image's registry.
+        log_secrets: The secret options of the log driver, a JSON object.
+        mount_secrets: The same for volumes (volume_secrets.py).
+        network_secrets: The same for endpoints.
+    """
 
     spec: ServiceSpec
     env: EncryptedValue | None = None

@@ -1,7 +1,7 @@
-"""Computes what each node must know from the cluster's views. Every manager computes the same at the same position.
+"""Computes what each node must know from the swarm's views. Every manager computes the same at the same position.
 
-A node gets the specs, secrets and networks of its own tasks only, and only while those have not ended. For the
-secret of a plugin, each task has an item of its own until it starts, which the dispatcher fills in.
+A node gets the specs, secrets and networks of its own tasks only, and only while those have not ended. For the secret
+of a plugin, each task has an item of its own until it starts, which the dispatcher fills in.
 """
 
 from __future__ import annotations
@@ -46,61 +46,75 @@ from engine.projections.swarm.views import ClusterViews
 
 
 class Assignments:
-    """decrypt: opens the values in the log. Items that several nodes get are computed once."""
+    """Computes the items of nodes, and caches those that several nodes get.
+
+    Args:
+        decrypt: Decrypts the values in the log.
+    """
 
     def __init__(self, views: ClusterViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
         self._views = views
         self._decrypt = decrypt
-        self._basis: tuple[int, ...] = ()
+        self._revisions: tuple[int, ...] = ()
         self._services: dict[str, tuple[object, dict[str, BackendsItem | PortsItem]]] = {}
-        self._everywhere: dict[str, AnyItem] = {}
+        self._for_all_nodes: dict[str, AnyItem] = {}
         self._on_network: dict[str, dict[str, AnyItem]] = {}
-        self._visited: dict[str, set[str]] = {}
-        self._peers = PeersItem()
+        self._attached_networks: dict[str, set[str]] = {}
+        self._peers_item = PeersItem()
         self._networks: list[SwarmNetworkState] = []
         self._volumes: tuple[int, dict[NodeID, dict[str, AnyItem]]] = 0, {}
 
-    def of(self, node_id: NodeID, known: Mapping[str, AnyItem]) -> dict[str, AnyItem]:
-        """known: the last result for this node, whose specs and files never change and are not decrypted again."""
+    def of(self, node_id: NodeID, previous: Mapping[str, AnyItem]) -> dict[str, AnyItem]:
+        """Return a node's items by key.
+
+        Args:
+            node_id: The node.
+            previous: The last result for this node. Its specs and files never change, and are not decrypted again.
+        """
         views = self._views
         if views.nodes.get(node_id) is None:
             return {}
         self._refresh()
-        items, network_ids = dict(self._everywhere), set(self._visited.get(node_id, ()))
+        items = dict(self._for_all_nodes)
+        network_ids = set(self._attached_networks.get(node_id, ()))
         for task in views.tasks.of(node_id):
             service = views.services.get(task.service_id)
             assert service is not None, "a service ends after its tasks"
             items[task.id] = TaskItem(
-                task=_as_told(task), is_balanced=bool(service.vips) or service.id in self._everywhere
+                task=_visible_to_node(task), is_balanced=bool(service.vips) or service.id in self._for_all_nodes
             )
             if task.occupies and (key := spec_key(task)) not in items:
                 revision = service.revisions[task.revision]
-                items[key] = known.get(key) or self._spec(revision)
+                items[key] = previous.get(key) or self._spec(revision)
                 network_ids.update(revision.spec.network_ids)
                 for reference in revision.spec.container.references:
-                    if file := known.get(reference.id) or self._file(reference.id):
+                    if file := previous.get(reference.id) or self._file(reference.id):
                         items[reference.id] = file
             if task.seen.phase.rank < Phase.STARTING.rank and task.is_wanted:
                 for secret in service.revisions[task.revision].spec.container.secrets:
                     if (state := views.secrets.get(secret.id)) and state.driver:
                         key = provided_key(secret.id, task.id)
-                        items[key] = known.get(key) or FileItem(data=b"", is_awaited=True)
+                        items[key] = previous.get(key) or FileItem(data=b"", is_awaited=True)
         for network_id in sorted(network_ids):
             items |= self._on_network.get(network_id, {})
-        if network_ids or self._everywhere:
-            items[PEERS] = self._peers
-        return items | self._published().get(node_id, {})
+        if network_ids or self._for_all_nodes:
+            items[PEERS] = self._peers_item
+        return items | self._volume_items().get(node_id, {})
 
-    def _published(self) -> dict[NodeID, dict[str, AnyItem]]:
+    def _volume_items(self) -> dict[NodeID, dict[str, AnyItem]]:
         views = self._views
         if self._volumes[0] != views.volumes.revision:
-            found: dict[NodeID, dict[str, AnyItem]] = {}
-            for volume in (each for each in views.volumes if each.publications):
-                opened = for_plugin(views, volume, self._decrypt)
+            by_node: dict[NodeID, dict[str, AnyItem]] = {}
+            for volume in views.volumes:
+                if not volume.publications:
+                    continue
+                csi_volume = for_plugin(views, volume, self._decrypt)
                 for node_id, publication in volume.publications.items():
-                    shown = opened if publication.state is PublishState.PUBLISHED else replace(opened, secrets={})
-                    found.setdefault(node_id, {})[volume.id] = VolumeItem(volume=shown, publication=publication)
-            self._volumes = views.volumes.revision, found
+                    for_node = (
+                        csi_volume if publication.state is PublishState.PUBLISHED else replace(csi_volume, secrets={})
+                    )
+                    by_node.setdefault(node_id, {})[volume.id] = VolumeItem(volume=for_node, publication=publication)
+            self._volumes = views.volumes.revision, by_node
         return self._volumes[1]
 
     def _spec(self, revision: Revision) -> SpecItem:
@@ -116,48 +130,51 @@ class Assignments:
 
     def _refresh(self) -> None:
         views = self._views
-        basis = (views.nodes.revision, views.networks.revision, views.services.revision, views.tasks.revision)
-        if basis == self._basis:
+        revisions = (views.nodes.revision, views.networks.revision, views.services.revision, views.tasks.revision)
+        if revisions == self._revisions:
             return
-        if basis[:2] != self._basis[:2]:
+        if revisions[:2] != self._revisions[:2]:
             version = tunnel_version(views)
             self._networks = [
-                _as_tunneled(replace(network, settings=network.settings.opened(self._decrypt)), version)
+                _with_tunnel_options(replace(network, settings=network.settings.opened(self._decrypt)), version)
                 for network in views.networks
                 if not network.awaits_plugins
             ]
-            if (peers := _peers(views, self._networks, version)) != self._peers:
-                self._peers = peers
+            if (peers := _peers_item(views, self._networks, version)) != self._peers_item:
+                self._peers_item = peers
         self._on_network = {network.id: {network.id: NetworkItem(network=network)} for network in self._networks}
-        self._everywhere, self._visited, earlier, self._services = {}, {}, self._services, {}
+        self._for_all_nodes = {}
+        self._attached_networks = {}
+        previous, self._services = self._services, {}
         for network in views.networks:
-            for guest in network.guests.values():
-                self._visited.setdefault(guest.node_id, set()).add(network.id)
+            for attachment in network.guests.values():
+                self._attached_networks.setdefault(attachment.node_id, set()).add(network.id)
         down = frozenset(node.id for node in views.nodes if node.status is NodeStatus.DOWN)
         for service in views.services:
-            inputs, kept = (service, views.tasks.revision_of(service.id), down), earlier.get(service.id)
-            items = kept[1] if kept is not None and kept[0] == inputs else _of_service(views, service, down)
+            inputs = (service, views.tasks.revision_of(service.id), down)
+            cached = previous.get(service.id)
+            items = cached[1] if cached is not None and cached[0] == inputs else _service_items(views, service, down)
             self._services[service.id] = inputs, items
             for key, item in items.items():
                 audience = (
-                    self._everywhere if isinstance(item, PortsItem) else self._on_network.get(item.network_id, {})
+                    self._for_all_nodes if isinstance(item, PortsItem) else self._on_network.get(item.network_id, {})
                 )
                 audience[key] = item
-        self._basis = basis
+        self._revisions = revisions
 
 
-def _as_told(task: TaskState) -> TaskState:
+def _visible_to_node(task: TaskState) -> TaskState:
     """A node does not learn of a provisional shutdown, which the leader may take back."""
     return replace(task, desired=Phase.RUNNING) if task.provisional and task.occupies else task
 
 
-def _as_tunneled(network: SwarmNetworkState, version: int) -> SwarmNetworkState:
+def _with_tunnel_options(network: SwarmNetworkState, version: int) -> SwarmNetworkState:
     if version == 4 or network.settings.driver != "overlay":
         return network
     return replace(network, settings=replace(network.settings, options=over_ipv6(network.settings.options)))
 
 
-def _peers(views: ClusterViews, networks: list[SwarmNetworkState], version: int) -> PeersItem:
+def _peers_item(views: ClusterViews, networks: list[SwarmNetworkState], version: int) -> PeersItem:
     ingress = next((network for network in networks if network.ingress), SwarmNetworkState(id=NetworkID("")))
     others = sorted({address for node in views.nodes for address in other_addresses(node)})
     return PeersItem(
@@ -175,7 +192,7 @@ def _peers(views: ClusterViews, networks: list[SwarmNetworkState], version: int)
     )
 
 
-def _of_service(
+def _service_items(
     views: ClusterViews, service: ServiceState, down: Collection[NodeID]
 ) -> dict[str, BackendsItem | PortsItem]:
     """A task that was taken from a node that is down leaves its networks at once, although it keeps its addresses."""
@@ -184,7 +201,8 @@ def _of_service(
     for task in views.tasks.of(service.id):
         if not task.occupies or (not task.is_wanted and task.node_id in down):
             continue
-        spec, serves = service.revisions[task.revision].spec, task.serves
+        spec = service.revisions[task.revision].spec
+        serves = task.serves
         if serves and spec.needs_ingress:
             serving.append(task)
         for network_id, addresses in task.addresses.items():
@@ -197,10 +215,10 @@ def _of_service(
             network_id=key,
             names=(service.name, *aliases.get(key, ())),
             vips=service.vips.get(key, ()),
-            backends=tuple(found),
+            backends=tuple(on_network),
             draining=draining if key in service.vips else (),
         )
-        for key, found in backends.items()
+        for key, on_network in backends.items()
     }
     if ports := tuple(port for port in service.ports if port.is_ingress):
         subnets = tuple(
@@ -221,7 +239,8 @@ def _ports_item(
     item = PortsItem(
         ports=ports, serving=Counter(task.node_id for task in serving), subnets=subnets, former_targets=former
     )
-    changed, listening = set[str]().union(*former.values()), [task for task in serving if task.seen.ipv6_ports]
+    changed = set[str]().union(*former.values())
+    listening = [task for task in serving if task.seen.ipv6_ports]
 
     def count(tasks: list[TaskState], port: PortConfig, *, ipv6: bool = False) -> Counter[NodeID]:
         return Counter(task.node_id for task in tasks if item.target_of(task, port, ipv6=ipv6))
@@ -229,19 +248,17 @@ def _ports_item(
     return replace(
         item,
         serving_at={port.place: count(serving, port) for port in ports if port.place in changed},
-        serving_ipv6={port.place: found for port in ports if (found := count(listening, port, ipv6=True))},
+        serving_ipv6={port.place: counts for port in ports if (counts := count(listening, port, ipv6=True))},
     )
 
 
 def _former_targets(ports: tuple[PortConfig, ...], spec: ServiceSpec) -> dict[str, int]:
     """A target that the spec publishes under another number serves the new number too."""
-    own = [port for port in spec.endpoint.ports if port.is_ingress]
-    by_place, by_target = (
-        {each.place: each.target_port for each in own},
-        {each.target: each.target_port for each in own},
-    )
-    found = ((port, by_place.get(port.place) or by_target.get(port.target, 0)) for port in ports)
-    return {port.place: target for port, target in found if target != port.target_port}
+    spec_ports = [port for port in spec.endpoint.ports if port.is_ingress]
+    by_place = {port.place: port.target_port for port in spec_ports}
+    by_target = {port.target: port.target_port for port in spec_ports}
+    targets = ((port, by_place.get(port.place) or by_target.get(port.target, 0)) for port in ports)
+    return {port.place: target for port, target in targets if target != port.target_port}
 
 
 def _names(task: TaskState, spec: ServiceSpec, node: NodeState | None) -> tuple[str, ...]:

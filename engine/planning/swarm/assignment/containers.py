@@ -52,7 +52,7 @@ NODE_LABEL = "com.docker.swarm.node.id"
 
 
 def task_of(container: ContainerState) -> TaskID:
-    """Return "" for a plain container, whatever labels it or its image has."""
+    """Return a container's task, or "" for a standalone container, whatever labels it or its image has."""
     task_id = TaskID((container.config.labels or {}).get(TASK_LABEL, ""))
     return task_id if task_id and container_of(task_id) == container.container_id else TaskID("")
 
@@ -60,54 +60,58 @@ def task_of(container: ContainerState) -> TaskID:
 def task_files(
     task_id: TaskID, spec: ServiceSpec, templates: TaskTemplates, assigned: Assigned
 ) -> list[tuple[FileTarget, bytes]]:
-    """Return the secrets and configs, each with its absolute path as its name (CTR-48). Raises Rejected."""
+    """Return the secrets and configs, each with its absolute path as its name. Raises Rejected."""
     items = {
-        each.id: assigned.get(FileItem, each.id) or assigned.get(FileItem, provided_key(each.id, task_id))
-        for each in spec.container.references
+        ref.id: assigned.get(FileItem, ref.id) or assigned.get(FileItem, provided_key(ref.id, task_id))
+        for ref in spec.container.references
     }
     values = {key: item.data for key, item in items.items() if item is not None}
     files = []
     for reference in spec.container.references:
-        item, what, target = items[reference.id], f"{reference.KIND} {reference.name}", reference.file
+        item = items[reference.id]
+        label = f"{reference.KIND} {reference.name}"
+        target = reference.file
         if target is None:
             continue
         if item is None:
-            raise Rejected(Reason.NOT_FOUND, f"{what} not found")
+            raise Rejected(Reason.NOT_FOUND, f"{label} not found")
         if item.error:
-            raise Rejected(Reason.UNAVAILABLE, f"{what}: {item.error}")
+            raise Rejected(Reason.UNAVAILABLE, f"{label}: {item.error}")
         if item.templating not in ("", "golang"):
-            raise Rejected(Reason.INVALID, f"{what}: unrecognized template type {item.templating}")
+            raise Rejected(Reason.INVALID, f"{label}: unrecognized template type {item.templating}")
         path = posixpath.join("/run/secrets" if reference.KIND == "secret" else "/", target.name)
         files.append(
-            (replace(target, name=path), templates.content(what, item.data, values) if item.templating else item.data)
+            (replace(target, name=path), templates.content(label, item.data, values) if item.templating else item.data)
         )
     return files
 
 
 def task_endpoints(task: TaskState, spec: ServiceSpec, assigned: Assigned) -> dict[str, EndpointConfig]:
     """Return the container's networks by name. Raises Rejected."""
-    endpoints, outward = {}, spec.needs_ingress
-    for wanted in spec.task_template.networks:
-        item = assigned.get(NetworkItem, wanted.target)
+    endpoints = {}
+    needs_gateway = spec.needs_ingress
+    for attachment in spec.task_template.networks:
+        item = assigned.get(NetworkItem, attachment.target)
         if item is None:
-            if wanted.target not in NODE_NETWORKS:
-                raise Rejected(Reason.NOT_FOUND, f"network {wanted.target} not found")
-            endpoints[wanted.target] = EndpointConfig()
+            if attachment.target not in NODE_NETWORKS:
+                raise Rejected(Reason.NOT_FOUND, f"network {attachment.target} not found")
+            endpoints[attachment.target] = EndpointConfig()
             continue
-        config, network = EndpointConfig(driver_opts=wanted.driver_opts or None), item.network
+        config = EndpointConfig(driver_opts=attachment.driver_opts or None)
+        network = item.network
         if network.vni:
             endpoints[network.name] = with_addresses(config, task.addresses[network.id])
-            outward = outward or network.needs_gateway
+            needs_gateway = needs_gateway or network.needs_gateway
         else:
-            endpoints[network.name] = replace(config, aliases=(spec.name, *wanted.aliases))
-    if outward:
+            endpoints[network.name] = replace(config, aliases=(spec.name, *attachment.aliases))
+    if needs_gateway:
         # Replies to the mesh's clients must leave by the gateway bridge. Otherwise any other way out is preferred.
         endpoints[GATEWAY_NETWORK] = EndpointConfig(gw_priority=1 if spec.needs_ingress else -1)
     return endpoints
 
 
 def with_addresses(config: EndpointConfig, addresses: Sequence[str]) -> EndpointConfig:
-    """addresses: IPv4, and IPv6 if the network has it."""
+    """Return an endpoint's settings with fixed addresses: IPv4, and then IPv6 if the network has it."""
     ipam = config.ipam_config or EndpointIPAMConfig()
     return replace(config, ipam_config=replace(ipam, ipv4_address=addresses[0], ipv6_address="".join(addresses[1:])))
 
@@ -121,7 +125,14 @@ def has_other_addresses(container: ContainerState, task: TaskState) -> bool:
 def container_request(
     task: TaskState, spec: ServiceSpec, endpoints: Mapping[str, EndpointConfig], files: Mapping[str, str]
 ) -> Request:
-    """spec: with its templates filled in. files: path in the container -> path on the node."""
+    """Return the request that creates a task's container.
+
+    Args:
+        task: The task.
+        spec: Its spec, with the templates filled in.
+        endpoints: By the name of the network. The first is the network mode.
+        files: For each secret and config, by its path in the container, its path on the node.
+    """
     container = spec.container
     bindings: dict[str, tuple[PortBinding, ...]] = {}
     for port in spec.endpoint.ports:
@@ -168,13 +179,20 @@ def container_request(
 
 
 def with_volumes(request: Request, mounted: Sequence[tuple[str, bool]]) -> Request:
-    """mounted: for each mount of a cluster volume in turn, its path on the node and whether that is a block device."""
-    places, mounts, devices = iter(mounted), [], []
+    """Replace the mounts of cluster volumes by bind mounts and devices.
+
+    Args:
+        request: From `container_request`.
+        mounted: For each such mount in turn, its path on the node and whether that is a block device.
+    """
+    remaining = iter(mounted)
+    mounts = []
+    devices = []
     for mount in request.host.mounts or ():
         if mount.type != "cluster":
             mounts.append(mount)
             continue
-        path, is_device = next(places)
+        path, is_device = next(remaining)
         if is_device:
             access = "r" if mount.read_only else "rw"
             devices.append(Device(path_on_host=path, path_in_container=mount.target, cgroup_permissions=access))
@@ -184,8 +202,11 @@ def with_volumes(request: Request, mounted: Sequence[tuple[str, bool]]) -> Reque
 
 
 def _host_config(spec: ServiceSpec) -> HostConfig:
-    container, resources, log = spec.container, spec.resources, spec.task_template.log_driver or DriverConfig()
-    limits, dns, swap = resources.limits or Amounts(), container.dns_config or DNSConfig(), resources.swap_bytes
+    container, resources = spec.container, spec.resources
+    log = spec.task_template.log_driver or DriverConfig()
+    limits = resources.limits or Amounts()
+    dns = container.dns_config or DNSConfig()
+    swap = resources.swap_bytes
     lines = [line.split() for line in container.hosts]
     return HostConfig(
         nano_cpus=limits.nano_cpus,
@@ -215,7 +236,8 @@ def _security_options(privileges: Privileges) -> Iterator[str]:
     if privileges.credential_spec is not None:
         # As with dockerd on Linux, the container is refused: it must not run without the account that it asks for.
         yield from (f"credentialspec={kind}://{place}" for kind, place in privileges.credential_spec.sources.items())
-    selinux, seccomp = privileges.selinux or SELinuxContext(), privileges.seccomp or Confinement()
+    selinux = privileges.selinux or SELinuxContext()
+    seccomp = privileges.seccomp or Confinement()
     if selinux.disable:
         yield "label=disable"
     else:
@@ -241,12 +263,12 @@ def _resource_variables(claims: Claims) -> list[str]:
     for key, amount in generic_claims(claims).items():
         kind, _, name = key.partition("=")
         values.setdefault(kind.upper(), []).append(name or str(amount))
-    return [f"DOCKER_RESOURCE_{kind}={','.join(given)}" for kind, given in values.items()]
+    return [f"DOCKER_RESOURCE_{kind}={','.join(entries)}" for kind, entries in values.items()]
 
 
 def observe(container: ContainerState, *, is_wanted: bool) -> Observation:
-    """Return what a created container says about its task. With a health check, running means healthy (SWM-29)."""
-    seen = partial(Observation, has_container=True, pid=container.pid, exit_code=container.exit_code)
+    """Return what a created container says about its task. With a health check, running means healthy."""
+    observation = partial(Observation, has_container=True, pid=container.pid, exit_code=container.exit_code)
     health = container.health.status
     if container.alive and health in (HealthStatus.NONE, HealthStatus.HEALTHY):
         ports = (
@@ -258,20 +280,20 @@ def observe(container: ContainerState, *, is_wanted: bool) -> Observation:
             )
             for port in container.ports
         )
-        return seen(phase=Phase.RUNNING, ports=tuple(dict.fromkeys(ports)))
+        return observation(phase=Phase.RUNNING, ports=tuple(dict.fromkeys(ports)))
     if container.alive or container.starting:
-        return seen(phase=Phase.STARTING)
+        return observation(phase=Phase.STARTING)
     if not is_wanted:
-        return seen(phase=Phase.SHUTDOWN)
+        return observation(phase=Phase.SHUTDOWN)
     if container.failed_run:
-        return seen(phase=Phase.FAILED, error=f"starting container failed: {container.error}")
+        return observation(phase=Phase.FAILED, error=f"starting container failed: {container.error}")
     if not container.exits:
         if container.status is Status.CREATED:
-            return seen(phase=Phase.READY)
-        return seen(phase=Phase.FAILED, error=container.error or f"No such container: {container.container_id}")
+            return observation(phase=Phase.READY)
+        return observation(phase=Phase.FAILED, error=container.error or f"No such container: {container.container_id}")
     causes = [f"task: non-zero exit ({container.exit_code})"] if container.exit_code else []
     if health is HealthStatus.UNHEALTHY:
         causes.append("dockerexec: unhealthy container")
     if container.oom_killed and causes:
         causes.append("out of memory")
-    return seen(phase=Phase.FAILED if causes else Phase.COMPLETE, error=": ".join(causes))
+    return observation(phase=Phase.FAILED if causes else Phase.COMPLETE, error=": ".join(causes))

@@ -22,22 +22,35 @@ class _Item(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=T
 
 
 class TaskItem(_Item, frozen=True, kw_only=True):
-    """Key: the task's id. is_balanced: whether other nodes may still send new connections to it."""
+    """A task of the node. Its key is the task's id.
+
+    Attributes:
+        is_balanced: Whether other nodes may still send new connections to it.
+    """
 
     task: TaskState
     is_balanced: bool = False
 
 
 class SpecItem(_Item, frozen=True, kw_only=True):
-    """Key: `spec_key`. With its environment. credentials: for the registry, msgpack."""
+    """A revision of a service, with its environment decrypted. Its key is `spec_key`.
+
+    Attributes:
+        credentials: For the registry, as msgpack.
+    """
 
     spec: ServiceSpec
     credentials: bytes = b""
 
 
 class FileItem(_Item, frozen=True, kw_only=True):
-    """Key: the id of a secret or config, or `provided_key`. templating: the name of its driver, or "". is_awaited: the
-    secret's plugin has not answered yet. error: why it has given no value."""
+    """The value of a secret or config. Its key is that object's id, or `provided_key`.
+
+    Attributes:
+        templating: The name of its template driver, or "".
+        is_awaited: The secret's plugin has not answered yet.
+        error: Why the plugin has given no value.
+    """
 
     data: bytes
     templating: str = ""
@@ -46,20 +59,24 @@ class FileItem(_Item, frozen=True, kw_only=True):
 
 
 class VolumeItem(_Item, frozen=True, kw_only=True):
-    """Key: the id of a cluster volume. With its secrets, while it is published on the node."""
+    """A cluster volume, with its secrets while it is published on the node. Its key is the volume's id."""
 
     volume: CsiVolume
     publication: Publication
 
 
 class NetworkItem(_Item, frozen=True, kw_only=True):
-    """Key: the network's id."""
+    """A network that the node needs. Its key is the network's id."""
 
     network: SwarmNetworkState
 
 
 class Backend(msgspec.Struct, frozen=True, array_like=True):
-    """A task on a network. serves: whether it gets connections to its service."""
+    """A task on a network.
+
+    Attributes:
+        serves: Whether it gets connections to its service.
+    """
 
     node_id: NodeID
     addresses: tuple[str, ...]
@@ -68,8 +85,13 @@ class Backend(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BackendsItem(_Item, frozen=True, kw_only=True):
-    """Key: `<network>/<service>`. A service on one network. names: its own and its aliases. vips: none for dnsrr.
-    draining: the tasks that wait until all nodes have put this item into force."""
+    """A service on one network. Its key is `<network id>/<service id>`.
+
+    Attributes:
+        names: The service's name and its aliases.
+        vips: Its virtual addresses; none in the mode dnsrr.
+        draining: The tasks that wait until all nodes have applied this item.
+    """
 
     network_id: str
     names: tuple[str, ...]
@@ -79,12 +101,17 @@ class BackendsItem(_Item, frozen=True, kw_only=True):
 
 
 class PortsItem(_Item, frozen=True, kw_only=True):
-    """Key: the service's id. Its ports in the routing mesh. serving: how many tasks each node has. subnets: of the
-    networks of its tasks. serving_ipv6: how many of them answer IPv6, by the place of a port.
+    """A service's ports in the routing mesh. Its key is the service's id.
 
-    While an update changes the ports, a task keeps those of its own revision. former_targets: by revision and place,
-    where they differ; 0 if it lacks the port. serving_at: replaces `serving` at those places. draining: see
-    `BackendsItem`.
+    While an update changes the ports, a task keeps those of its own revision. A port's place is `PortConfig.place`.
+
+    Attributes:
+        serving: How many serving tasks each node has.
+        subnets: Those of the tasks' networks.
+        serving_ipv6: By place, how many of each node's tasks answer IPv6.
+        former_targets: By revision and place, the target ports that differ; 0 if the revision lacks the port.
+        serving_at: Replaces `serving` at the places in `former_targets`.
+        draining: See `BackendsItem`.
     """
 
     ports: tuple[PortConfig, ...]
@@ -102,8 +129,14 @@ class PortsItem(_Item, frozen=True, kw_only=True):
 
 
 class PeersItem(_Item, frozen=True, kw_only=True):
-    """Key: PEERS. port: UDP, for VXLAN. mesh_*: of the ingress network. other_addresses: of all nodes. has_ipv6:
-    whether any node has an address of IPv6."""
+    """The nodes of the swarm, and the settings of its data path. Its key is `PEERS`.
+
+    Attributes:
+        port: The UDP port of VXLAN.
+        mesh_vni: That of the ingress network, like the other `mesh_` fields.
+        other_addresses: The further addresses of all nodes.
+        has_ipv6: Whether any node has an IPv6 address.
+    """
 
     peers: Mapping[NodeID, DataPeer] = {}
     port: int = 0
@@ -136,7 +169,7 @@ class Assigned:
         self.items = items
 
     @property
-    def cluster(self) -> PeersItem:
+    def swarm(self) -> PeersItem:
         return self.get(PeersItem, PEERS) or PeersItem()
 
     def get(self, kind: type[ItemT], key: str) -> ItemT | None:

@@ -1,4 +1,4 @@
-"""A node's part of the cluster's networks, from its assignments: names, virtual addresses, tunnels and the mesh."""
+"""A node's share of the swarm's networks, from its assignments: names, virtual addresses, tunnels and the mesh."""
 
 from __future__ import annotations
 
@@ -31,10 +31,11 @@ from engine.projections.networks import Networks
 class NamePriority(enum.IntEnum):
     """Which owner of a name gets a client's connections, whichever of the client's networks it is on.
 
-    Managers name services and tasks. Any node can name its guests, and a task's hostname may contain its node's.
+    Managers name services and tasks. Any node can name its standalone containers, and a task's hostname may contain its
+    node's.
     """
 
-    GUEST = 0
+    CONTAINER = 0
     TASK = 1
     SERVICE = 2
 
@@ -53,7 +54,9 @@ class OverlayPlan:
     def __init__(self, network: SwarmNetworkState, services: Iterable[BackendsItem]) -> None:
         self.network = network
         self.vips: dict[str, tuple[str, ...]] = {}
-        self._members: list[Backend | Guest] = [guest for guest in network.guests.values() if guest.addresses]
+        self._members: list[Backend | Guest] = [
+            attachment for attachment in network.guests.values() if attachment.addresses
+        ]
         service_names: list[OverlayName] = []
         for service in services:
             self._members += service.backends
@@ -65,7 +68,9 @@ class OverlayPlan:
                 service_names += _service_names(f"tasks.{name}", serving)
         reserved = {entry.name.lower() for entry in service_names}
         member_names = [
-            OverlayName(name, member.addresses, NamePriority.GUEST if isinstance(member, Guest) else NamePriority.TASK)
+            OverlayName(
+                name, member.addresses, NamePriority.CONTAINER if isinstance(member, Guest) else NamePriority.TASK
+            )
             for member in self._members
             for name in member.names
             if name.lower() not in reserved
@@ -103,55 +108,60 @@ def plan_overlays(assigned: Assigned, local: Networks) -> list[OverlayPlan]:
     for item in assigned.all(BackendsItem).values():
         services.setdefault(item.network_id, []).append(item)
     networks = (item.network for item in assigned.all(NetworkItem).values())
-    return [OverlayPlan(each, services.get(each.id, ())) for each in networks if each.vni and local.get(each.id)]
+    return [
+        OverlayPlan(overlay, services.get(overlay.id, ()))
+        for overlay in networks
+        if overlay.vni and local.get(overlay.id)
+    ]
 
 
 def plan_data_path(assigned: Assigned, node_id: NodeID, overlays: Sequence[OverlayPlan], local: Networks) -> DataPath:
-    cluster = assigned.cluster
-    own = cluster.peers.get(node_id)
+    swarm = assigned.swarm
+    local_peer = swarm.peers.get(node_id)
     others = {
         key: peer
-        for key, peer in cluster.peers.items()
-        if own is not None and peer.address != own.address and not peer.address.startswith("127.")
+        for key, peer in swarm.peers.items()
+        if local_peer is not None and peer.address != local_peer.address and not peer.address.startswith("127.")
     }
-    mesh = _mesh(assigned, cluster, others, local)
-    overlays = [each for each in overlays if not each.network.settings.has_plugins]
+    mesh = _mesh(assigned, swarm, others, local)
+    overlays = [plan for plan in overlays if not plan.network.settings.has_plugins]
     if not overlays and mesh is None:
         return DataPath()
     tunnels = tuple(overlay.tunnel(others) for overlay in overlays)
     return DataPath(
-        own=own or DataPath().own, peers=tuple(others.values()), port=cluster.port, tunnels=tunnels, mesh=mesh
+        own=local_peer or DataPath().own, peers=tuple(others.values()), port=swarm.port, tunnels=tunnels, mesh=mesh
     )
 
 
-def _mesh(assigned: Assigned, cluster: PeersItem, others: Mapping[NodeID, DataPeer], local: Networks) -> Mesh | None:
-    published, gateway = assigned.all(PortsItem), local.named(GATEWAY_NETWORK)
+def _mesh(assigned: Assigned, swarm: PeersItem, others: Mapping[NodeID, DataPeer], local: Networks) -> Mesh | None:
+    published = assigned.all(PortsItem)
+    gateway = local.named(GATEWAY_NETWORK)
     if not published or gateway is None or not gateway.settings.pools:
         return None
-    here: dict[str, list[tuple[TaskState, Endpoint]]] = {}
+    local_tasks: dict[str, list[tuple[TaskState, Endpoint]]] = {}
     for item in assigned.all(TaskItem).values():
         task = item.task
         if task.serves and (endpoint := gateway.endpoints.get(container_of(task.id))):
-            here.setdefault(task.service_id, []).append((task, endpoint))
+            local_tasks.setdefault(task.service_id, []).append((task, endpoint))
     ports, ipv6_ports = {}, {}
     for service_id, service in published.items():
         for port in service.ports:
-            ports[port.place] = _mesh_port(service, port, here.get(service_id, ()), others, ipv6=False)
+            ports[port.place] = _mesh_port(service, port, local_tasks.get(service_id, ()), others, ipv6=False)
             if port.place in service.serving_ipv6:
-                ipv6_ports[port.place] = _mesh_port(service, port, here.get(service_id, ()), others, ipv6=True)
+                ipv6_ports[port.place] = _mesh_port(service, port, local_tasks.get(service_id, ()), others, ipv6=True)
     hidden = {subnet for service in published.values() for subnet in service.subnets}
     hidden |= {
         pool.subnet for network in local if network.settings.driver == "bridge" for pool in network.settings.pools
     }
     return Mesh(
-        vni=cluster.mesh_vni,
-        mtu=cluster.mesh_mtu,
+        vni=swarm.mesh_vni,
+        mtu=swarm.mesh_mtu,
         bridge=gateway.settings.options.get(BRIDGE_NAME) or f"br-{short(gateway.network_id)}",
         subnet=gateway.settings.pools[0].subnet,
         ports=tuple(ports.values()),
-        hidden=(*sorted(hidden), *cluster.other_addresses),
-        is_encrypted=cluster.mesh_is_encrypted,
-        ipv6_ports=tuple(ipv6_ports.values()) if cluster.has_ipv6 else None,
+        hidden=(*sorted(hidden), *swarm.other_addresses),
+        is_encrypted=swarm.mesh_is_encrypted,
+        ipv6_ports=tuple(ipv6_ports.values()) if swarm.has_ipv6 else None,
         bridge_has_ipv6=gateway.settings.enable_ipv6,
     )
 
@@ -159,7 +169,7 @@ def _mesh(assigned: Assigned, cluster: PeersItem, others: Mapping[NodeID, DataPe
 def _mesh_port(
     service: PortsItem,
     port: PortConfig,
-    here: Iterable[tuple[TaskState, Endpoint]],
+    local_tasks: Iterable[tuple[TaskState, Endpoint]],
     others: Mapping[NodeID, DataPeer],
     *,
     ipv6: bool,
@@ -169,7 +179,7 @@ def _mesh_port(
         protocol=port.protocol,
         port=port.published_port,
         local=tuple(
-            (endpoint, target) for task, endpoint in here if (target := service.target_of(task, port, ipv6=ipv6))
+            (endpoint, target) for task, endpoint in local_tasks if (target := service.target_of(task, port, ipv6=ipv6))
         ),
         remote={others[key].number: count for key, count in serving.items() if key in others},
     )

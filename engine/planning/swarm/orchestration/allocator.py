@@ -1,4 +1,4 @@
-"""Allocates what must be unique in the cluster: addresses, published ports, and the numbers of nodes.
+"""Allocates what must be unique in the swarm: addresses, published ports, and the numbers of nodes.
 
 Only the leader allocates, one transaction after the other, so its views show all that is taken.
 """
@@ -34,9 +34,9 @@ from engine.planning.swarm.plugin_addresses import AddressPending, Demand, Plugi
 from engine.projections.swarm.views import ClusterViews
 
 DYNAMIC_PORTS = range(30000, 32768)
-GUESTS_AT_ONCE = 200
-GUESTS_PER_FREE_ADDRESS = 3
-"""The guests of all workers together get at most three quarters of the addresses that the rest of a network leaves."""
+ATTACHMENTS_AT_ONCE = 200
+ATTACHMENTS_PER_FREE_ADDRESS = 3
+"""The attachments of all workers get at most three quarters of the addresses that the rest of a network leaves."""
 
 
 class AddressBook:
@@ -45,26 +45,29 @@ class AddressBook:
     def __init__(self, views: ClusterViews) -> None:
         self._views = views
         self._taken: dict[str, set[str]] = {}
-        self._of_plugins: dict[str, PluginAddresses] = {}
+        self._plugin_addresses: dict[str, PluginAddresses] = {}
         self._cursors: dict[str, str] = {}
 
-    def take(self, owner: str, network_ids: Iterable[str], wanted: Sequence[str] = ()) -> dict[str, tuple[str, ...]]:
-        """Return addresses for a task, service or guest on those of the networks that span nodes. Raises Rejected."""
-        found: dict[str, tuple[str, ...]] = {}
+    def take(self, owner: str, network_ids: Iterable[str], requested: Sequence[str] = ()) -> dict[str, tuple[str, ...]]:
+        """Return addresses for a task, service or attachment on those of the networks that span nodes. Raises
+        Rejected."""
+        addresses: dict[str, tuple[str, ...]] = {}
         for network in (self._views.networks.find(key) for key in network_ids if key not in NODE_NETWORKS):
             if network.awaits_plugins:
-                words = f"network {network.name}: waiting for its plugins"
-                raise AddressPending(Reason.UNAVAILABLE, words)
+                message = f"network {network.name}: waiting for its plugins"
+                raise AddressPending(Reason.UNAVAILABLE, message)
             if network.pools:
-                found[network.id] = tuple(self._next(network, demand) for demand in demands_of(owner, network, wanted))
-        return found
+                addresses[network.id] = tuple(
+                    self._next(network, demand) for demand in demands_of(owner, network, requested)
+                )
+        return addresses
 
     def _next(self, network: SwarmNetworkState, demand: Demand) -> str:
         if network.id not in self._taken:
             self._taken[network.id] = taken_addresses(self._views, network)
-            self._of_plugins[network.id] = PluginAddresses(self._views, network)
+            self._plugin_addresses[network.id] = PluginAddresses(self._views, network)
         taken = self._taken[network.id]
-        chosen = self._of_plugins[network.id].granted(demand) if network.ipam_plugin else demand.wanted
+        chosen = self._plugin_addresses[network.id].granted(demand) if network.ipam_plugin else demand.wanted
         try:
             pool, address = free_address(demand.pools, taken, chosen, self._cursors)
         except Rejected as error:
@@ -86,79 +89,84 @@ def free_address(
 def taken_addresses(views: ClusterViews, network: SwarmNetworkState) -> set[str]:
     return set(views.tasks.addresses(network.id)).union(
         *(service.vips.get(network.id, ()) for service in views.services),
-        *(guest.addresses for guest in network.guests.values()),
+        *(attachment.addresses for attachment in network.guests.values()),
     )
 
 
 def allocate_endpoint(draft: Draft, book: AddressBook) -> None:
-    """Give the service its ports and VIPs. It keeps those that it has, and its VIP on a network as long as one of its
-    tasks is there. Raises Rejected."""
-    service, spec = draft.service, draft.service.spec
+    """Give the service its ports and VIPs. Raises Rejected.
+
+    It keeps those that it has, and its VIP on a network as long as one of its tasks is there.
+    """
+    service = draft.service
+    spec = service.spec
     vips = {}
     if spec.endpoint.mode == "vip":
         used = {*spec.network_ids, *(key for task in draft.tasks if task.occupies for key in task.addresses)}
         vips = {key: addresses for key, addresses in service.vips.items() if key in used}
         vips |= book.take(service.id, (key for key in spec.network_ids if key not in vips))
-    draft.change(AllocateService(service_id=service.id, ports=_ports(draft.views, service), vips=vips))
+    draft.change(AllocateService(service_id=service.id, ports=_allocate_ports(draft.views, service), vips=vips))
 
 
-def _ports(views: ClusterViews, service: ServiceState) -> tuple[PortConfig, ...]:
-    asked = service.spec.endpoint.ports
-    if asked == service.ports and all(port.published_port for port in asked):
-        return asked
+def _allocate_ports(views: ClusterViews, service: ServiceState) -> tuple[PortConfig, ...]:
+    requested = service.spec.endpoint.ports
+    if requested == service.ports and all(port.published_port for port in requested):
+        return requested
     # Requests are checked too, but a port that the leader chose may have been given away at the same time.
-    check_ports(asked, ((other, other.ports) for other in views.services if other.id != service.id))
+    check_ports(requested, ((other, other.ports) for other in views.services if other.id != service.id))
     others = [other for other in views.services if other.id != service.id and other.is_present]
-    taken = {port.place for other in others for port in other.ports} | {port.place for port in asked}
-    numbers = {port.protocol: iter(DYNAMIC_PORTS) for port in asked}
-    held = {replace(port, published_port=0): port for port in service.ports if port.place not in taken}
-    taken |= {port.place for port in held.values()}
-    found = []
-    for port in asked:
+    taken = {port.place for other in others for port in other.ports} | {port.place for port in requested}
+    numbers = {port.protocol: iter(DYNAMIC_PORTS) for port in requested}
+    previous = {replace(port, published_port=0): port for port in service.ports if port.place not in taken}
+    taken |= {port.place for port in previous.values()}
+    ports = []
+    for port in requested:
         if port.is_ingress and not port.published_port:
             free = (replace(port, published_port=number) for number in numbers[port.protocol])
-            chosen = held.get(port) or next((each for each in free if each.place not in taken), None)
+            chosen = previous.get(port) or next((candidate for candidate in free if candidate.place not in taken), None)
             if chosen is None:
                 raise Rejected(Reason.UNAVAILABLE, "all ports from 30000 to 32767 are published")
             port = chosen
-        found.append(port)
-    return tuple(found)
+        ports.append(port)
+    return tuple(ports)
 
 
-def check_ports(asked: Iterable[PortConfig], others: Iterable[tuple[ServiceState, Iterable[PortConfig]]]) -> None:
+def check_ports(requested: Iterable[PortConfig], others: Iterable[tuple[ServiceState, Iterable[PortConfig]]]) -> None:
     """Two services can share a port only if both publish it in host mode. Raises Rejected."""
-    wanted = {port.place: port for port in asked if port.published_port}
+    by_place = {port.place: port for port in requested if port.published_port}
     for other, ports in others:
         for port in ports:
-            if port.place in wanted and (port.is_ingress or wanted[port.place].is_ingress):
+            if port.place in by_place and (port.is_ingress or by_place[port.place].is_ingress):
                 kind = "an ingress" if port.is_ingress else "a host-published"
-                words = f"is already in use by service '{other.name}' ({other.id}) as {kind} port"
-                raise refused("InvalidArgument", f"port '{port.published_port}' {words}")
+                message = f"is already in use by service '{other.name}' ({other.id}) as {kind} port"
+                raise refused("InvalidArgument", f"port '{port.published_port}' {message}")
 
 
 def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:
-    """Give addresses to the network's new guests, and release those of nodes that have left or were removed."""
+    """Give addresses to the network's new attachments, and release those of nodes that have left or were removed."""
     book = AddressBook(views)
     commands: list[Command] = []
-    macs = {guest.mac_address for guest in network.guests.values() if guest.addresses}
-    quota = _worker_quota(views, network) if any(_is_waiting(guest) for guest in network.guests.values()) else 0
-    for key, guest in network.guests.items():
-        if len(commands) == GUESTS_AT_ONCE:
+    macs = {attachment.mac_address for attachment in network.guests.values() if attachment.addresses}
+    quota = (
+        _worker_quota(views, network) if any(_is_waiting(attachment) for attachment in network.guests.values()) else 0
+    )
+    for key, attachment in network.guests.items():
+        if len(commands) == ATTACHMENTS_AT_ONCE:
             break
-        node = views.nodes.get(guest.node_id)
+        node = views.nodes.get(attachment.node_id)
         if node is None or node.message == LEFT:
-            commands.append(ReleaseGuest(network_id=network.id, container_id=key, node_id=guest.node_id))
-        elif not (network.pools and _is_waiting(guest)):
+            commands.append(ReleaseGuest(network_id=network.id, container_id=key, node_id=attachment.node_id))
+        elif not (network.pools and _is_waiting(attachment)):
             continue
         elif not node.peer and quota <= 0:
             error = f"network {network.name}: its remaining addresses are reserved for services"
             commands.append(AllocateGuest(network_id=network.id, container_id=key, error=error))
         else:
             try:
-                if guest.mac_address:
-                    _check_mac_address(network, guest, macs)
-                addresses = book.take(key, [network.id], guest.wanted)[network.id]
-                macs.add(guest.mac_address)
+                if attachment.mac_address:
+                    _check_mac_address(network, attachment, macs)
+                addresses = book.take(key, [network.id], attachment.wanted)[network.id]
+                macs.add(attachment.mac_address)
                 quota -= 1
                 commands.append(AllocateGuest(network_id=network.id, container_id=key, addresses=addresses))
             except AddressPending:
@@ -168,36 +176,41 @@ def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Comman
     return tuple(commands)
 
 
-def _is_waiting(guest: Guest) -> bool:
-    return not (guest.addresses or guest.error)
+def _is_waiting(attachment: Guest) -> bool:
+    return not (attachment.addresses or attachment.error)
 
 
 def _worker_quota(views: ClusterViews, network: SwarmNetworkState) -> int:
-    """Return how many more guests of workers may get addresses on a network."""
+    """Return how many more attachments of workers may get addresses on a network."""
     managers = {node.id for node in views.nodes if node.peer}
-    held = sum(bool(guest.addresses) and guest.node_id not in managers for guest in network.guests.values())
+    allocated = sum(
+        bool(attachment.addresses) and attachment.node_id not in managers for attachment in network.guests.values()
+    )
     taken = taken_addresses(views, network)
     taken.update(address for pool in network.pools for address in (pool.gateway, *pool.auxiliary.values()) if address)
     free_by_family = [
         sum(map(capacity, pools)) - sum((":" in address) == is_ipv6 for address in taken)
         for is_ipv6, pools in by_family(network.pools)
     ]
-    available = held + min(free_by_family, default=0)
-    return available - available // (GUESTS_PER_FREE_ADDRESS + 1) - held
+    available = allocated + min(free_by_family, default=0)
+    return available - available // (ATTACHMENTS_PER_FREE_ADDRESS + 1) - allocated
 
 
-def _check_mac_address(network: SwarmNetworkState, guest: Guest, taken: set[str]) -> None:
-    """A guest must not get the frames of another container, present or future. To VXLAN, all zeros means every
-    unknown address. Raises Rejected."""
-    mac = guest.mac_address
-    words, packed = f"network {network.name}: MAC address {mac}", bytes.fromhex(parse_mac_address(mac).replace(":", ""))
+def _check_mac_address(network: SwarmNetworkState, attachment: Guest, taken: set[str]) -> None:
+    """Raise Rejected if an attachment would get the frames of another container, present or future.
+
+    To VXLAN, all zeros means every unknown address.
+    """
+    mac = attachment.mac_address
+    subject = f"network {network.name}: MAC address {mac}"
+    packed = bytes.fromhex(parse_mac_address(mac).replace(":", ""))
     owner = str(ipaddress.IPv4Address(packed[2:]))
     if mac != packed.hex(":") or not any(packed):
-        raise Rejected(Reason.INVALID, f"{words} is invalid")
+        raise Rejected(Reason.INVALID, f"{subject} is invalid")
     if mac in taken:
-        raise Rejected(Reason.FORBIDDEN, f"{words} is already in use")
-    if mac == mac_address(owner, b"") and pool_of(network.pools, owner) and owner not in guest.wanted[:1]:
-        raise Rejected(Reason.FORBIDDEN, f"{words} is reserved for the container with the address {owner}")
+        raise Rejected(Reason.FORBIDDEN, f"{subject} is already in use")
+    if mac == mac_address(owner, b"") and pool_of(network.pools, owner) and owner not in attachment.wanted[:1]:
+        raise Rejected(Reason.FORBIDDEN, f"{subject} is reserved for the container with the address {owner}")
 
 
 def plan_withdrawals(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:

@@ -46,14 +46,16 @@ class Freshness:
     def __init__(self, views: ClusterViews, service: ServiceState) -> None:
         self._nodes = views.nodes
         self._placement = service.spec.placement
-        wanted = _task_settings(service.revisions[service.version])
-        self._alike = {
-            key: each.spec.placement for key, each in service.revisions.items() if _task_settings(each) == wanted
+        current = _task_settings(service.revisions[service.version])
+        self._equivalent_revisions = {
+            key: revision.spec.placement
+            for key, revision in service.revisions.items()
+            if _task_settings(revision) == current
         }
 
     def is_current(self, task: TaskState) -> bool:
         """New constraints alone do not replace a task whose node satisfies them."""
-        placement = self._alike.get(task.revision)
+        placement = self._equivalent_revisions.get(task.revision)
         if placement is None or placement.constraints == self._placement.constraints:
             return placement is not None
         node = self._nodes.get(task.node_id)
@@ -74,8 +76,13 @@ def _task_settings(revision: Revision) -> object:
 
 
 class Draft:
-    """now: UTC ns. due_at: the earliest time that a planner waits for; 0 if there is none. lacks_resources:
-    whether the service waits for something that another service may release."""
+    """The commands of one plan, and the service and tasks as they would be afterwards.
+
+    Attributes:
+        now: The time of the plan, in ns since the epoch.
+        due_at: The earliest time that a planner waits for; 0 if there is none.
+        lacks_resources: Whether the service waits for something that another service may release.
+    """
 
     def __init__(self, views: ClusterViews, service: ServiceState, now: int) -> None:
         self.views = views
@@ -88,17 +95,17 @@ class Draft:
         """The tasks of each slot, oldest first."""
         for task in sorted(views.tasks.of(service.id), key=lambda task: task.serial):
             self.slots.setdefault(task.slot, {})[task.id] = task
-        self._basis = service
+        self._original = service
         self._commands: list[Command] = []
         self._new_tasks = 0
 
     @property
     def commands(self) -> tuple[Command, ...]:
-        basis = self._basis
-        if not self._commands or not basis.is_present:
+        original = self._original
+        if not self._commands or not original.is_present:
             return tuple(self._commands)
         begin = BeginPlan(
-            service_id=basis.id, version=basis.version, tasks_made=basis.tasks_made, new_tasks=self._new_tasks
+            service_id=original.id, version=original.version, tasks_made=original.tasks_made, new_tasks=self._new_tasks
         )
         return (begin, *self._commands)
 
@@ -129,8 +136,11 @@ class Draft:
         return itertools.takewhile(lambda _: len(self._commands) < limit, items)
 
     def has_waited(self, since: int, wait_ns: int) -> bool:
-        """Whether a wait is over. If not, the service is planned again then. A beginning in the future was stamped by a
-        manager whose clock is ahead; the wait is then skipped rather than made longer by that much."""
+        """Return whether a wait is over. If not, the service is planned again then.
+
+        A beginning in the future was stamped by a manager whose clock is ahead. The wait is then skipped rather than
+        made longer by that much.
+        """
         at = since + wait_ns if since <= self.now + SKEW_NS else 0
         if at > self.now:
             self.due_at = min(self.due_at or at, at)
@@ -149,7 +159,8 @@ class Draft:
         node would take the task for one that it has already run.
         """
         self._new_tasks += 1
-        service, serial = self.service, self._basis.tasks_made + self._new_tasks
+        service = self.service
+        serial = self._original.tasks_made + self._new_tasks
         task_id = TaskID(new_id(hashlib.sha256(f"{service.id}/{serial}/{self.now}".encode()).digest()[:ID_BYTES]))
         self.slots.setdefault(slot, {})[task_id] = TaskState(id=task_id)
         self.apply(
@@ -176,9 +187,10 @@ class Draft:
 
     def apply(self, slot: str, command: TaskCommands) -> None:
         """Add the command if it changes its task."""
-        held, task_id = self.slots[slot], command.task_id
-        if events := tasks.decide(held[task_id], command):
-            held[task_id] = functools.reduce(tasks.DECIDER.evolve, events, held[task_id])
+        slot_tasks = self.slots[slot]
+        task_id = command.task_id
+        if events := tasks.decide(slot_tasks[task_id], command):
+            slot_tasks[task_id] = functools.reduce(tasks.DECIDER.evolve, events, slot_tasks[task_id])
             self._commands.append(command)
-        if held[task_id].status is TaskStatus.REMOVED:
-            del held[task_id]
+        if slot_tasks[task_id].status is TaskStatus.REMOVED:
+            del slot_tasks[task_id]

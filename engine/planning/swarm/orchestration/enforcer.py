@@ -1,4 +1,4 @@
-"""Takes tasks from nodes that are lost, drained, or no longer satisfy their constraints (SWM-20, SWM-21)."""
+"""Takes tasks from nodes that are lost, drained, or no longer satisfy their constraints."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ def evict(draft: Draft) -> None:
     """Shut down the tasks that cannot stay where they are. slots.py replaces them."""
     spec = draft.service.spec
     for task in draft.limited(draft.tasks):
-        if task.is_wanted and not task.has_ended and (reason := _objection(draft, task)):
+        if task.is_wanted and not task.has_ended and (reason := _eviction_reason(draft, task)):
             # The task of a job may have done its work, or may still do it. Only the policy can allow a second one.
-            once = spec.mode.is_job and task.occupies and spec.restart.condition == "none"
+            runs_only_once = spec.mode.is_job and task.occupies and spec.restart.condition == "none"
             if _may_return(draft, task):
                 shutdown = WantTask(
                     task_id=task.id, at=draft.now, desired=Phase.SHUTDOWN, reason=reason, provisional=True
                 )
                 draft.apply(task.slot, shutdown)
             else:
-                draft.want(task, Phase.SHUTDOWN, reason, gives_up=once)
+                draft.want(task, Phase.SHUTDOWN, reason, gives_up=runs_only_once)
 
 
 def _may_return(draft: Draft, task: TaskState) -> bool:
@@ -46,7 +46,7 @@ def settle_evictions(draft: Draft) -> None:
             draft.want(task, Phase.SHUTDOWN, "its replacement has a node")
         elif node is None or node.status is not NodeStatus.READY:
             continue
-        elif reason := _objection(draft, task) or ("" if draft.is_current(task) else "the service was updated"):
+        elif reason := _eviction_reason(draft, task) or ("" if draft.is_current(task) else "the service was updated"):
             draft.want(task, Phase.SHUTDOWN, reason)
         else:
             draft.apply(task.slot, ReinstateTask(task_id=task.id, at=draft.now))
@@ -56,7 +56,7 @@ def settle_evictions(draft: Draft) -> None:
                 draft.apply(task.slot, RemoveTask(task_id=other.id, at=draft.now))
 
 
-def _objection(draft: Draft, task: TaskState) -> str:
+def _eviction_reason(draft: Draft, task: TaskState) -> str:
     if not task.node_id:
         return "" if draft.may_fill(task.slot) else "its node is no longer eligible"
     node = draft.views.nodes.get(task.node_id)
@@ -66,7 +66,8 @@ def _objection(draft: Draft, task: TaskState) -> str:
         return f"its node is down: {node.message}"
     if node.spec.availability is Availability.DRAIN:
         return "its node is drained"
-    broken, update = broken_constraint(node, draft.service.spec.placement), draft.service.update
+    broken = broken_constraint(node, draft.service.spec.placement)
+    update = draft.service.update
     # An update that brings a new constraint moves the tasks at its own pace.
     if broken and (broken in draft.spec_of(task).placement.constraints or (update and update.completed_at)):
         return f"its node no longer satisfies {broken}"

@@ -56,6 +56,8 @@ class _Idle(msgspec.Struct, frozen=True):
 
 
 class Orchestrator:
+    """Runs the planners, and skips each service whose inputs have not changed since its last empty plan."""
+
     def __init__(self, views: ClusterViews) -> None:
         self._views = views
         self._idle: dict[str, _Idle] = {}
@@ -87,7 +89,8 @@ class Orchestrator:
         return (*withdrawals, *plan_guests(self._views, network))
 
     def _plan(self, service_id: str, now: int) -> tuple[Command, ...]:
-        service, idle = self._views.services.get(service_id), self._idle.pop(service_id, None)
+        service = self._views.services.get(service_id)
+        idle = self._idle.pop(service_id, None)
         if service is None:
             return ()
         if (
@@ -111,6 +114,6 @@ class Orchestrator:
             if lacks_resources
             else ()
         )
-        mounts = (mount for each in service.revisions.values() for mount in each.spec.container.mounts)
+        mounts = (mount for revision in service.revisions.values() for mount in revision.spec.container.mounts)
         volumes = views.volumes.revision if any(mount.type == "cluster" for mount in mounts) else 0
         return service, views.tasks.revision_of(service.id), views.nodes.revision, views.cluster, volumes, others

@@ -10,14 +10,15 @@ from engine.planning.swarm.orchestration.draft import Draft
 
 def reap(draft: Draft) -> None:
     """The newest task of a slot always stays, because it records whether the restart policy has given up."""
-    cluster, service = draft.views.cluster, draft.service
-    limit = (cluster.spec if cluster is not None else ClusterSpec()).task_history_limit
+    swarm = draft.views.cluster
+    service = draft.service
+    limit = (swarm.spec if swarm is not None else ClusterSpec()).task_history_limit
     surplus = []
-    for slot, held in draft.slots.items():
-        gone = service.spec.mode.is_global and draft.views.nodes.get(slot) is None
-        for age, task in enumerate(reversed(held.values())):
-            old = age > 0 and 0 <= limit <= age and not task.is_wanted
-            if task.has_ended and (gone or old or task.desired is Phase.REMOVE):
+    for slot, slot_tasks in draft.slots.items():
+        node_is_removed = service.spec.mode.is_global and draft.views.nodes.get(slot) is None
+        for age, task in enumerate(reversed(slot_tasks.values())):
+            exceeds_limit = age > 0 and 0 <= limit <= age and not task.is_wanted
+            if task.has_ended and (node_is_removed or exceeds_limit or task.desired is Phase.REMOVE):
                 surplus.append(task)
     for task in draft.limited(reversed(surplus)):
         draft.apply(task.slot, RemoveTask(task_id=task.id, at=draft.now))

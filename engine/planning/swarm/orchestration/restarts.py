@@ -1,6 +1,6 @@
-"""Replaces tasks that have ended, as their restart policy says, and lets replacements start (SWM-13).
+"""Replaces tasks that have ended, as their restart policy says, and lets replacements start.
 
-Each task inherits the attempts of its slot, so neither a new leader nor the reaper makes the cluster forget them.
+Each task inherits the attempts of its slot, so neither a new leader nor the reaper makes the swarm forget them.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ def restart_ended(draft: Draft) -> None:
 
 
 def _restart(draft: Draft, task: TaskState) -> None:
-    policy, now = draft.service.spec.restart, draft.now
+    policy = draft.service.spec.restart
+    now = draft.now
     past = task.origin if draft.is_current(task) else TaskOrigin()
     recent = tuple(at for at in past.attempted_at if at > now - (policy.window or 0))
     failed = task.seen.phase is not Phase.COMPLETE
@@ -58,7 +59,7 @@ def _restart(draft: Draft, task: TaskState) -> None:
         reason = f"the service was rolled back (version {draft.service.version})"
         draft.create(task.slot, Phase.READY, TaskOrigin(reason=reason, replaces=task.id, by_update=True))
         return
-    failures = [each for each in past.failures if each[1] > now - FAILURES_NS]
+    failures = [failure for failure in past.failures if failure[1] > now - FAILURES_NS]
     if failed:
         failures.append((task.node_id, now))
     crashes = past.crashes + 1 if _has_crashed(task, policy) else 0

@@ -1,4 +1,4 @@
-"""Rolling updates and rollbacks (SWM-12). Messages are those of swarmkit manager/orchestrator/update/updater.go.
+"""Rolling updates and rollbacks. Messages are those of swarmkit manager/orchestrator/update/updater.go.
 
 The progress is read from the tasks: a slot is being updated while its new task does not run yet, and for the policy's
 delay after that. With `start-first` the old task stays until a new one runs, however often the new one fails.
@@ -33,14 +33,16 @@ def _rolls_back(service: ServiceState) -> bool:
     return service.update is not None and service.update.state is UpdateState.ROLLBACK_STARTED
 
 
-def _move(draft: Draft, progress: UpdateProgress) -> None:
+def _report_progress(draft: Draft, progress: UpdateProgress) -> None:
     draft.change(ReportUpdate(service_id=draft.service.id, progress=progress))
 
 
-def _outdated(draft: Draft) -> list[str]:
+def _outdated_slots(draft: Draft) -> list[str]:
     """Return the slots whose tasks are all of an earlier spec, first those in which nothing runs."""
-    found = {task.slot for task in draft.tasks if task.is_wanted and not draft.is_current(task)}
-    slots = [slot for slot in found if not any(map(draft.is_current, draft.wanted(slot))) and draft.may_fill(slot)]
+    with_old_tasks = {task.slot for task in draft.tasks if task.is_wanted and not draft.is_current(task)}
+    slots = [
+        slot for slot in with_old_tasks if not any(map(draft.is_current, draft.wanted(slot))) and draft.may_fill(slot)
+    ]
     return sorted(slots, key=lambda slot: (any(task.is_running for task in draft.wanted(slot)), len(slot), slot))
 
 
@@ -51,8 +53,8 @@ def watch_update(draft: Draft) -> None:
         return
     if progress is None or progress.completed_at:
         # After a completed update, a node that was paused may still have an old task.
-        if slots := len(set(_outdated(draft)) - set(progress.failed if progress else ())):
-            _move(
+        if slots := len(set(_outdated_slots(draft)) - set(progress.failed if progress else ())):
+            _report_progress(
                 draft,
                 UpdateProgress(
                     state=UpdateState.UPDATING, message="update in progress", started_at=draft.now, slots=slots
@@ -64,22 +66,22 @@ def watch_update(draft: Draft) -> None:
     policy = _policy(service)
     failed = [task for task in draft.tasks if _has_failed(draft, task, policy)]
     failed_slots = tuple(sorted({*progress.failed, *(task.slot for task in failed)}))
-    progress = replace(progress, slots=progress.slots or len(_outdated(draft)) or 1, failed=failed_slots)
+    progress = replace(progress, slots=progress.slots or len(_outdated_slots(draft)) or 1, failed=failed_slots)
     if (
         not failed
         or policy.failure_action == "continue"
         or len(failed_slots) / progress.slots <= policy.max_failure_ratio
     ):
-        _move(draft, progress)
+        _report_progress(draft, progress)
         return
     why = f"due to failure or early termination of task {failed[0].id}"
     if _rolls_back(service):
-        _move(draft, replace(progress, state=UpdateState.ROLLBACK_PAUSED, message=f"rollback paused {why}"))
+        _report_progress(draft, replace(progress, state=UpdateState.ROLLBACK_PAUSED, message=f"rollback paused {why}"))
     elif policy.failure_action != "rollback" or not service.previous:
-        _move(draft, replace(progress, state=UpdateState.PAUSED, message=f"update paused {why}"))
+        _report_progress(draft, replace(progress, state=UpdateState.PAUSED, message=f"update paused {why}"))
     elif obstacle := _rollback_obstacle(draft):
         message = f"update paused {why}, and cannot be rolled back: {obstacle}"
-        _move(draft, replace(progress, state=UpdateState.PAUSED, message=message))
+        _report_progress(draft, replace(progress, state=UpdateState.PAUSED, message=message))
     else:
         failure = f"update rolled back {why}"
         draft.change(RollBackService(service_id=service.id, at=draft.now, version=service.version, failure=failure))
@@ -112,19 +114,20 @@ def advance_update(draft: Draft) -> None:
     if draft.service.spec.mode.is_job:
         return
     _hand_over(draft)
-    progress, policy = draft.service.update, _policy(draft.service)
+    progress = draft.service.update
+    policy = _policy(draft.service)
     if progress is None or not progress.is_active:
         return
     failed = frozenset(progress.failed)
-    waiting = [slot for slot in _outdated(draft) if slot not in failed]
+    waiting = [slot for slot in _outdated_slots(draft) if slot not in failed]
     new = [task for task in draft.tasks if _is_new(draft, task) and task.origin.by_update]
     pause_ns = max(policy.delay, _probation_ns(policy)) if waiting else policy.monitor or MONITOR_NS
     busy = sum(not (task.running_at and draft.has_waited(task.running_at, pause_ns)) for task in new)
     if not waiting and not busy:
-        back = _rolls_back(draft.service)
-        state = UpdateState.ROLLBACK_COMPLETED if back else UpdateState.COMPLETED
-        message = "rollback completed" if back else "update completed"
-        _move(draft, replace(progress, state=state, message=message, completed_at=draft.now))
+        is_rollback = _rolls_back(draft.service)
+        state = UpdateState.ROLLBACK_COMPLETED if is_rollback else UpdateState.COMPLETED
+        message = "rollback completed" if is_rollback else "update completed"
+        _report_progress(draft, replace(progress, state=state, message=message, completed_at=draft.now))
     for slot in draft.limited(waiting[: max(0, policy.parallelism - busy)] if policy.parallelism else waiting):
         _replace(draft, slot, starts_first=policy.order == "start-first")
 
@@ -144,12 +147,12 @@ def _hand_over(draft: Draft) -> None:
     """Once a task of the current spec runs, shut down the others of its slot."""
     probation_ns = _probation_ns(_policy(draft.service))
     for slot in draft.limited(slot for slot, tasks in draft.slots.items() if len(tasks) > 1):
-        wanted = draft.wanted(slot)
-        heir = next((task for task in wanted if task.is_running and draft.is_current(task)), None)
-        for task in wanted:
+        active = draft.wanted(slot)
+        successor = next((task for task in active if task.is_running and draft.is_current(task)), None)
+        for task in active:
             if (
-                heir is not None
-                and task is not heir
-                and (not probation_ns or draft.has_waited(heir.running_at, probation_ns))
+                successor is not None
+                and task is not successor
+                and (not probation_ns or draft.has_waited(successor.running_at, probation_ns))
             ):
-                draft.want(task, Phase.SHUTDOWN, f"task {heir.id} has taken over its slot")
+                draft.want(task, Phase.SHUTDOWN, f"task {successor.id} has taken over its slot")

@@ -1,4 +1,4 @@
-"""Chooses nodes for pending tasks, or says why there is none (SWM-14, SWM-15, SWM-23).
+"""Chooses nodes for pending tasks, or says why there is none.
 
 Filters remove the nodes that cannot take a task. The others form a tree with one level for each spread preference, and
 a heap in each branch, so that a choice takes logarithmic time. Messages are those of swarmkit manager/scheduler.
@@ -17,7 +17,7 @@ from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.swarm.task import AssignTask, Claims, Phase, TaskState, TaskStatus, VolumeAttachment
 from engine.aggregates.values.network.drivers import is_encrypted
 from engine.aggregates.values.swarm.cluster import NodeDescription, NodeID
-from engine.aggregates.values.swarm.service import Amounts, DiscreteResource, Placement, ServiceSpec
+from engine.aggregates.values.swarm.service import Amounts, DiscreteResource, Placement, ServiceSpec, TaskID
 from engine.errors import Rejected
 from engine.planning.swarm.constraints import broken_constraint, has_platform, node_property, takes_tasks
 from engine.planning.swarm.networks import data_version, tunnel_key, tunnel_version
@@ -32,7 +32,13 @@ FAILURES_MAX = 5
 
 
 class Candidate:
-    """A node during one plan. replicas: the service's tasks on it. failures: recent ones of the service."""
+    """A node during one plan.
+
+    Args:
+        claimed: The resources that tasks have reserved on it.
+        replicas: The number of the service's tasks on it.
+        failures: The number of the service's recent failures on it.
+    """
 
     def __init__(self, node: NodeState, claimed: Counter[str], replicas: int = 0, failures: int = 0) -> None:
         self.node = node
@@ -55,7 +61,11 @@ class Candidate:
 
 
 class Needs:
-    """What the tasks of one spec need of a node. ip_version: of the cluster's tunnels."""
+    """What the tasks of one spec need of a node.
+
+    Args:
+        ip_version: That of the swarm's tunnels.
+    """
 
     def __init__(
         self, spec: ServiceSpec, placement: Placement, networks: Sequence[NetworkSettings] = (), ip_version: int = 4
@@ -64,8 +74,8 @@ class Needs:
         self.placement = placement
         self.volumes_on: Callable[[NodeState], tuple[VolumeAttachment, ...] | str] = lambda _: ()
         """Returns the cluster volumes that the next task would get on a node, or why it would not."""
-        self._tunnels = spec.needs_ingress or any(each.driver == "overlay" for each in networks)
-        self._encrypts = any(each.driver == "overlay" and is_encrypted(each.options) for each in networks)
+        self._tunnels = spec.needs_ingress or any(settings.driver == "overlay" for settings in networks)
+        self._encrypts = any(settings.driver == "overlay" and is_encrypted(settings.options) for settings in networks)
         self._reserved = spec.resources.reservations or Amounts()
         self._ports = [
             f"port:{port.place}" for port in spec.endpoint.ports if port.published_port and not port.is_ingress
@@ -106,31 +116,40 @@ class Needs:
         return claims | dict.fromkeys(self._ports, 1)
 
     def _resources(self, candidate: Candidate) -> dict[str, int] | None:
-        said, claimed, reserved = candidate.node.description, candidate.claimed, self._reserved
-        wanted = [(reserved.nano_cpus, {"cpu": said.nano_cpus}), (reserved.memory_bytes, {"memory": said.memory_bytes})]
-        for each in reserved.generic_resources:
-            named, discrete = each.named_resource_spec, each.discrete_resource_spec or DiscreteResource()
+        description = candidate.node.description
+        claimed = candidate.claimed
+        reserved = self._reserved
+        demands = [
+            (reserved.nano_cpus, {"cpu": description.nano_cpus}),
+            (reserved.memory_bytes, {"memory": description.memory_bytes}),
+        ]
+        for resource in reserved.generic_resources:
+            named = resource.named_resource_spec
+            discrete = resource.discrete_resource_spec or DiscreteResource()
             name, amount = (f"{named.kind}={named.value}", 1) if named else (discrete.kind, discrete.value)
-            offered = said.generic_resources.items()
-            wanted.append(
-                (amount, {f"resource:{key}": has for key, has in offered if name in (key, key.partition("=")[0])})
+            offered = description.generic_resources.items()
+            demands.append(
+                (
+                    amount,
+                    {f"resource:{key}": capacity for key, capacity in offered if name in (key, key.partition("=")[0])},
+                )
             )
         claims: dict[str, int] = {}
-        for amount, sources in wanted:
-            for key, has in sources.items():
-                if (part := min(amount, has - claimed[key] - claims.get(key, 0))) > 0:
-                    claims[key] = claims.get(key, 0) + part
-                    amount -= part
+        for amount, sources in demands:
+            for key, capacity in sources.items():
+                if (share := min(amount, capacity - claimed[key] - claims.get(key, 0))) > 0:
+                    claims[key] = claims.get(key, 0) + share
+                    amount -= share
             if amount:
                 return None
         return claims
 
     def explain(self, candidates: Iterable[Candidate]) -> str:
         """Return which filter has refused how many nodes."""
-        refusals = Counter(found for each in candidates if isinstance(found := self.claims_on(each), str))
+        refusals = Counter(outcome for candidate in candidates if isinstance(outcome := self.claims_on(candidate), str))
         parts = [
-            words.replace("{}", "1 node" if count == 1 else f"{count} nodes", 1)
-            for words, count in refusals.most_common()
+            template.replace("{}", "1 node" if count == 1 else f"{count} nodes", 1)
+            for template, count in refusals.most_common()
         ]
         return f"no suitable node ({'; '.join(parts)})" if parts else "no suitable node"
 
@@ -139,12 +158,12 @@ class SpreadTree:
     """Nodes, grouped by the value of each of the labels in turn. A task goes to the group that has fewest."""
 
     def __init__(self, candidates: Sequence[Candidate], labels: Sequence[str]) -> None:
-        self._replicas = sum(each.replicas for each in candidates)
+        self._replicas = sum(candidate.replicas for candidate in candidates)
         self._children: Sequence[Candidate | SpreadTree] = candidates
         if labels:
             groups: dict[str, list[Candidate]] = {}
-            for each in candidates:
-                groups.setdefault(node_property(each.node, labels[0]) or "", []).append(each)
+            for candidate in candidates:
+                groups.setdefault(node_property(candidate.node, labels[0]) or "", []).append(candidate)
             self._children = [SpreadTree(group, labels[1:]) for group in groups.values()]
         self._heap = sorted((child.rank, index) for index, child in enumerate(self._children))
 
@@ -156,27 +175,30 @@ class SpreadTree:
         """Reserve room for one task on the best node, if there is any."""
         while self._heap:
             _, index = heapq.heappop(self._heap)
-            found = self._children[index].take(needs)
-            if found is not None:
+            placed = self._children[index].take(needs)
+            if placed is not None:
                 heapq.heappush(self._heap, (self._children[index].rank, index))
                 self._replicas += 1
-                return found
+                return placed
         return None
 
 
 def schedule(draft: Draft) -> None:
     """Allocate the service's endpoint, then give each pending task a node and addresses."""
     book = AddressBook(draft.views)
+    unplaceable: set[TaskID] = set()
     try:
         allocate_endpoint(draft, book)
         pending = _pending(draft)
         candidates = _candidates(draft) if pending else {}
         volumes = functools.cache(partial(VolumeBook, draft.views))
         for revision in sorted({task.revision for task in pending}):
-            _place(draft, [task for task in pending if task.revision == revision], candidates, book, volumes)
+            _place(
+                draft, [task for task in pending if task.revision == revision], candidates, book, volumes, unplaceable
+            )
     except Rejected as shortage:
         draft.lacks_resources = True
-        for task in draft.limited(task for task in _pending(draft) if not task.seen.error.startswith("no suitable")):
+        for task in draft.limited(task for task in _pending(draft) if task.id not in unplaceable):
             draft.report(task, Phase.PENDING, shortage.message)
 
 
@@ -202,30 +224,45 @@ def _place(
     candidates: Mapping[str, Candidate],
     book: AddressBook,
     volumes: Callable[[], VolumeBook],
+    unplaceable: set[TaskID],
 ) -> None:
-    """tasks: of one revision. Raises Rejected if a network has no address left."""
-    spec, placement = draft.spec_of(tasks[0]), draft.service.spec.placement
+    """Give nodes to tasks of one revision, and add those without a suitable node to `unplaceable`.
+
+    Raises:
+        Rejected: A network has no address left.
+    """
+    spec = draft.spec_of(tasks[0])
+    placement = draft.service.spec.placement
     networks = [*filter(None, map(draft.views.networks.get, spec.network_ids))]
     if spec.needs_ingress:
         networks += (network for network in draft.views.networks if network.ingress)
     needs = Needs(spec, placement, [network.settings for network in networks], tunnel_version(draft.views))
     new_tree = partial(
-        SpreadTree, list(candidates.values()), [each.spread.spread_descriptor for each in placement.preferences]
+        SpreadTree,
+        list(candidates.values()),
+        [preference.spread.spread_descriptor for preference in placement.preferences],
     )
-    tree, refusal, last_mounts = new_tree(), "", None
+    tree = new_tree()
+    refusal = ""
+    last_mounts = None
     has_volumes = any(mount.type == "cluster" for mount in spec.container.mounts)
     for task in draft.limited(tasks):
-        among: Collection[Candidate] = candidates.values()
+        considered: Collection[Candidate] = candidates.values()
         if has_volumes and (mounts := TaskTemplates(spec, task, NodeDescription()).cluster_mounts()) != last_mounts:
             # With a source such as `data{{.Task.Slot}}`, the nodes that have refused one task may take the next.
-            tree, refusal, last_mounts = new_tree(), "", mounts
+            tree = new_tree()
+            refusal = ""
+            last_mounts = mounts
             needs.volumes_on = partial(volumes().choose, mounts)
         if spec.mode.is_global:
-            among = own = [candidates[task.slot]] if task.slot in candidates else []
-            tree, refusal = SpreadTree(own, ()), ""
-        found = tree.take(needs)
-        if found is None:
-            draft.lacks_resources, refusal = True, refusal or needs.explain(among)
+            considered = slot_nodes = [candidates[task.slot]] if task.slot in candidates else []
+            tree = SpreadTree(slot_nodes, ())
+            refusal = ""
+        placed = tree.take(needs)
+        if placed is None:
+            draft.lacks_resources = True
+            unplaceable.add(task.id)
+            refusal = refusal or needs.explain(considered)
             draft.report(task, Phase.PENDING, refusal)
             continue
         try:
@@ -233,13 +270,14 @@ def _place(
         except Rejected as shortage:
             draft.report(task, Phase.PENDING, shortage.message)
             raise
-        chosen = needs.volumes_on(candidates[found[0]].node)
-        assert not isinstance(chosen, str), "the node has passed this filter"
-        if chosen:
-            volumes().take(found[0], chosen)
+        node_id, claims = placed
+        task_volumes = needs.volumes_on(candidates[node_id].node)
+        assert not isinstance(task_volumes, str), "the node has passed this filter"
+        if task_volumes:
+            volumes().take(node_id, task_volumes)
         draft.apply(
             task.slot,
             AssignTask(
-                task_id=task.id, at=draft.now, node_id=found[0], claims=found[1], addresses=addresses, volumes=chosen
+                task_id=task.id, at=draft.now, node_id=node_id, claims=claims, addresses=addresses, volumes=task_volumes
             ),
         )

@@ -1,4 +1,4 @@
-"""Gives a service the slots that its mode asks for, and each of them a task (SWM-11).
+"""Gives a service the slots that its mode asks for, and each of them a task.
 
 A slot is a replica, a completion of a job, or in the global modes a node. Each change of a job's spec runs it again.
 """

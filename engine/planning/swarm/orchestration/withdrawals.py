@@ -22,8 +22,12 @@ def withdrawn_tasks(views: ClusterViews, confirmations: Confirmations) -> list[T
     @functools.cache
     def nodes_on(network_id: str) -> set[NodeID]:
         network = views.networks.get(network_id)
-        with_guests = {guest.node_id for guest in network.guests.values()} if network is not None else set()
-        return with_guests | {task.node_id for task in views.tasks if task.occupies and network_id in task.addresses}
+        with_attachments = (
+            {attachment.node_id for attachment in network.guests.values()} if network is not None else set()
+        )
+        return with_attachments | {
+            task.node_id for task in views.tasks if task.occupies and network_id in task.addresses
+        }
 
     def balancers(task: TaskState) -> set[NodeID]:
         service = views.services.find(task.service_id)

@@ -62,7 +62,12 @@ _ACTOR = "reactor:agent"
 
 
 class Executor:
-    """report: called with what is seen of a task, possibly more than once."""
+    """Creates, starts, stops and removes the containers of this node's tasks.
+
+    Args:
+        keyed_tasks: Runs the work for each task, one step at a time.
+        report: Called with what is seen of a task, possibly more than once.
+    """
 
     def __init__(
         self,
@@ -70,14 +75,14 @@ class Executor:
         support: TaskSupport,
         router: Router,
         volumes: NodeVolumes,
-        works: KeyedTasks,
+        keyed_tasks: KeyedTasks,
         report: Callable[[TaskID, Observation], None],
     ) -> None:
         self._context = context
         self._support = support
         self._router = router
         self._volumes = volumes
-        self._works = works
+        self._keyed_tasks = keyed_tasks
         self._report = report
         self._files = context.drivers.swarm().files
         self._assigned: Assigned | None = None
@@ -87,50 +92,53 @@ class Executor:
         self._lacking_secrets: set[str] = set()
         self._pulls: dict[str, _Pull] = {}
         self._plugins = PluginTasks(support.plugins)
-        self._listeners = Ipv6Listeners(context, works, self.look_at)
-        self._room = trio.Semaphore(PREPARING_MAX)
+        self._listeners = Ipv6Listeners(context, keyed_tasks, self.reconcile)
+        self._prepare_slots = trio.Semaphore(PREPARING_MAX)
 
     def assign(self, assigned: Assigned) -> None:
-        before, self._assigned = self._assigned, assigned
+        previous, self._assigned = self._assigned, assigned
         self._reassigned.notify()
-        tasks, earlier = assigned.all(TaskItem), before.all(TaskItem) if before is not None else {}
-        changed = {key for key in tasks.keys() | earlier.keys() if tasks.get(key) != earlier.get(key)}
-        waited, self._lacking_secrets = self._lacking_secrets, {task_id for _, task_id in assigned.awaited()}
-        changed |= waited - self._lacking_secrets
-        if before is None:
+        tasks = assigned.all(TaskItem)
+        previous_tasks = previous.all(TaskItem) if previous is not None else {}
+        changed = {key for key in tasks.keys() | previous_tasks.keys() if tasks.get(key) != previous_tasks.get(key)}
+        lacked_secrets = self._lacking_secrets
+        self._lacking_secrets = {task_id for _, task_id in assigned.awaited()}
+        changed |= lacked_secrets - self._lacking_secrets
+        if previous is None:
             changed |= local_tasks(self._context)
-        elif assigned.cluster.has_ipv6 and not before.cluster.has_ipv6:
+        elif assigned.swarm.has_ipv6 and not previous.swarm.has_ipv6:
             changed |= tasks.keys()
         for task_id in map(TaskID, sorted(changed)):
             if task_id in self._preparing and not (task_id in tasks and tasks[task_id].task.is_wanted):
                 self._preparing[task_id].cancel()
-            self.look_at(task_id)
+            self.reconcile(task_id)
         if self._plugins.installed():
-            self.look_at_plugins()
+            self.reconcile_plugins()
 
-    def look_at_plugins(self) -> None:
+    def reconcile_plugins(self) -> None:
         """Check the tasks that install plugins, and remove the plugins of services that have left this node."""
         if self._assigned is None:
             return
-        installed = {each.release.service_id for each in self._plugins.installed()}
+        unassigned = {plugin.release.service_id for plugin in self._plugins.installed()}
         for item in self._assigned.all(TaskItem).values():
-            installed.discard(item.task.service_id)
+            unassigned.discard(item.task.service_id)
             if self._plugin_of(item.task) is not None:
-                self.look_at(item.task.id)
-        for service_id in sorted(installed):
-            self._works.begin(("plugin", service_id), partial(self._plugins.remove, service_id), lambda: True)
+                self.reconcile(item.task.id)
+        for service_id in sorted(unassigned):
+            self._keyed_tasks.begin(("plugin", service_id), partial(self._plugins.remove, service_id), lambda: True)
 
     def _plugin_of(self, task: TaskState) -> PluginSpec | None:
         item = self._assigned.get(SpecItem, spec_key(task)) if self._assigned is not None else None
         return item.spec.task_template.plugin_spec if item is not None else None
 
-    def look_at(self, task_id: TaskID) -> None:
-        """Does nothing before the first assignments: until then, every container stays as it is."""
+    def reconcile(self, task_id: TaskID) -> None:
+        """Schedule a task's next step. Before the first assignments, every container stays as it is."""
         if self._assigned is not None:
-            self._works.begin(task_id, partial(self._step, task_id), lambda: True)
+            self._keyed_tasks.begin(task_id, partial(self._reconcile, task_id), lambda: True)
 
-    async def _step(self, task_id: TaskID) -> None:
-        assigned, container = self._assigned, self._context.container(container_of(task_id))
+    async def _reconcile(self, task_id: TaskID) -> None:
+        assigned = self._assigned
+        container = self._context.container(container_of(task_id))
         item = assigned.get(TaskItem, task_id) if assigned is not None else None
         if assigned is None or item is None:
             self._rejections.pop(task_id, None)
@@ -139,9 +147,10 @@ class Executor:
         if item.task.occupies and has_other_addresses(container, item.task):
             await remove_task(self._context, task_id)
             container = self._context.container(container.container_id)
-        task, seen = item.task, self._observe(item.task, container)
+        task = item.task
+        seen = self._observe(task, container)
         if seen.phase is Phase.RUNNING:
-            warning = task.seen.error if task.is_running else await self._collision(task)
+            warning = task.seen.error if task.is_running else await self._subnet_warning(task)
             seen = replace(seen, error=warning, ipv6_ports=await self._listeners.of(task, container, assigned))
         self._report(task_id, seen)
         is_over = task.has_ended or not task.is_wanted
@@ -158,7 +167,7 @@ class Executor:
                     await self._advance(task, assigned, exists=seen.has_container)
             except (Rejected, DriverError) as error:
                 self._rejections[task_id] = error.message
-                self.look_at(task_id)
+                self.reconcile(task_id)
             finally:
                 del self._preparing[task_id]
 
@@ -201,7 +210,7 @@ class Executor:
             for recorded in self._context.application.history(CONTAINER.stream(container.container_id))
         )
 
-    async def _collision(self, task: TaskState) -> str:
+    async def _subnet_warning(self, task: TaskState) -> str:
         """Return a warning if one of the task's networks hides hosts from it that its node has a route to."""
         routes = await self._context.drivers.networks.host_subnets() if task.addresses else ()
         for network in filter(None, map(self._context.views.networks.get, task.addresses)):
@@ -213,17 +222,19 @@ class Executor:
 
     async def _advance(self, task: TaskState, assigned: Assigned, *, exists: bool) -> None:
         """Create the container, and start it if that is desired. Raises Rejected and DriverError."""
-        item, published = assigned.get(SpecItem, spec_key(task)), assigned.get(PortsItem, task.service_id)
+        item = assigned.get(SpecItem, spec_key(task))
+        published = assigned.get(PortsItem, task.service_id)
         assert item is not None, "a task that has not ended comes with its spec"
         if plugin := self._plugin_of(task):
             await self._plugins.advance(task, plugin, item.credentials, _cause(task.id))
             return
-        spec, templates = item.spec, TaskTemplates(item.spec, task, self._support.describe())
+        spec = item.spec
+        templates = TaskTemplates(spec, task, self._support.describe())
         if not exists:
             await self._pull(task, item)
         await self._router.ready(spec.network_ids, [port.place for port in published.ports] if published else ())
-        mounted = [await self._volumes.mount(each.id) for each in task.volumes]
-        async with self._room:
+        mounted = [await self._volumes.mount(volume.id) for volume in task.volumes]
+        async with self._prepare_slots:
             # Also for a container that exists, because a reboot of the host removes the files.
             files = {
                 target.name: self._files.write(
@@ -248,12 +259,17 @@ class Executor:
         if container.run:
             return
         await request_start(context, container, _cause(task_id))
-        await context.pump.until(CONTAINER, container.container_id, lambda now: not now.starting)
+        await context.pump.until(CONTAINER, container.container_id, lambda state: not state.starting)
 
     async def _pull(self, task: TaskState, item: SpecItem) -> None:
-        """Pull the image unless it is here and named by its digest or id. If a tag cannot be pulled, the local image is
-        used, as in moby. Tasks of one revision that are prepared together share one attempt."""
-        name, images, key = item.spec.container.image, self._context.views.images, spec_key(task)
+        """Pull the image, unless it is here and named by its digest or id.
+
+        If a tag cannot be pulled, the local image is used, as in moby. Tasks of one revision that are prepared together
+        share one attempt.
+        """
+        name = item.spec.container.image
+        images = self._context.views.images
+        key = spec_key(task)
         local = images.lookup(name)
         if local is not None and ("sha256:" in name or local.image_id.startswith(f"sha256:{name}")):
             return
@@ -261,32 +277,32 @@ class Executor:
         try:
             async with pull.lock:
                 if pull.error is None:
-                    pull.error = await self._try_pull(task, item, is_here=local is not None)
+                    pull.error = await self._try_pull(task, item, has_local_image=local is not None)
         finally:
             if not pull.lock.locked():
                 self._pulls.pop(key, None)
         if images.lookup(name) is None:
             raise DriverError("pull", f"cannot pull {name}: {pull.error}" if pull.error else f"No such image: {name}")
 
-    async def _try_pull(self, task: TaskState, item: SpecItem, *, is_here: bool) -> str:
+    async def _try_pull(self, task: TaskState, item: SpecItem, *, has_local_image: bool) -> str:
         """Return why it has failed, or ""."""
-        patience = trio.move_on_after(REGISTRY_S if is_here else math.inf)
+        timeout = trio.move_on_after(REGISTRY_S if has_local_image else math.inf)
 
-        async def answered(_message: object) -> None:
-            patience.deadline = math.inf
+        async def on_progress(_message: object) -> None:
+            timeout.deadline = math.inf
 
         credentials = msgspec.msgpack.decode(item.credentials, type=Credentials) if item.credentials else None
         request = PullRequest(reference=parse(item.spec.container.image).with_default_tag(), credentials=credentials)
         try:
-            with patience:
-                await self._support.images.pull(request, answered, _cause(task.id))
+            with timeout:
+                await self._support.images.pull(request, on_progress, _cause(task.id))
         except (Rejected, DriverError) as error:
             return error.message
         return ""
 
 
 class _Pull:
-    """error: None until one of the tasks has tried."""
+    """One attempt to pull an image. `error` is None until a task has tried, and "" after a success."""
 
     def __init__(self) -> None:
         self.lock = trio.Lock()
@@ -299,24 +315,28 @@ def local_tasks(context: EngineContext) -> set[str]:
     return {*map(task_of, context.views.containers), *owners} - {"", ROUTES}
 
 
-async def remove_task(context: EngineContext, task_id: TaskID, patience_s: float = math.inf) -> None:
-    """Stop and remove a task's container, with its anonymous volumes and its files. patience_s: limits its grace
-    period. Idempotent."""
-    key = container_of(task_id)
-    while context.newest(key).status not in (Status.ABSENT, Status.REMOVED):
-        await context.pump.until(CONTAINER, key, lambda now: now.status is not Status.ABSENT and not now.starting)
-        settled_runs = context.container(key).settled_runs
+async def remove_task(context: EngineContext, task_id: TaskID, grace_limit_s: float = math.inf) -> None:
+    """Stop and remove a task's container, with its anonymous volumes and its files. Idempotent.
+
+    Its grace period is cut to `grace_limit_s`.
+    """
+    container_id = container_of(task_id)
+    while context.newest(container_id).status not in (Status.ABSENT, Status.REMOVED):
+        await context.pump.until(
+            CONTAINER, container_id, lambda state: state.status is not Status.ABSENT and not state.starting
+        )
+        settled_runs = context.container(container_id).settled_runs
         await _stop(context, task_id)
-        with trio.move_on_after(patience_s):
-            await context.pump.until(CONTAINER, key, lambda now: not now.alive)
+        with trio.move_on_after(grace_limit_s):
+            await context.pump.until(CONTAINER, container_id, lambda state: not state.alive)
         try:
-            remove = c.RemoveContainer(container_id=key, at=context.clock.now_ns(), force=True, volumes=True)
+            remove = c.RemoveContainer(container_id=container_id, at=context.clock.now_ns(), force=True, volumes=True)
             await context.application.execute(remove, cause=_cause(task_id))
         except Rejected:  # Its removal is in progress, or a cancelled step has still requested its start.
-            if context.newest(key).run > settled_runs:
+            if context.newest(container_id).run > settled_runs:
                 await trio.sleep(RETRY_S_MIN)
                 continue
-        await context.pump.until(CONTAINER, key, lambda now: now.status is not Status.REMOVING)
+        await context.pump.until(CONTAINER, container_id, lambda state: state.status is not Status.REMOVING)
         break
     context.drivers.swarm().files.discard(task_id)
 

@@ -46,7 +46,7 @@ class Ipv6Listeners:
         item = assigned.get(SpecItem, spec_key(task))
         gateway = context.views.networks.named(GATEWAY_NETWORK)
         endpoint = gateway.endpoints.get(container.container_id) if gateway is not None else None
-        if item is None or endpoint is None or not (item.spec.needs_ingress and assigned.cluster.has_ipv6):
+        if item is None or endpoint is None or not (item.spec.needs_ingress and assigned.swarm.has_ipv6):
             return ()
         age_s = (context.clock.now_ns() - container.started_at) / SECOND_NS
         self._keyed_tasks.begin(("listeners", task.id), partial(self._pause, task.id, age_s))

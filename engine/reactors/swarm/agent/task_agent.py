@@ -106,9 +106,9 @@ class TaskAgent:
 
     def _follow(self, recorded: Recorded) -> None:
         if task_id := self._by_container.get(recorded.key):
-            self._executor.look_at(task_id)
+            self._executor.reconcile(task_id)
         if recorded.kind == "plugin":
-            self._executor.look_at_plugins()
+            self._executor.reconcile_plugins()
         if recorded.kind == "network" or recorded.event.NAME in ("container.started", "container.connected"):
             self.router.refresh()
         self._changed.notify()

@@ -1,4 +1,4 @@
-"""The parts of an engine with which a node runs tasks. An engine without a cluster loads this module too."""
+"""The components of an engine with which a node runs tasks. An engine without a swarm imports this module too."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from engine.operations.plugin.manager import PluginManager
 
 
 class TaskSupport(msgspec.Struct, frozen=True, kw_only=True):
+    """What the agent uses of its engine. `describe` returns the node's hostname, resources and plugins."""
+
     containers: ContainerOperations
     images: ImageManager
     network: ContainerNetwork
