@@ -75,7 +75,7 @@ async def lead(root: str, address: str) -> None:
         async with engine.running():
             swarm = engine._reactors.swarm
             await swarm.init(init_request(InitBody(listen_addr=address, advertise_addr=address)), CAUSE)
-            print(swarm.manager.open(swarm.manager.cluster.manager_token).decode(), flush=True)
+            print(swarm.manager.open(swarm.manager.swarm.manager_token).decode(), flush=True)
             while len(swarm.manager.log.node.configuration.voters) < 3:
                 await trio.sleep(1)
             memory.settle()  # as a real engine does

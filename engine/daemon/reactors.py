@@ -63,7 +63,7 @@ class Reactors:
         self.mounts = VolumeMounts(context)
         self.images = ImageManager(context)
         network = ContainerNetwork(context)
-        self.builds = BuilderLoader(context, self.images, network, lambda: self.swarm.guests, load_builder)
+        self.builds = BuilderLoader(context, self.images, network, lambda: self.swarm.attachments, load_builder)
         self.plugins = PluginManager(context, self.images.host_platform)
         self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), self._other_processes)
         self.reconcile = Reconcile(context, network, self.drift)
@@ -75,7 +75,7 @@ class Reactors:
         self.sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, context.views, nursery)
         creator = ContainerCreator(context, settings, self.images, adjuster, removal_delay)
         self.container_operations = ContainerOperations(
-            context, settings, creator, removal_delay, self.sizes, lambda: self.swarm.guests
+            context, settings, creator, removal_delay, self.sizes, lambda: self.swarm.attachments
         )
         support = TaskSupport(
             containers=self.container_operations,

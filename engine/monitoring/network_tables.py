@@ -74,8 +74,8 @@ def _members(assigned: Assigned, network: SwarmNetworkState) -> Iterator[tuple[N
                 service_disabled=not task.serves,
             )
             yield task.node_id, record, ""
-    for guest in (attachment for attachment in network.guests.values() if attachment.addresses):
+    for attachment in (entry for entry in network.attachments.values() if entry.addresses):
         record = EndpointRecord(
-            name="".join(guest.names[:1]), endpoint_ip=guest.addresses[0], task_aliases=guest.names[1:]
+            name="".join(attachment.names[:1]), endpoint_ip=attachment.addresses[0], task_aliases=attachment.names[1:]
         )
-        yield guest.node_id, record, guest.mac_address
+        yield attachment.node_id, record, attachment.mac_address

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
-from engine.aggregates.values.swarm.cluster import ClusterID, NodeID, Role, TrustRoot, base36
+from engine.aggregates.values.swarm.cluster import NodeID, Role, SwarmID, TrustRoot, base36
 from engine.gocompat import regexp
 
 ROOT_NAME = "swarm-ca"
@@ -74,7 +74,7 @@ class Identity(NamedTuple):
 
     node_id: NodeID
     role: Role
-    cluster_id: ClusterID
+    cluster_id: SwarmID
     not_before: datetime.datetime
     not_after: datetime.datetime
     peer: int = 0
@@ -243,7 +243,7 @@ def sign(
     *,
     node_id: NodeID,
     role: Role,
-    cluster_id: ClusterID,
+    cluster_id: SwarmID,
     now: datetime.datetime,
     expiry_s: float,
     peer: int = 0,
@@ -347,7 +347,7 @@ def identity_of(certificate: bytes) -> Identity:
         return Identity(
             NodeID(values[NameOID.COMMON_NAME]),
             role,
-            ClusterID(values[NameOID.ORGANIZATION_NAME]),
+            SwarmID(values[NameOID.ORGANIZATION_NAME]),
             read.not_valid_before_utc,
             read.not_valid_after_utc,
             int(values.get(NameOID.SERIAL_NUMBER, 0)),

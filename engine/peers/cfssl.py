@@ -14,7 +14,7 @@ import h11
 import msgspec
 import trio
 
-from engine.aggregates.values.swarm.cluster import ClusterID, NodeID, Role
+from engine.aggregates.values.swarm.cluster import NodeID, Role, SwarmID
 from engine.drivers.interfaces.peers import Credentials, PeerGone, PeerNetwork
 from engine.errors import DriverError
 from engine.peers import certificates
@@ -46,7 +46,7 @@ class ExternalSigner:
         self._root = root
         self._credentials = own._replace(roots=(root,))
 
-    async def sign(self, request: bytes, node_id: NodeID, peer: int, cluster_id: ClusterID) -> bytes:
+    async def sign(self, request: bytes, node_id: NodeID, peer: int, cluster_id: SwarmID) -> bytes:
         """Return a node's certificate (PEM). The server decides its lifetime. Also raises InvalidCertificateError."""
         certificates.check_request(request)
         role = Role.MANAGER if peer else Role.WORKER

@@ -29,7 +29,7 @@ import trio
 
 from engine.aggregates.swarm.membership import NodeAddresses
 from engine.aggregates.values.condition import Condition
-from engine.aggregates.values.swarm.cluster import Availability, ClusterID, NodeDescription, NodeID
+from engine.aggregates.values.swarm.cluster import Availability, NodeDescription, NodeID, SwarmID
 from engine.aggregates.values.swarm.data_path import PathFault
 from engine.aggregates.values.swarm.service import TaskID
 from engine.drivers.interfaces.logs import LogQuery
@@ -87,9 +87,9 @@ class ManagerKeys(msgspec.Struct, frozen=True, array_like=True):
 
 class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag="Joined"):
     """roots: certificates to trust. managers: addresses. manager: None for a worker. history: of the cluster, see
-    `ClusterState`."""
+    `SwarmState`."""
 
-    cluster_id: ClusterID
+    cluster_id: SwarmID
     node_id: NodeID
     certificate: bytes
     roots: tuple[str, ...]
@@ -99,7 +99,7 @@ class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag="Joined"):
 
 
 class RaftHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """history: see `ClusterState.history`. address: at which the sender can be reached. managers: the addresses of
+    """history: see `SwarmState.history`. address: at which the sender can be reached. managers: the addresses of
     all members, for a receiver whose log does not have them yet."""
 
     sender: PeerID
@@ -110,7 +110,7 @@ class RaftHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class CallsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """history: see `ClusterState.history`."""
+    """history: see `SwarmState.history`."""
 
     history: str
 
@@ -212,7 +212,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 class SessionMessage(msgspec.Struct, frozen=True, array_like=True, tag="Orders"):
     """The data for a node, sent after each change. certificate: the reply to the last request. manager: None for a
-    worker. period_s: between two reports. history: see `ClusterState.history`."""
+    worker. period_s: between two reports. history: see `SwarmState.history`."""
 
     roots: tuple[str, ...]
     managers: tuple[str, ...]

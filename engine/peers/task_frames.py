@@ -19,7 +19,7 @@ REPORTS_MAX = 100
 ERROR_LENGTH_MAX = 1024
 ShortText = Annotated[str, msgspec.Meta(max_length=255)]
 NAMES_MAX, NAME_LENGTH_MAX, ADDRESS_LENGTH_MAX = 16, 128, 45
-"""Every node of a network gets all its guests in one item."""
+"""Every node of a network gets all its attachments in one item."""
 AttachmentName = Annotated[str, msgspec.Meta(max_length=NAME_LENGTH_MAX, pattern="^[ -~]*$")]
 AttachmentAddress = Annotated[str, msgspec.Meta(max_length=ADDRESS_LENGTH_MAX)]
 
@@ -37,7 +37,8 @@ class TaskReports(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class AttachmentReport(msgspec.Struct, frozen=True, array_like=True, tag="GuestReport"):
-    """A plain container is on a network, or has left it. network: its name or id. See `Guest` for the rest."""
+    """A plain container is on a network, or has left it. network: its name or id. See `ContainerAttachment` for the
+    rest."""
 
     network: ShortText
     container_id: AttachmentName

@@ -14,7 +14,7 @@ import msgspec
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Recorded
-from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from replay.cli import render
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
@@ -115,7 +115,7 @@ def _fork_swarm(invocation: Invocation) -> int:
     if arguments.without or arguments.until:
         raise UsageError("--without and --until are for the containers of one host, and not for a swarm")
     moment = invocation.moment(arguments.moment or "now")
-    engine_state = living_at(invocation.reader, CLUSTER_DECIDERS, moment.position)
+    engine_state = living_at(invocation.reader, SWARM_DECIDERS, moment.position)
     outcome = swarm.what_if(engine_state, moment.time_ns, arguments.what_if)
     notes = [] if outcome.has_quorum else [NO_QUORUM]
     if arguments.json:

@@ -15,7 +15,7 @@ from engine.aggregates.swarm.node import NodeStatus
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.swarm.cluster import HOUR_NS
 from engine.errors import Rejected
-from engine.planning.swarm.model import ClusterModel
+from engine.planning.swarm.model import SwarmModel
 from replay.fork.swarm_commands import commands_of
 from replay.log.state import StateAt
 from replay.output.swarm_event_sentences import image_of
@@ -78,15 +78,15 @@ def what_if(engine_state: StateAt, now_ns: int, command_lines: Sequence[str]) ->
     return Outcome(moves=moves, refusals=tuple(refusals), has_quorum=2 * sum(is_ready) > len(is_ready))
 
 
-def _model(engine_state: StateAt, now_ns: int) -> ClusterModel:
-    model = ClusterModel(now_ns)
+def _model(engine_state: StateAt, now_ns: int) -> SwarmModel:
+    model = SwarmModel(now_ns)
     for stream, state in engine_state.states.items():
         if not engine_state.ended(stream):
             model.put(stream, state)
     return model
 
 
-def _settled(model: ClusterModel) -> dict[str, _Slot]:
+def _settled(model: SwarmModel) -> dict[str, _Slot]:
     """Return the newest task of each slot that is filled when the planners are done, by its name."""
     model.settle(model.now + HORIZON_NS)
     return {

@@ -17,7 +17,7 @@ from engine.aggregates.decider import Command
 from engine.aggregates.swarm import node, service
 from engine.aggregates.values.swarm.cluster import Availability
 from engine.aggregates.values.swarm.service import Amounts, Replicated, ServiceMode, ServiceSpec, UpdatePolicy
-from engine.planning.swarm.model import ClusterModel
+from engine.planning.swarm.model import SwarmModel
 from engine.planning.swarm.specs import checked_spec
 from replay.fork.options import Parser, WhatIfError, add_command, mapping, size
 
@@ -25,7 +25,7 @@ OBJECTS = ("node", "service")
 V = TypeVar("V", bound=msgspec.Struct)
 
 
-def commands_of(command_line: str, model: ClusterModel) -> list[Command]:
+def commands_of(command_line: str, model: SwarmModel) -> list[Command]:
     """Translate a command line into the commands of the swarm's log.
 
     Raises:
@@ -76,7 +76,7 @@ def _with(value: V, **fields: object) -> V:
     return replace(value, **{name: option for name, option in fields.items() if option is not None})
 
 
-def _update_node(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+def _update_node(arguments: Namespace, model: SwarmModel) -> Iterator[Command]:
     state = model.views.nodes.find(arguments.name)
     labels = {**state.spec.labels, **mapping(arguments.label_add)}
     labels = {key: value for key, value in labels.items() if key not in arguments.label_rm}
@@ -84,22 +84,22 @@ def _update_node(arguments: Namespace, model: ClusterModel) -> Iterator[Command]
     yield node.UpdateNode(node_id=state.id, at=model.now, version=state.version, spec=spec)
 
 
-def _remove_nodes(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+def _remove_nodes(arguments: Namespace, model: SwarmModel) -> Iterator[Command]:
     for name in arguments.names:
         yield node.RemoveNode(node_id=model.views.nodes.find(name).id, at=model.now, force=arguments.force)
 
 
-def _fail_nodes(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+def _fail_nodes(arguments: Namespace, model: SwarmModel) -> Iterator[Command]:
     """Not a command of the CLI: the nodes fall silent."""
     for name in arguments.names:
         yield node.ReportNodeDown(node_id=model.views.nodes.find(name).id, at=model.now, message=node.SILENT)
 
 
-def _service(model: ClusterModel, name: str) -> service.ServiceState:
+def _service(model: SwarmModel, name: str) -> service.ServiceState:
     return model.views.services.find(name, lambda state: state.is_present)
 
 
-def _updated(model: ClusterModel, state: service.ServiceState, spec: ServiceSpec, replicas: int | None) -> Command:
+def _updated(model: SwarmModel, state: service.ServiceState, spec: ServiceSpec, replicas: int | None) -> Command:
     if replicas is not None:
         if spec.mode.replicated is None:
             raise WhatIfError("replicas can only be used with replicated mode")
@@ -108,13 +108,13 @@ def _updated(model: ClusterModel, state: service.ServiceState, spec: ServiceSpec
     return service.UpdateService(service_id=state.id, at=model.now, version=state.version, revision=revision)
 
 
-def _scale(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+def _scale(arguments: Namespace, model: SwarmModel) -> Iterator[Command]:
     for name, replicas in mapping(arguments.names).items():
         state = _service(model, name)
         yield _updated(model, state, state.spec, _count(replicas))
 
 
-def _update_service(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+def _update_service(arguments: Namespace, model: SwarmModel) -> Iterator[Command]:
     state = _service(model, arguments.name)
     spec = state.spec.with_container(_with(state.spec.container, image=arguments.image))
     template = replace(spec.task_template, force_update=spec.task_template.force_update + arguments.force)
@@ -140,11 +140,11 @@ def _update_service(arguments: Namespace, model: ClusterModel) -> Iterator[Comma
     yield _updated(model, state, replace(spec, task_template=template, update_config=policy), arguments.replicas)
 
 
-def _roll_back(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+def _roll_back(arguments: Namespace, model: SwarmModel) -> Iterator[Command]:
     state = _service(model, arguments.name)
     yield service.RollBackService(service_id=state.id, at=model.now, version=state.version)
 
 
-def _remove_services(arguments: Namespace, model: ClusterModel) -> Iterator[Command]:
+def _remove_services(arguments: Namespace, model: SwarmModel) -> Iterator[Command]:
     for name in arguments.names:
         yield service.RemoveService(service_id=_service(model, name).id, at=model.now)

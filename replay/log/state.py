@@ -10,7 +10,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Decider, Recorded
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.network.network import NetworkState
-from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from engine.aggregates.swarm.config import ConfigState
 from engine.aggregates.swarm.network import SwarmNetworkState
 from engine.aggregates.swarm.node import NodeState
@@ -184,7 +184,7 @@ def living_at(reader: LogReader, deciders: Sequence[Decider[Any]], position: int
     The result has only these aggregates, and lacks the objects that ended before the snapshot, and former names.
     """
     # Snapshots have only the aggregates of their own kind of log. Asking for another one would fold the whole archive.
-    log_deciders = CLUSTER_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
+    log_deciders = SWARM_DECIDERS if reader.is_of_cluster else ALL_DECIDERS
     living = states.live_states_at(
         reader.archive, [candidate for candidate in deciders if candidate in log_deciders], position
     )

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from engine.aggregates.decider import Decider
 from engine.aggregates.swarm import node, task
-from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from engine.aggregates.swarm.service import ServiceCreated
 from engine.aggregates.system.names import NameKind
 from engine.aggregates.values.ids import short
@@ -23,7 +23,7 @@ _LEDGERS = {
     "secret": NameKind.SECRET,
     "config": NameKind.CONFIG,
 }
-_DECIDERS = {decider.name: decider for decider in CLUSTER_DECIDERS}
+_DECIDERS = {decider.name: decider for decider in SWARM_DECIDERS}
 SHOWN_MAX = 5
 S = TypeVar("S")
 

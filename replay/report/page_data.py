@@ -18,7 +18,7 @@ from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.image.transfer import TransferFailed
 from engine.aggregates.network.network import NetworkCreateFailed, NetworkState
-from engine.aggregates.swarm.cluster import ClusterForked, ClusterState
+from engine.aggregates.swarm.cluster import ClusterForked, SwarmState
 from engine.aggregates.swarm.node import SILENT, NodeState, NodeWentDown
 from engine.aggregates.swarm.service import ServiceRolledBack, ServiceState
 from engine.aggregates.swarm.task import TaskEnded, TaskReported, TaskState
@@ -216,7 +216,7 @@ class LaneBuilder:
         return self._by_stream[stream]
 
     def _status(self, state: object) -> str:
-        if isinstance(state, ClusterState) and state.leader:
+        if isinstance(state, SwarmState) and state.leader:
             return f"led by {self._engine_state.label(f'node:{state.leader}').removeprefix('node ')}"
         return state.seen.phase.value if isinstance(state, TaskState) else status_of(state)
 
@@ -301,7 +301,7 @@ def _all_facts(state: Any) -> Iterable[tuple[str, str]]:
             yield "driver", state.settings.driver
             yield "subnet", ", ".join(pool.subnet for pool in state.settings.pools)
             yield "members", str(len(state.endpoints))
-        case ClusterState():
+        case SwarmState():
             yield "term", str(state.term)
             yield "managers", str(len(state.managers))
         case ServiceState():

@@ -27,7 +27,7 @@ from engine.eventlog.mapper import EventMapper, to_notifications
 from engine.projections.base import Projection
 from engine.projections.events.feed import EventsFeed
 from engine.projections.states import States
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.projections.views import Views
 from replay.log.reader import UNREADABLE, LogReader, open_read_only
 from replay.verify.feed import FeedComparison
@@ -220,7 +220,7 @@ class _Comparison:
 
     def _compare_views(self, saved: SavedViews) -> None:
         self._advance(saved.position)
-        views = ClusterViews.empty() if self._reader.is_of_cluster else Views.empty(EventsFeed())
+        views = SwarmViews.empty() if self._reader.is_of_cluster else Views.empty(EventsFeed())
         views_by_name = {view.name: view for view in views.all() if isinstance(view, States)}
         for row in saved.views:
             view = views_by_name.get(row.name)

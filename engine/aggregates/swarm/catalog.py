@@ -1,4 +1,4 @@
-"""The deciders of a cluster's log. An engine without a cluster does not load this module."""
+"""The deciders of a swarm's log. An engine without a swarm does not load this module."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SERVICE = service.DECIDER
 SWARM_NETWORK = network.DECIDER
 TASK = task.DECIDER
 
-CLUSTER_DECIDERS: tuple[Decider[Any], ...] = (
+SWARM_DECIDERS: tuple[Decider[Any], ...] = (
     CLUSTER,
     CLUSTER_VOLUME,
     CONFIG,
@@ -26,5 +26,5 @@ CLUSTER_DECIDERS: tuple[Decider[Any], ...] = (
     TASK,
 )
 
-EVERY_DECIDER: tuple[Decider[Any], ...] = tuple(dict.fromkeys((*ALL_DECIDERS, *CLUSTER_DECIDERS)))
+EVERY_DECIDER: tuple[Decider[Any], ...] = tuple(dict.fromkeys((*ALL_DECIDERS, *SWARM_DECIDERS)))
 """The deciders of both logs, each once."""

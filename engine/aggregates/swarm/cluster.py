@@ -17,10 +17,10 @@ from engine.aggregates.values.swarm.cluster import (
     DEFAULT_DATA_PATH_PORT,
     DEFAULT_POOLS,
     DEFAULT_SUBNET_SIZE,
-    ClusterID,
-    ClusterSpec,
     NodeID,
     RootCertificate,
+    SwarmID,
+    SwarmSpec,
     check_version,
     refused,
 )
@@ -29,7 +29,7 @@ LAST_MANAGER = "attempting to demote the last manager of the swarm"
 
 
 class ClusterCommand(Command, frozen=True, kw_only=True):
-    cluster_id: ClusterID
+    cluster_id: SwarmID
 
     @property
     def key(self) -> str:
@@ -41,7 +41,7 @@ class CreateCluster(ClusterCommand, frozen=True, kw_only=True):
 
     BEGINS: ClassVar[bool] = True
     at: int
-    spec: ClusterSpec
+    spec: SwarmSpec
     root: RootCertificate
     worker_token: EncryptedValue
     manager_token: EncryptedValue
@@ -65,7 +65,7 @@ class UpdateCluster(ClusterCommand, frozen=True, kw_only=True):
 
     at: int
     version: int
-    spec: ClusterSpec
+    spec: SwarmSpec
     worker_token: EncryptedValue | None
     manager_token: EncryptedValue | None
     unlock_key: EncryptedValue
@@ -123,7 +123,7 @@ class DropManager(ClusterCommand, frozen=True, kw_only=True):
 class ClusterCreated(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "cluster.created"
     at: int
-    spec: ClusterSpec
+    spec: SwarmSpec
     root: RootCertificate
     worker_token: EncryptedValue
     manager_token: EncryptedValue
@@ -137,7 +137,7 @@ class ClusterCreated(Event, frozen=True, kw_only=True):
 class ClusterUpdated(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "cluster.updated"
     at: int
-    spec: ClusterSpec
+    spec: SwarmSpec
 
 
 class ClusterTokensRotated(Event, frozen=True, kw_only=True):
@@ -219,7 +219,7 @@ ClusterEvent = (
 )
 
 
-class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
+class SwarmState(msgspec.Struct, frozen=True, kw_only=True):
     """A swarm's settings and credentials.
 
     Attributes:
@@ -231,11 +231,11 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         term: The term in which the current leader was elected.
     """
 
-    id: ClusterID
+    id: SwarmID
     created_at: int = 0
     updated_at: int = 0
     version: int = 0
-    spec: ClusterSpec = ClusterSpec()
+    spec: SwarmSpec = SwarmSpec()
     root: RootCertificate | None = None
     next_root: RootCertificate | None = None
     worker_token: EncryptedValue | None = None
@@ -262,10 +262,10 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(dict.fromkeys(root.trust.certificate for root in (self.next_root, self.root) if root is not None))
 
 
-def evolve(state: ClusterState, event: ClusterEvent) -> ClusterState:
+def evolve(state: SwarmState, event: ClusterEvent) -> SwarmState:
     match event:
         case ClusterCreated():
-            return ClusterState(
+            return SwarmState(
                 id=state.id,
                 created_at=event.at,
                 updated_at=event.at,
@@ -318,7 +318,7 @@ ClusterCommands = (
 )
 
 
-def decide(state: ClusterState, command: ClusterCommands) -> tuple[Event, ...]:
+def decide(state: SwarmState, command: ClusterCommands) -> tuple[Event, ...]:
     match command:
         case CreateCluster():
             return _create(command)
@@ -372,7 +372,7 @@ def _create(command: CreateCluster) -> tuple[Event, ...]:
     return (created, ClusterManagerAdded(node_id=command.manager))
 
 
-def _update(state: ClusterState, command: UpdateCluster) -> tuple[Event, ...]:
+def _update(state: SwarmState, command: UpdateCluster) -> tuple[Event, ...]:
     command.spec.check()
     check_version(state.version, command.version)
     events: list[Event] = [ClusterUpdated(at=command.at, spec=command.spec)]
@@ -388,9 +388,9 @@ def _update(state: ClusterState, command: UpdateCluster) -> tuple[Event, ...]:
     return tuple(events)
 
 
-DECIDER: Decider[ClusterState] = Decider(
+DECIDER: Decider[SwarmState] = Decider(
     name="cluster",
-    initial=lambda key: ClusterState(id=ClusterID(key)),
+    initial=lambda key: SwarmState(id=SwarmID(key)),
     decide=decide,
     evolve=evolve,
     terminal=lambda state: False,

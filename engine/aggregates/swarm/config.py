@@ -1,4 +1,4 @@
-"""A config of a cluster: a file for tasks that is not secret. Its lifecycle is in task_file.py."""
+"""A config of a swarm: a file for tasks that is not secret. Its lifecycle is in task_file.py."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event, Retention
-from engine.aggregates.values.swarm.cluster import ClusterID, ForkPoint, NodeID
+from engine.aggregates.values.swarm.cluster import ForkPoint, NodeID, SwarmID
 from engine.errors import Reason, Rejected
 
 SELF = "self"
@@ -66,11 +66,11 @@ class ReportJoined(MembershipCommand, frozen=True, kw_only=True):
     Attributes:
         peer: Its Raft id; 0 for a worker.
         managers: The addresses to connect to.
-        history: See `ClusterState.history`.
+        history: See `SwarmState.history`.
     """
 
     at: int
-    cluster_id: ClusterID
+    cluster_id: SwarmID
     node_id: NodeID
     peer: int
     addresses: NodeAddresses
@@ -112,7 +112,7 @@ class ForkCluster(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportLogForked(MembershipCommand, frozen=True, kw_only=True):
-    """The cluster's log has this node as its only member now."""
+    """The swarm's log has this node as its only member now."""
 
     point: ForkPoint
 
@@ -124,7 +124,7 @@ class ReportQuorum(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportRecovery(MembershipCommand, frozen=True, kw_only=True):
-    """This manager has found that its copy of the cluster's log went back in time, or has caught up since."""
+    """This manager has found that its copy of the swarm's log went back in time, or has caught up since."""
 
     recovering: bool
 
@@ -139,11 +139,11 @@ class ReportDiskRecovered(MembershipCommand, frozen=True, kw_only=True):
     full_at: int
 
 
-class LeaveCluster(MembershipCommand, frozen=True, kw_only=True):
+class LeaveSwarm(MembershipCommand, frozen=True, kw_only=True):
     at: int
 
 
-class ReportClusterChange(MembershipCommand, frozen=True, kw_only=True):
+class ReportSwarmChange(MembershipCommand, frozen=True, kw_only=True):
     """Forward an event of the swarm to clients of `/events`.
 
     Attributes:
@@ -160,7 +160,7 @@ class ReportClusterChange(MembershipCommand, frozen=True, kw_only=True):
 class MembershipJoined(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "membership.joined"
     at: int
-    cluster_id: ClusterID
+    cluster_id: SwarmID
     node_id: NodeID
     addresses: NodeAddresses
     peer: int = 0
@@ -223,7 +223,7 @@ class MembershipRecoveryChanged(Event, frozen=True, kw_only=True):
 
 
 class MembershipLogRewound(Event, frozen=True, kw_only=True):
-    """The only manager's copy of the cluster's log went back in time, and goes on after `position`."""
+    """The only manager's copy of the swarm's log went back in time, and goes on after `position`."""
 
     NAME: ClassVar[str] = "membership.log_rewound"
     position: int
@@ -302,13 +302,13 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     status: MembershipStatus = MembershipStatus.NONE
-    cluster_id: ClusterID = ClusterID("")
+    cluster_id: SwarmID = SwarmID("")
     node_id: NodeID = NodeID("")
     peer: int = 0
     addresses: NodeAddresses = NodeAddresses(listen="", advertise="", local="")
     managers: tuple[str, ...] = ()
     history: str = ""
-    forwarded_position: int = 0
+    forwarded_position: int = msgspec.field(default=0, name="told")
     quorum_lost_at: int = 0
     recovering: bool = False
     must_fork: bool = False
@@ -372,8 +372,8 @@ MembershipCommands = (
     | ReportRecovery
     | ReportLogRewound
     | ReportDiskRecovered
-    | LeaveCluster
-    | ReportClusterChange
+    | LeaveSwarm
+    | ReportSwarmChange
 )
 
 
@@ -381,7 +381,7 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
     if isinstance(command, ReportJoined):
         return _join(state, command)
     if not state.joined:
-        if isinstance(command, LeaveCluster):
+        if isinstance(command, LeaveSwarm):
             raise Rejected(Reason.UNAVAILABLE, NOT_JOINED)
         return ()
     match command:
@@ -405,9 +405,9 @@ def decide(state: MembershipState, command: MembershipCommands) -> tuple[Event, 
             return (MembershipLogRewound(position=command.position),)
         case ReportDiskRecovered():
             return (MembershipDiskRecovered(full_at=command.full_at),)
-        case LeaveCluster():
+        case LeaveSwarm():
             return (MembershipLeft(at=command.at),)
-        case ReportClusterChange():
+        case ReportSwarmChange():
             if command.position <= state.forwarded_position:
                 return ()
             return (

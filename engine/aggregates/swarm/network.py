@@ -24,7 +24,7 @@ from engine.aggregates.values.swarm.cluster import NodeID, refused
 from engine.errors import Reason, Rejected
 
 
-class Guest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ContainerAttachment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A standalone container on an attachable network. The leader sets either `addresses` or `error`.
 
     Attributes:
@@ -124,12 +124,12 @@ class SwarmPoolsAssigned(Event, frozen=True, kw_only=True):
     secrets: EncryptedValue | None = None
 
 
-class GuestChanged(Event, frozen=True, kw_only=True):
+class AttachmentChanged(Event, frozen=True, kw_only=True):
     """A container's attachment was added or changed, or removed (None)."""
 
     NAME: ClassVar[str] = "swarm_network.guest_changed"
     container_id: str
-    guest: Guest | None = None
+    attachment: ContainerAttachment | None = msgspec.field(default=None, name="guest")
 
 
 class SwarmNetworkRemoved(Event, frozen=True, kw_only=True):
@@ -138,7 +138,7 @@ class SwarmNetworkRemoved(Event, frozen=True, kw_only=True):
     error: str = ""
 
 
-SwarmNetworkEvent = SwarmNetworkCreated | SwarmPoolsAssigned | GuestChanged | SwarmNetworkRemoved
+SwarmNetworkEvent = SwarmNetworkCreated | SwarmPoolsAssigned | AttachmentChanged | SwarmNetworkRemoved
 
 
 class SwarmNetworkStatus(enum.Enum):
@@ -151,7 +151,7 @@ _N = SwarmNetworkStatus
 TRANSITIONS: dict[tuple[SwarmNetworkStatus, type[Event]], tuple[SwarmNetworkStatus, str]] = {
     (_N.ABSENT, SwarmNetworkCreated): (_N.PRESENT, "user"),
     (_N.PRESENT, SwarmPoolsAssigned): (_N.PRESENT, "leader"),
-    (_N.PRESENT, GuestChanged): (_N.PRESENT, "node or leader"),
+    (_N.PRESENT, AttachmentChanged): (_N.PRESENT, "node or leader"),
     (_N.PRESENT, SwarmNetworkRemoved): (_N.REMOVED, "user or leader"),
 }
 
@@ -170,7 +170,7 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
     created_at: int = 0
     settings: NetworkSettings = NetworkSettings(name="", driver="")
     vni: int = 0
-    guests: Mapping[str, Guest] = {}
+    attachments: Mapping[str, ContainerAttachment] = msgspec.field(default_factory=dict, name="guests")
     awaits_plugins: bool = False
     error: str = ""
 
@@ -228,11 +228,9 @@ def evolve(state: SwarmNetworkState, event: SwarmNetworkEvent) -> SwarmNetworkSt
                 secrets=event.secrets or state.settings.secrets,
             )
             return replace(state, settings=settings, awaits_plugins=False)
-        case GuestChanged():
-            guests = {**state.guests, event.container_id: event.guest}
-            return replace(
-                state, guests={key: attachment for key, attachment in guests.items() if attachment is not None}
-            )
+        case AttachmentChanged():
+            merged = {**state.attachments, event.container_id: event.attachment}
+            return replace(state, attachments={key: value for key, value in merged.items() if value is not None})
         case SwarmNetworkRemoved():
             return replace(state, awaits_plugins=False, error=event.error)
         case _:
@@ -251,7 +249,7 @@ def decide(state: SwarmNetworkState, command: SwarmNetworkCommands) -> tuple[Eve
     if state.status is not SwarmNetworkStatus.PRESENT:
         raise Rejected(Reason.NOT_FOUND, f"network {state.id} not found")
     if isinstance(command, RemoveSwarmNetwork):
-        for container_id, attachment in state.guests.items():
+        for container_id, attachment in state.attachments.items():
             if attachment.names and not state.awaits_plugins:
                 raise refused("FailedPrecondition", f"network {state.id} is in use by container {container_id}")
         return (SwarmNetworkRemoved(name=state.name, error=command.error),)
@@ -264,19 +262,23 @@ def decide(state: SwarmNetworkState, command: SwarmNetworkCommands) -> tuple[Eve
     if not state.settings.attachable:
         message = f"rpc error: code = PermissionDenied desc = network {state.name} not manually attachable"
         raise Rejected(Reason.FORBIDDEN, f"Could not attach to network {state.name}: {message}")
-    before = state.guests.get(command.container_id)
+    before = state.attachments.get(command.container_id)
     after = _attachment_after(before, command)
-    return () if after == before else (GuestChanged(container_id=command.container_id, guest=after),)
+    return () if after == before else (AttachmentChanged(container_id=command.container_id, attachment=after),)
 
 
-def _attachment_after(current: Guest | None, command: ReportGuest | AllocateGuest | ReleaseGuest) -> Guest | None:
+def _attachment_after(
+    current: ContainerAttachment | None, command: ReportGuest | AllocateGuest | ReleaseGuest
+) -> ContainerAttachment | None:
     if isinstance(command, AllocateGuest):
         return current and replace(current, addresses=command.addresses, error=command.error)
     if current is not None and current.node_id != command.node_id:
         return current
     if isinstance(command, ReleaseGuest):
         return None
-    attachment = current or Guest(node_id=command.node_id, wanted=command.wanted, mac_address=command.mac_address)
+    attachment = current or ContainerAttachment(
+        node_id=command.node_id, wanted=command.wanted, mac_address=command.mac_address
+    )
     return replace(attachment, names=command.names)
 
 

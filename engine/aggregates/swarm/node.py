@@ -248,7 +248,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     message: str = ""
     down_at: int = 0
     number: int = 0
-    """In the routing mesh; 0 until the cluster has a service."""
+    """In the routing mesh; 0 until the swarm has a service."""
     unreachable: str = ""
     """Why the leader's entries do not arrive at this manager; "" if they do."""
     conditions: tuple[Condition, ...] = ()

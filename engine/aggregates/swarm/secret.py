@@ -1,4 +1,4 @@
-"""A secret of a cluster: a value that only selected tasks may read. Its lifecycle is in task_file.py.
+"""A secret of a swarm: a value that only selected tasks may read. Its lifecycle is in task_file.py.
 
 The log contains only the encrypted value; the key is stored elsewhere.
 """

@@ -1,4 +1,4 @@
-"""A service: its specs, its addresses and ports, and the progress of its update. Stored in the cluster's log.
+"""A service: its specs, its addresses and ports, and the progress of its update. Stored in the swarm's log.
 
 Tasks name the revision that they were made from, so the log has each spec once. The service also numbers its tasks: a
 plan that was made on an older state is refused here, so no task is made twice.

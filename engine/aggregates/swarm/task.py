@@ -1,4 +1,4 @@
-"""A task: one attempt to run a container of a service on a node. Stored in the cluster's log.
+"""A task: one attempt to run a container of a service on a node. Stored in the swarm's log.
 
 The leader says what is desired of a task, and why; its node reports the phase that it has reached. Both only go
 forward: a task never runs twice, and another task takes its place. The exception is a shutdown of which the node has

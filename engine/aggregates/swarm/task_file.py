@@ -1,4 +1,4 @@
-"""The lifecycle that secrets and configs share. Both are named files for tasks, stored in the cluster's log.
+"""The lifecycle that secrets and configs share. Both are named files for tasks, stored in the swarm's log.
 
 A file's name and value never change; only its labels do. secret.py and config.py give the commands and events their own
 types, stored names, and the type of the value. Source of the messages: swarmkit manager/controlapi/secret.go.

@@ -239,7 +239,7 @@ class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
         return self.settings.name
 
     @property
-    def trouble(self) -> str:
+    def pending_error(self) -> str:
         """The error of a call that is being repeated; "" if there is none."""
         return self.error or next(
             (publication.error for publication in self.publications.values() if publication.error), ""

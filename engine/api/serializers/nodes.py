@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.values.swarm.cluster import Availability, CsiNode, NodeSpec, Role
 from engine.api.serializers.swarm import meta, tls
@@ -34,7 +34,7 @@ def node_spec(body: NodeSpecBody) -> NodeSpec:
     return NodeSpec(name=body.name, labels=dict(body.labels or {}), role=role, availability=availability)
 
 
-def node(state: NodeState, cluster: ClusterState, *, leads: bool, reachable: bool) -> dict[str, Any]:
+def node(state: NodeState, cluster: SwarmState, *, leads: bool, reachable: bool) -> dict[str, Any]:
     """leads, reachable: only used for managers."""
     spec: dict[str, Any] = {"Name": state.spec.name} if state.spec.name else {}
     status: dict[str, Any] = {"State": state.status.value}
@@ -59,7 +59,7 @@ def node(state: NodeState, cluster: ClusterState, *, leads: bool, reachable: boo
     return shape
 
 
-def _description(state: NodeState, cluster: ClusterState) -> dict[str, Any]:
+def _description(state: NodeState, cluster: SwarmState) -> dict[str, Any]:
     said = state.description
     generic = {"GenericResources": generic_resources(said.generic_resources)} if said.generic_resources else {}
     engine: dict[str, Any] = {"EngineVersion": said.engine_version}

@@ -21,7 +21,7 @@ from engine.api.serializers.times import rfc3339_nano
 from engine.operations.swarm.services import desired_state, node_of
 from engine.planning.swarm.assignment.containers import generic_claims
 from engine.planning.swarm.specs import with_defaults
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 Shape = dict[str, Any]
 MESSAGES = {
@@ -39,7 +39,7 @@ MESSAGES = {
 class ServiceShapes:
     """For one response: each revision is decrypted and converted once."""
 
-    def __init__(self, views: ClusterViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
+    def __init__(self, views: SwarmViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
         self._views = views
         self._decrypt = decrypt
         self._templates: dict[tuple[str, int], Shape] = {}

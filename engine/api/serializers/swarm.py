@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.node import NodeState
-from engine.aggregates.values.swarm.cluster import Availability, ClusterSpec, ExternalCA, TrustRoot
+from engine.aggregates.values.swarm.cluster import Availability, ExternalCA, SwarmSpec, TrustRoot
 from engine.api.serializers.times import rfc3339_nano
 from engine.errors import Reason, Rejected
 from engine.planning.swarm.membership import (
@@ -117,8 +117,8 @@ class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     unlock_key: str = ""
 
 
-NEW = ClusterSpec()
-UNSAID = ClusterSpec(
+NEW = SwarmSpec()
+UNSAID = SwarmSpec(
     task_history_limit=0,
     snapshot_interval=0,
     slow_follower_entries=0,
@@ -129,13 +129,13 @@ UNSAID = ClusterSpec(
 )
 
 
-def cluster_spec(body: SpecBody, base: ClusterSpec) -> ClusterSpec:
+def cluster_spec(body: SpecBody, base: SwarmSpec) -> SwarmSpec:
     """base: the values of fields that the client omitted: NEW at init; UNSAID at an update, which sends the whole spec.
     Raises Rejected."""
     if body.name not in ("", CLUSTER_NAME):
         raise Rejected(Reason.INVALID, 'swarm spec must be named "default"')
     history, old_snapshots = body.orchestration.task_history_retention_limit, body.raft.keep_old_snapshots
-    return ClusterSpec(
+    return SwarmSpec(
         labels=dict(body.labels or {}),
         task_history_limit=base.task_history_limit if history is None else history,
         snapshot_interval=body.raft.snapshot_interval or base.snapshot_interval,
@@ -151,7 +151,7 @@ def cluster_spec(body: SpecBody, base: ClusterSpec) -> ClusterSpec:
     )
 
 
-def merged_spec(body: InitBody, base: ClusterSpec) -> ClusterSpec:
+def merged_spec(body: InitBody, base: SwarmSpec) -> SwarmSpec:
     """Return `base` with the settings that the body names (moby: MergeSwarmSpecToGRPC). Raises Rejected."""
     spec = cluster_spec(body.spec, base)
     return msgspec.structs.replace(
@@ -204,7 +204,7 @@ def availability(text: str) -> Availability:
         raise Rejected(Reason.INVALID, f'invalid Availability: "{text}"') from error
 
 
-def cluster(state: ClusterState) -> dict[str, Any]:
+def cluster(state: SwarmState) -> dict[str, Any]:
     """`ClusterInfo`, which does not include the join tokens."""
     signing_root = state.signing_root
     assert signing_root is not None, "the cluster is created"
@@ -220,7 +220,7 @@ def cluster(state: ClusterState) -> dict[str, Any]:
     }
 
 
-def tls(trust: TrustRoot, state: ClusterState) -> dict[str, str]:
+def tls(trust: TrustRoot, state: SwarmState) -> dict[str, str]:
     """trust: the issuer. As in Docker, the next root becomes the `TrustRoot` only when its rotation ends."""
     shown = state.root.trust if state.root and state.next_root and trust == state.next_root.trust else trust
     return {
@@ -238,7 +238,7 @@ def meta(version: int, created_at: int, updated_at: int) -> dict[str, Any]:
     }
 
 
-def _spec(spec: ClusterSpec) -> dict[str, Any]:
+def _spec(spec: SwarmSpec) -> dict[str, Any]:
     signers = [
         ExternalCABody(protocol="cfssl", url=one.url, options=one.options, certificate=one.certificate)
         for one in spec.external_cas
@@ -262,7 +262,7 @@ def _spec(spec: ClusterSpec) -> dict[str, Any]:
     }
 
 
-def local_info(status: SwarmStatus, state: ClusterState | None, nodes: Sequence[NodeState]) -> dict[str, Any]:
+def local_info(status: SwarmStatus, state: SwarmState | None, nodes: Sequence[NodeState]) -> dict[str, Any]:
     """`Info.Swarm`. state, nodes: the cluster's, if this node is a manager."""
     ids = {node.manager_address: str(node.id) for node in nodes if node.peer} or status.manager_ids
     shape: dict[str, Any] = {

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from engine.planning.swarm.networks import data_address
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 
-def network_details(views: ClusterViews, network_id: str, *, verbose: bool) -> dict[str, object]:
+def network_details(views: SwarmViews, network_id: str, *, verbose: bool) -> dict[str, object]:
     """Return `Peers`, the nodes that have the network, and with `verbose` its `Services`."""
     network = views.networks.get(network_id)
-    node_ids = {attachment.node_id for attachment in network.guests.values()} if network is not None else set()
+    node_ids = {attachment.node_id for attachment in network.attachments.values()} if network is not None else set()
     addresses = {node.id: data_address(node) for node in views.nodes}
     services = {}
     for service in views.services:

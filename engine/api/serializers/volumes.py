@@ -73,5 +73,5 @@ def cluster_volume(state: ClusterVolumeState) -> dict[str, object]:
         "Name": state.name,
         "Options": settings.driver_opts or None,
         "Scope": "global",
-        **({"Status": {"State": state.status.value, "Error": state.trouble}} if state.trouble else {}),
+        **({"Status": {"State": state.status.value, "Error": state.pending_error}} if state.pending_error else {}),
     }

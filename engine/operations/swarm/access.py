@@ -39,7 +39,7 @@ class SwarmAccess:
 
     @property
     def attachments(self) -> SwarmAttachments | None:
-        return self._membership.guests if self._membership is not None else None
+        return self._membership.attachments if self._membership is not None else None
 
     @property
     def membership(self) -> Swarm:

@@ -9,28 +9,28 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import trio
 
 from engine.aggregates.decider import Cause, Command, Decider
-from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.values.container.config import EndpointConfig
 from engine.aggregates.values.encrypted import EncryptedValue
-from engine.aggregates.values.swarm.cluster import ClusterSpec, NodeID, NodeSpec
+from engine.aggregates.values.swarm.cluster import NodeID, NodeSpec, SwarmSpec
 from engine.drivers.interfaces.logs import LogEntry, LogQuery
 from engine.planning.swarm.membership import InitSwarm, JoinSwarm, Rotations, SigningRoot, SwarmStatus
 
 if TYPE_CHECKING:  # loaded only by a manager
-    from engine.projections.swarm.views import ClusterViews
+    from engine.projections.swarm.views import SwarmViews
 
 S = TypeVar("S")
 
 
 class SwarmManager(Protocol):
-    """A manager's side of its cluster (engine/reactors/swarm/manager/manager.py)."""
+    """A manager's side of its swarm (engine/reactors/swarm/manager/manager.py)."""
 
     node_id: NodeID
-    views: ClusterViews
+    views: SwarmViews
 
     @property
-    def cluster(self) -> ClusterState:
+    def swarm(self) -> SwarmState:
         """Raises Rejected while there is no log yet."""
         ...
 
@@ -70,14 +70,14 @@ class SwarmManager(Protocol):
 
 
 class SwarmSettings(Protocol):
-    """What users change of a cluster (engine/reactors/swarm/manager/settings.py). Verbs raise Rejected."""
+    """What users change of a swarm (engine/reactors/swarm/manager/settings.py). Verbs raise Rejected."""
 
     def unlock_key(self) -> str:
         """`SWMKEY-1-...`; "" while managers are not locked."""
         ...
 
     async def update(
-        self, version: int, spec: ClusterSpec, signing_root: SigningRoot, rotations: Rotations, cause: Cause
+        self, version: int, spec: SwarmSpec, signing_root: SigningRoot, rotations: Rotations, cause: Cause
     ) -> None:
         """Change the spec, and replace tokens, keys and the root certificate if requested."""
         ...
@@ -86,7 +86,7 @@ class SwarmSettings(Protocol):
 
 
 class SwarmAttachments(Protocol):
-    """Plain containers on the cluster's networks (engine/reactors/swarm/agent/attachments.py)."""
+    """Plain containers on the swarm's networks (engine/reactors/swarm/agent/attachments.py)."""
 
     def attaching(
         self, container_id: str, network: str, config: EndpointConfig
@@ -94,7 +94,7 @@ class SwarmAttachments(Protocol):
 
 
 class Swarm(Protocol):
-    """This node's part in a cluster (engine/reactors/swarm/node/membership.py). Verbs raise Rejected in Docker's
+    """This node's membership in a swarm (engine/reactors/swarm/reactor.py). Verbs raise Rejected in Docker's
     words."""
 
     @property
@@ -106,7 +106,7 @@ class Swarm(Protocol):
         ...
 
     @property
-    def guests(self) -> SwarmAttachments | None: ...
+    def attachments(self) -> SwarmAttachments | None: ...
 
     async def init(self, request: InitSwarm, cause: Cause) -> NodeID: ...
 

@@ -1,4 +1,4 @@
-"""The cluster's part of `/networks`, on a manager (SWM-24)."""
+"""The swarm's part of `/networks`, on a manager (SWM-24)."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class SwarmNetworks:
         return replace(copy, status=NetworkStatus.READY, created_at=network.created_at)
 
     def addresses(self, network_id: str) -> set[str]:
-        """Return those of tasks, services and guests on all nodes."""
+        """Return those of tasks, services and attachments on all nodes."""
         network = self.views.networks.get(network_id)
         return taken_addresses(self.views, network) if network is not None else set()
 
@@ -103,14 +103,16 @@ class SwarmNetworks:
             remove_swarm_network(self.views, network)
         except Rejected:
             return False
-        return not (network.ingress or network.guests)
+        return not (network.ingress or network.attachments)
 
     async def remove(self, network_id: str, cause: Cause) -> None:
         """A container that has just ended counts as running until its node has reported that, so the removal waits a
         moment for such reports."""
         with trio.move_on_after(REPORTS_S):
             await self._manager.until(
-                SWARM_NETWORK, network_id, lambda now: not any(guest.names for guest in now.guests.values())
+                SWARM_NETWORK,
+                network_id,
+                lambda now: not any(attachment.names for attachment in now.attachments.values()),
             )
         network = self.views.networks.find(network_id)
         await self._manager.execute(*remove_swarm_network(self.views, network), cause=cause)

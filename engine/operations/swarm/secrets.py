@@ -20,7 +20,7 @@ from engine.operations.filters import Filters
 from engine.operations.swarm.access import SwarmAccess
 
 if TYPE_CHECKING:  # loaded only by a manager
-    from engine.projections.swarm.views import ClusterViews, Named
+    from engine.projections.swarm.views import Named, SwarmViews
 
 S = TypeVar("S", bound=FileState)
 
@@ -30,7 +30,7 @@ class FileResource(msgspec.Struct, Generic[S], frozen=True):
 
     kind: FileKind[S]
     name_kind: NameKind
-    view: Callable[[ClusterViews], Named[S]]
+    view: Callable[[SwarmViews], Named[S]]
     filters: frozenset[str]
     encrypted: bool
 

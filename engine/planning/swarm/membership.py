@@ -22,7 +22,7 @@ from engine.aggregates.values.swarm.cluster import (
     DEFAULT_POOLS,
     DEFAULT_SUBNET_SIZE,
     Availability,
-    ClusterSpec,
+    SwarmSpec,
 )
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
@@ -101,7 +101,7 @@ class InitSwarm(msgspec.Struct, frozen=True, kw_only=True):
     """A request of `docker swarm init`. Empty `pools`, and 0 as `subnet_size` or `data_path_port`, mean the default."""
 
     addresses: AddressRequest = AddressRequest()
-    spec: ClusterSpec = ClusterSpec()
+    spec: SwarmSpec = SwarmSpec()
     signing_root: SigningRoot = SigningRoot()
     availability: Availability = Availability.ACTIVE
     pools: tuple[str, ...] = ()
@@ -290,11 +290,10 @@ def _system_address(interfaces: Sequence[HostInterface]) -> str:
     Hardware interfaces are preferred. If there are none, as in a container, all interfaces count except those of
     container networks.
     """
-    hardware = [link for link in interfaces if not link.kind and _usable_addresses(link)]
+    addressed = [interface for interface in interfaces if _usable_addresses(interface)]
+    hardware = [interface for interface in addressed if not interface.kind]
     candidates: list[tuple[str, str]] = []
-    for interface in hardware or [
-        address for address in interfaces if not address.engine_made and _usable_addresses(address)
-    ]:
+    for interface in hardware or [interface for interface in addressed if not interface.engine_made]:
         usable = _usable_addresses(interface)
         for version in (4, 6):
             addresses = [address for address in usable if ipaddress.ip_address(address).version == version]

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from engine.aggregates.decider import Cause, Command, Recorded
 from engine.aggregates.network.grants import RecordGrant, ReportGrantReleased
-from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from engine.aggregates.swarm.network import SwarmNetworkState
 from engine.aggregates.swarm.node import NodeStatus
 from engine.aggregates.swarm.task import Observation, Phase, ReportTask, TaskState
@@ -22,7 +22,7 @@ from engine.planning.swarm.orchestration.allocator import free_address
 from engine.planning.swarm.orchestration.orchestrator import Orchestrator
 from engine.planning.swarm.plugin_addresses import PluginAddresses
 from engine.projections.states import States
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 Behaviour = Callable[[TaskState, ServiceSpec], Phase]
 """Returns the phase that a task reaches once it may run."""
@@ -33,7 +33,7 @@ def succeeds(_task: TaskState, spec: ServiceSpec) -> Phase:
     return Phase.COMPLETE if spec.mode.is_job else Phase.RUNNING
 
 
-class ClusterModel:
+class SwarmModel:
     """A swarm without a log on disk. Names are not reserved.
 
     Attributes:
@@ -44,13 +44,13 @@ class ClusterModel:
     def __init__(self, now: int, behaviour: Behaviour = succeeds) -> None:
         self.now = now
         self.behaviour = behaviour
-        self.views = ClusterViews.empty()
+        self.views = SwarmViews.empty()
         self.log: list[list[Recorded]] = []
         self._orchestrator = Orchestrator(self.views)
         self._by_kind = {kind: view for view in self.views.all() if isinstance(view, States) for kind in view.kinds}
         self._deciders = {
             command: decider
-            for decider in CLUSTER_DECIDERS
+            for decider in SWARM_DECIDERS
             if decider.name in self._by_kind
             for command in decider.commands
         }
@@ -89,7 +89,7 @@ class ClusterModel:
         self.execute(*commands)
         return bool(commands)
 
-    def obey(self) -> bool:
+    def run_nodes(self) -> bool:
         """Let the nodes that are up report their tasks, and plugins their calls. Return whether any had news."""
         before = len(self.log)
         reports = []
@@ -104,7 +104,9 @@ class ClusterModel:
                     reports.append(
                         ReportTask(task_id=task.id, at=self.now, node_id=task.node_id, seen=Observation(phase=phase))
                     )
-        calls = [call_outcome(volume, node_id, self.now) for volume in self.views.volumes for node_id in volume.publications]
+        calls = [
+            call_outcome(volume, node_id, self.now) for volume in self.views.volumes for node_id in volume.publications
+        ]
         self.execute(
             *reports,
             *(call for call in calls if call.state is not PublishState.UNMOUNTING or self._is_up(call.node_id)),
@@ -139,7 +141,7 @@ class ClusterModel:
     def settle(self, until: int) -> None:
         """Go from deadline to deadline, until nothing more happens before a time."""
         while True:
-            if not (self.plan() or self.obey()):
+            if not (self.plan() or self.run_nodes()):
                 if not 0 < self._orchestrator.due_at <= until:
                     return
                 self.now = self._orchestrator.due_at

@@ -24,7 +24,7 @@ from engine.gocompat import regexp
 from engine.planning.network import config_networks, ipam
 from engine.planning.network.requests import CreateNetworkBody, IPAMBody
 from engine.planning.swarm.specs import check_dns_name, require
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 NODE_NETWORKS = frozenset({"host", "bridge"})
 """Every node has these. In a spec, their names stand for their ids."""
@@ -38,7 +38,7 @@ INGRESS = CreateNetworkBody(name="ingress", driver=OVERLAY.name, ingress=True)
 
 
 def create_swarm_network(
-    views: ClusterViews, body: CreateNetworkBody, network_id: NetworkID, at: int, plugin: NetworkDriver | None = None
+    views: SwarmViews, body: CreateNetworkBody, network_id: NetworkID, at: int, plugin: NetworkDriver | None = None
 ) -> tuple[Command, ...]:
     """Return the transaction that creates a network. Its last command is the CreateSwarmNetwork.
 
@@ -93,7 +93,7 @@ def create_swarm_network(
     return (*(ReserveName(kind=NameKind.NETWORK, name=name, owner=network_id) for name in unique_names(create)), create)
 
 
-def _check_request(views: ClusterViews, body: CreateNetworkBody) -> None:
+def _check_request(views: SwarmViews, body: CreateNetworkBody) -> None:
     check_dns_name(body.name)
     for other in views.networks:
         if other.name == body.name:
@@ -109,16 +109,16 @@ def _check_request(views: ClusterViews, body: CreateNetworkBody) -> None:
     require(regexp.fullmatch(r"[0-9]{3,5}", mtu) and 576 <= int(mtu) <= 65535, f"invalid MTU value: {mtu}")
 
 
-def check_one_ingress(views: ClusterViews) -> None:
+def check_one_ingress(views: SwarmViews) -> None:
     """Raise Rejected if the swarm has an ingress network already."""
     for network in views.networks:
         if network.ingress:
             raise refused("AlreadyExists", f"ingress network ({network.id}) is already present")
 
 
-def address_space(views: ClusterViews) -> ipam.AddressSpace:
+def address_space(views: SwarmViews) -> ipam.AddressSpace:
     """Return what new subnets are chosen from, and must avoid: other networks, and the addresses of nodes."""
-    swarm = views.cluster
+    swarm = views.swarm
     assert swarm is not None, "networks belong to a swarm"
     return ipam.AddressSpace(
         networks=tuple(pool.subnet for network in views.networks for pool in network.pools),
@@ -158,8 +158,8 @@ def data_version(node: NodeState) -> int:
     return 6 if ":" in address else 4 if address else 0
 
 
-def tunnel_version(views: ClusterViews) -> int:
-    return views.cluster.tunnel_version if views.cluster else 4
+def tunnel_version(views: SwarmViews) -> int:
+    return views.swarm.tunnel_version if views.swarm else 4
 
 
 def tunnel_key(node: NodeState) -> bytes:
@@ -167,7 +167,7 @@ def tunnel_key(node: NodeState) -> bytes:
     return node.description.tunnel_key if len(node.description.tunnel_key) == 32 else b""
 
 
-def _choose_vni(views: ClusterViews, requested: str) -> int:
+def _choose_vni(views: SwarmViews, requested: str) -> int:
     taken = {network.vni for network in views.networks}
     if not requested:
         return next(vni for vni in itertools.count(FIRST_VNI) if vni not in taken)
@@ -179,7 +179,7 @@ def _choose_vni(views: ClusterViews, requested: str) -> int:
     return int(requested)
 
 
-def remove_swarm_network(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:
+def remove_swarm_network(views: SwarmViews, network: SwarmNetworkState) -> tuple[Command, ...]:
     """Tasks that are being stopped do not keep a network: their nodes remove it after them. Raises Rejected."""
     for service in (other for other in views.services if other.is_present):
         if network.id in service.spec.network_ids:

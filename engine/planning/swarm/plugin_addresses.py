@@ -17,7 +17,7 @@ from engine.aggregates.swarm.task import TaskStatus
 from engine.aggregates.values.network.grants import Grant
 from engine.aggregates.values.network.subnet import Pool, by_family
 from engine.errors import Reason, Rejected
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 
 class AddressPending(Rejected):
@@ -51,7 +51,7 @@ def demands_of(owner: str, network: SwarmNetworkState, requested: Sequence[str])
 class PluginAddresses:
     """The grants of one network. Valid until the next event."""
 
-    def __init__(self, views: ClusterViews, network: SwarmNetworkState) -> None:
+    def __init__(self, views: SwarmViews, network: SwarmNetworkState) -> None:
         self._views = views
         self._network = network
         self._ledger = views.grants.get(network.id) or GrantsState(network_id=network.id)
@@ -92,7 +92,7 @@ class PluginAddresses:
         network = self._network
         yield from (
             (key, attachment.wanted)
-            for key, attachment in network.guests.items()
+            for key, attachment in network.attachments.items()
             if not (attachment.addresses or attachment.error)
         )
         for service in (other for other in self._views.services if other.is_present):

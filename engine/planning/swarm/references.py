@@ -6,17 +6,19 @@ Messages are those of swarmkit manager/controlapi.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
+from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.values.swarm.cluster import refused
-from engine.aggregates.values.swarm.service import ServiceSpec
+from engine.aggregates.values.swarm.service import PortConfig, ServiceSpec
 from engine.planning.swarm.networks import NODE_NETWORKS
-from engine.planning.swarm.orchestration.allocator import check_ports
 from engine.planning.swarm.specs import require
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 
-def resolved_spec(views: ClusterViews, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
+def resolved_spec(views: SwarmViews, spec: ServiceSpec, service_id: str = "") -> ServiceSpec:
     """Check a spec against the other objects, and return it with the ids of its networks.
 
     Args:
@@ -47,7 +49,18 @@ def resolved_spec(views: ClusterViews, spec: ServiceSpec, service_id: str = "") 
     return spec
 
 
-def _network_id(views: ClusterViews, reference: str) -> str:
+def check_ports(requested: Iterable[PortConfig], others: Iterable[tuple[ServiceState, Iterable[PortConfig]]]) -> None:
+    """Two services can share a port only if both publish it in host mode. Raises Rejected."""
+    by_place = {port.place: port for port in requested if port.published_port}
+    for other, ports in others:
+        for port in ports:
+            if port.place in by_place and (port.is_ingress or by_place[port.place].is_ingress):
+                kind = "an ingress" if port.is_ingress else "a host-published"
+                message = f"is already in use by service '{other.name}' ({other.id}) as {kind} port"
+                raise refused("InvalidArgument", f"port '{port.published_port}' {message}")
+
+
+def _network_id(views: SwarmViews, reference: str) -> str:
     if reference in NODE_NETWORKS:
         return reference
     network = views.networks.find(reference)

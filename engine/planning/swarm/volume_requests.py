@@ -13,16 +13,14 @@ from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.values.swarm.cluster_volume import AccessMode, CapacityRange, VolumeSecret, VolumeSettings
 from engine.planning.swarm.specs import choice, require
 from engine.planning.volume import check_name
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 SETTINGS_BYTES_MAX = 64 << 10
 SECRETS_BYTES_MAX = 512 << 10
 """A node gets a volume with all its secrets as one item."""
 
 
-def create_cluster_volume(
-    views: ClusterViews, settings: VolumeSettings, volume_id: str, at: int
-) -> tuple[Command, ...]:
+def create_cluster_volume(views: SwarmViews, settings: VolumeSettings, volume_id: str, at: int) -> tuple[Command, ...]:
     """Return the transaction that creates a volume. Raises Rejected."""
     spec, capacity = settings.spec, settings.spec.capacity_range or CapacityRange()
     require(settings.driver, "driver must be specified")
@@ -71,7 +69,7 @@ def _access_mode(mode: AccessMode) -> AccessMode:
     )
 
 
-def resolved_secrets(views: ClusterViews, references: Sequence[VolumeSecret]) -> tuple[VolumeSecret, ...]:
+def resolved_secrets(views: SwarmViews, references: Sequence[VolumeSecret]) -> tuple[VolumeSecret, ...]:
     """Return a volume's secrets with their ids. Raises Rejected."""
     by_name_or_id = {key: state for state in views.secrets for key in (state.name, state.id)}
     missing = [reference.secret for reference in references if reference.secret not in by_name_or_id]

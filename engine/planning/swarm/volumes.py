@@ -1,28 +1,21 @@
-"""Gives cluster volumes to tasks, and publishes each on the nodes of its tasks (docs/design/cluster-volumes.md)."""
+"""Gives cluster volumes to tasks (docs/design/cluster-volumes.md)."""
 
 from __future__ import annotations
 
-import itertools
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
-from engine.aggregates.decider import Command
 from engine.aggregates.swarm.node import NodeState, NodeStatus
-from engine.aggregates.swarm.task import Phase, TaskState, VolumeAttachment
+from engine.aggregates.swarm.task import TaskState, VolumeAttachment
 from engine.aggregates.swarm.volume import (
     ClusterVolumeState,
     ClusterVolumeStatus,
-    PublishState,
-    PublishVolume,
-    WithdrawVolume,
-    call_outcome,
 )
 from engine.aggregates.values.container.config import Mount
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.swarm.cluster import CsiNode, NodeID
 from engine.aggregates.values.swarm.cluster_volume import CsiVolume, VolumeInfo
-from engine.planning.swarm.orchestration.draft import STEP_COMMANDS
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 GROUP = "group:"
 """Begins the source of a mount that takes any volume of a group."""
@@ -31,7 +24,7 @@ GROUP = "group:"
 class VolumeBook:
     """Hands out volumes, for one transaction."""
 
-    def __init__(self, views: ClusterViews) -> None:
+    def __init__(self, views: SwarmViews) -> None:
         self._views = views
         self._by_source: dict[str, list[ClusterVolumeState]] = {}
         self._users: dict[str, set[NodeID]] = defaultdict(set)
@@ -66,7 +59,9 @@ class VolumeBook:
                         )
                     )
                     break
-                reason = f"volume {volume.name} {objection}" + (f": {volume.trouble}" if volume.trouble else "")
+                reason = f"volume {volume.name} {objection}" + (
+                    f": {volume.pending_error}" if volume.pending_error else ""
+                )
             else:
                 return reason
         return tuple(chosen)
@@ -79,7 +74,7 @@ class VolumeBook:
                 self._written.add(use.id)
 
     def _unreachable(self, volume: ClusterVolumeState, node: NodeState, chosen: Sequence[VolumeAttachment]) -> str:
-        csi = _csi_of(node, volume)
+        csi = csi_node_for(node, volume)
         plugin = _plugin(volume)
         if csi is None:
             return f"needs the plugin {plugin}, with an id of its own for the node"
@@ -141,8 +136,11 @@ def _plugin(volume: ClusterVolumeState) -> str:
     return volume.settings.driver.removesuffix(":latest")
 
 
-def _csi_of(node: NodeState, volume: ClusterVolumeState) -> CsiNode | None:
-    """A node chooses its own CSI id. An empty one would stand for all nodes, and another's for that node."""
+def csi_node_for(node: NodeState, volume: ClusterVolumeState) -> CsiNode | None:
+    """Return what a volume's plugin says about a node, or None if the node lacks it or claims an invalid id.
+
+    A node chooses its own CSI id. An empty one would stand for all nodes, and another node's for that node.
+    """
     csi = next(
         (plugin for plugin in node.description.csi if volume.settings.is_of(plugin.plugin) and plugin.node_id), None
     )
@@ -150,7 +148,7 @@ def _csi_of(node: NodeState, volume: ClusterVolumeState) -> CsiNode | None:
     return csi if csi is not None and csi.node_id not in others else None
 
 
-def volume_objection(views: ClusterViews, task: TaskState) -> str:
+def volume_objection(views: SwarmViews, task: TaskState) -> str:
     """Return why a task cannot keep its volumes, or ""."""
     for use in task.volumes:
         volume = views.volumes.get(use.id)
@@ -159,46 +157,12 @@ def volume_objection(views: ClusterViews, task: TaskState) -> str:
             return f"its volume {use.source} was removed"
         if volume.settings.spec.availability == "drain":
             return f"its volume {volume.name} is drained"
-        if node is not None and node.id not in volume.publications and _csi_of(node, volume) is None:
+        if node is not None and node.id not in volume.publications and csi_node_for(node, volume) is None:
             return f"its node no longer has the plugin {volume.settings.driver}"
     return ""
 
 
-def plan_publications(views: ClusterViews, now: int) -> tuple[Command, ...]:
-    """Publish each volume on the nodes of its tasks, and withdraw it from all others."""
-    ready = (volume for volume in views.volumes if volume.status is ClusterVolumeStatus.READY)
-    return tuple(
-        itertools.islice((command for volume in ready for command in _changes(views, volume, now)), STEP_COMMANDS)
-    )
-
-
-def _changes(views: ClusterViews, volume: ClusterVolumeState, now: int) -> Iterator[Command]:
-    needed = {task.node_id for task in views.tasks.of(volume.id) if task.occupies}
-    writers = {
-        task.node_id
-        for task in views.tasks.of(volume.id)
-        if task.occupies and any(use.id == volume.id and not use.read_only for use in task.volumes)
-    }
-    settled = {key for key, published in volume.publications.items() if published.is_written or key not in writers}
-    for node in filter(None, map(views.nodes.get, sorted(needed - settled))):
-        if csi := _csi_of(node, volume):
-            yield PublishVolume(
-                volume_id=volume.id, at=now, node_id=node.id, csi_node_id=csi.node_id, is_written=node.id in writers
-            )
-    # A failed task that is still wanted gets a successor soon. Attaching again may take minutes.
-    needed |= {
-        task.node_id for task in views.tasks.of(volume.id) if task.is_wanted and task.seen.phase is not Phase.COMPLETE
-    }
-    for node_id, publication in volume.publications.items():
-        if node_id not in needed and not publication.is_withdrawn:
-            yield WithdrawVolume(volume_id=volume.id, at=now, node_id=node_id)
-        elif publication.state is PublishState.UNMOUNTING and views.nodes.get(node_id) is None:
-            yield call_outcome(volume, node_id, now)
-
-
-def for_plugin(
-    views: ClusterViews, volume: ClusterVolumeState, decrypt: Callable[[EncryptedValue], bytes]
-) -> CsiVolume:
+def for_plugin(views: SwarmViews, volume: ClusterVolumeState, decrypt: Callable[[EncryptedValue], bytes]) -> CsiVolume:
     """Return the volume with the values of its secrets and options."""
     volume = volume.opened(decrypt)
     by_key = {reference.key: views.secrets.get(reference.secret) for reference in volume.settings.spec.secrets}

@@ -1,4 +1,4 @@
-"""The numbers of all Raft members that a cluster has ever had, also those of nodes that were removed."""
+"""The numbers of all Raft members that a swarm has ever had, also those of nodes that were removed."""
 
 from __future__ import annotations
 

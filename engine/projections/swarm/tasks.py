@@ -1,4 +1,4 @@
-"""The tasks of a cluster, by service and by node, with the sums that the scheduler needs."""
+"""The tasks of a swarm, by service and by node, with the sums that the scheduler needs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The read models of a cluster's log: the cluster, its nodes, secrets, configs, services, tasks, networks and volumes.
+"""The read models of a swarm's log: the swarm, its nodes, secrets, configs, services, tasks, networks and volumes.
 
 Objects are found as in Docker: by full id, then by name, then by id prefix.
 """
@@ -15,7 +15,7 @@ from engine.aggregates.network import grants
 from engine.aggregates.network.grants import GrantsState
 from engine.aggregates.swarm import cluster, config, network, node, secret, service
 from engine.aggregates.swarm import volume as cluster_volume
-from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.config import ConfigState
 from engine.aggregates.swarm.network import SwarmNetworkState
 from engine.aggregates.swarm.node import NodeState
@@ -64,8 +64,8 @@ class Named(States[S]):
         return found[0]
 
 
-class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
-    clusters: States[ClusterState]
+class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
+    swarms: States[SwarmState]
     nodes: Named[NodeState]
     secrets: Named[SecretState]
     configs: Named[ConfigState]
@@ -76,9 +76,9 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
     grants: States[GrantsState]
 
     @classmethod
-    def empty(cls) -> ClusterViews:
+    def empty(cls) -> SwarmViews:
         return cls(
-            clusters=States(cluster.DECIDER, ClusterState),
+            swarms=States(cluster.DECIDER, SwarmState),
             nodes=Named(node.DECIDER, NodeState, lambda state: state.name),
             secrets=Named(secret.DECIDER, SecretState, lambda state: state.name),
             services=Named(service.DECIDER, ServiceState, lambda state: state.name),
@@ -91,7 +91,7 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
 
     def all(self) -> tuple[Projection, ...]:
         return (
-            self.clusters,
+            self.swarms,
             self.nodes,
             self.secrets,
             self.configs,
@@ -114,9 +114,9 @@ class ClusterViews(msgspec.Struct, frozen=True, kw_only=True):
                 raise refused("InvalidArgument", f"{kind} '{name}' is in use by the following volume: {volume.name}")
 
     @property
-    def cluster(self) -> ClusterState | None:
-        """None before the cluster is created."""
-        return _only(self.clusters)
+    def swarm(self) -> SwarmState | None:
+        """None before the swarm is created."""
+        return _only(self.swarms)
 
 
 def _only(states: Iterable[S]) -> S | None:

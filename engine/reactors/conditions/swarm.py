@@ -10,7 +10,7 @@ from engine.aggregates.values.condition import Condition, Severity
 from engine.operations.context import EngineContext
 from engine.planning.swarm.node_conditions import LEADER_KINDS, STUCK_REMEDY, is_stuck
 from engine.planning.swarm.orchestration.restarts import is_in_crash_loop
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.reactors.conditions.checks import is_near_expiry, listed
 from engine.reactors.swarm.reactor import SwarmReactor
 
@@ -59,14 +59,14 @@ def _managers(managers: Sequence[NodeState], unreachable: Sequence[NodeState]) -
         yield Condition(kind="managers", subject=subject, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 
-def _nodes(views: ClusterViews) -> Iterator[Condition]:
+def _nodes(views: SwarmViews) -> Iterator[Condition]:
     down = [f"{node.name} ({node.message})" for node in views.nodes if node.status is NodeStatus.DOWN]
     if down:
         remedy = "Bring them back, or remove them with `docker node rm`."
         yield Condition(kind="nodes", severity=Severity.WARNING, cause=f"nodes are down: {listed(down)}", remedy=remedy)
 
 
-def _of_other_nodes(views: ClusterViews, own_id: str) -> Iterator[Condition]:
+def _of_other_nodes(views: SwarmViews, own_id: str) -> Iterator[Condition]:
     """Yield the conditions that other nodes report. They are only warnings here, because this manager itself works."""
     for node in views.nodes:
         for condition in node.conditions if node.id != own_id else ():
@@ -79,7 +79,7 @@ def _of_other_nodes(views: ClusterViews, own_id: str) -> Iterator[Condition]:
             )
 
 
-def _tasks(views: ClusterViews, now: int) -> Iterator[Condition]:
+def _tasks(views: SwarmViews, now: int) -> Iterator[Condition]:
     stuck = set()
     for task in views.tasks:
         if is_stuck(task, now) and (service := views.services.get(task.service_id)):
@@ -89,7 +89,7 @@ def _tasks(views: ClusterViews, now: int) -> Iterator[Condition]:
         yield Condition(kind="tasks", severity=Severity.WARNING, cause=cause, remedy=STUCK_REMEDY)
 
 
-def _crash_loops(views: ClusterViews, now: int) -> Iterator[Condition]:
+def _crash_loops(views: SwarmViews, now: int) -> Iterator[Condition]:
     service_ids = {task.service_id for task in views.tasks if is_in_crash_loop(task, now)}
     names = [service.name for service in views.services if service.id in service_ids]
     if names:

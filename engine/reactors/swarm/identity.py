@@ -11,7 +11,7 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values.swarm.cluster import ClusterID, ClusterSpec, NodeID, Role, TrustRoot
+from engine.aggregates.values.swarm.cluster import NodeID, Role, SwarmID, SwarmSpec, TrustRoot
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.peers import Credentials
 from engine.entropy import Entropy
@@ -165,7 +165,7 @@ def requested_root(request: InitSwarm, now_ns: int) -> certificates.Root:
 
 
 def first_keys(
-    entropy: Entropy, root: certificates.Root, node_id: NodeID, cluster_id: ClusterID, now: datetime.datetime
+    entropy: Entropy, root: certificates.Root, node_id: NodeID, cluster_id: SwarmID, now: datetime.datetime
 ) -> NodeKeys:
     """Return the keys of the first manager of a new swarm.
 
@@ -179,6 +179,6 @@ def first_keys(
         role=Role.MANAGER,
         cluster_id=cluster_id,
         now=now,
-        expiry_s=ClusterSpec().certificate_expiry_ns / 1e9,
+        expiry_s=SwarmSpec().certificate_expiry_ns / 1e9,
     )
     return NodeKeys(values=entropy.token(KEY_BYTES), node=key, certificate=certificate, roots=(root.trust.certificate,))

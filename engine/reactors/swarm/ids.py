@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from engine.aggregates.values.swarm.cluster import ID_BYTES, ClusterID, NodeID, new_id
+from engine.aggregates.values.swarm.cluster import ID_BYTES, NodeID, SwarmID, new_id
 from engine.entropy import Entropy
 
 HISTORY_BYTES = 8
@@ -10,8 +10,8 @@ PEERS = 1 << 53
 """Raft ids are random, and at most this."""
 
 
-def new_cluster_id(entropy: Entropy) -> ClusterID:
-    return ClusterID(new_id(entropy.token(ID_BYTES)))
+def new_swarm_id(entropy: Entropy) -> SwarmID:
+    return SwarmID(new_id(entropy.token(ID_BYTES)))
 
 
 def new_node_id(entropy: Entropy) -> NodeID:

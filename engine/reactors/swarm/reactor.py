@@ -24,7 +24,7 @@ from engine.reactors.swarm.agent.task_support import TaskSupport
 from engine.reactors.swarm.node.folder import SwarmFolder
 
 if TYPE_CHECKING:
-    from engine.reactors.swarm.agent.attachments import Guests
+    from engine.reactors.swarm.agent.attachments import NodeAttachments
     from engine.reactors.swarm.agent.router import Router
     from engine.reactors.swarm.manager.manager import Manager
     from engine.reactors.swarm.node.membership import Membership
@@ -86,10 +86,10 @@ class SwarmReactor:
         return self._membership.runner.require_manager()
 
     @property
-    def guests(self) -> Guests | None:
+    def attachments(self) -> NodeAttachments | None:
         """Attaches standalone containers to the swarm's networks, while a role runs."""
         agent = self._membership.runner.agent if self._membership else None
-        return agent.guests if agent else None
+        return agent.attachments if agent else None
 
     @property
     def router(self) -> Router | None:

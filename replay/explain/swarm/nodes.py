@@ -93,7 +93,7 @@ class SwarmExplainer:
         if events[-1].event.NAME.endswith(".removed"):
             return self.explanation_of(events, f"{self.action_clause(events[-1], f'removed {label}')}.")
         if events[0].kind == CLUSTER_VOLUME.name and (
-            trouble := state_of(self.log, CLUSTER_VOLUME, events[0].key).trouble
+            trouble := state_of(self.log, CLUSTER_VOLUME, events[0].key).pending_error
         ):
             return self.explanation_of(
                 events, f"{label} waits for its plugin, which has failed: {trouble}.", failure=True

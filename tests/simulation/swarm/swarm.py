@@ -87,7 +87,7 @@ class Swarm:
             yield f"there is no leader, or an engine is down: {[host.status for host in hosts]}"
             return
         leader = self.leader.manager
-        if leader.cluster.next_root is not None:
+        if leader.swarm.next_root is not None:
             yield "the root is being rotated"
         if set(leader.log.node.configuration.members) != {node.peer for node in leader.views.nodes if node.peer}:
             yield "Raft's members are not the managers"

@@ -84,7 +84,7 @@ async def test_a_swarm_rotates_to_an_external_ca_and_back(swarm: Swarm) -> None:
         await go_external(swarm)
     async with cfssl(swarm):
         await go_external(swarm)
-    assert (first.manager.cluster.root.key, second.manager.identity.trust) == (None, ROOT.trust)
+    assert (first.manager.swarm.root.key, second.manager.identity.trust) == (None, ROOT.trust)
     with pytest.raises(Refused, match="no external CA has signed"):
         await swarm.join(new, "Manager", second)
     with pytest.raises(Refused, match="corresponding to the current"):

@@ -166,7 +166,7 @@ async def test_a_subnet_size_is_checked_without_pools_too(swarm: Swarm) -> None:
             await must(new, "POST", "/swarm/init", {**addresses(new), "SubnetSize": size})
 
 
-async def ask_for_guest(worker: Host, manager: Host, container_id: str) -> AttachmentReply:
+async def ask_for_attachment(worker: Host, manager: Host, container_id: str) -> AttachmentReply:
     async with contextlib.aclosing((await identity_of(worker).dial(manager.address)).frames) as frames:
         await frames.send(TasksHello())
         await frames.send(AttachmentReport("net", container_id))
@@ -176,18 +176,18 @@ async def ask_for_guest(worker: Host, manager: Host, container_id: str) -> Attac
 
 
 @given(1, 1)
-async def test_only_a_node_that_may_get_tasks_adds_a_guest(swarm: Swarm) -> None:
+async def test_only_a_node_that_may_get_tasks_adds_an_attachment(swarm: Swarm) -> None:
     first, worker = swarm.hosts
     await must(first, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Attachable": True})
     with patch.object(RemoteManagers, "connect", side_effect=DriverError("connect", "the test has this connection")):
         worker.die()
         await trio.sleep(2)
-        assert (await ask_for_guest(worker, first, "a" * 64)).network_id
-        assert "invalid container id" in (await ask_for_guest(worker, first, "b" * 25)).message
+        assert (await ask_for_attachment(worker, first, "a" * 64)).network_id
+        assert "invalid container id" in (await ask_for_attachment(worker, first, "b" * 25)).message
         path = f"/nodes/{worker.status.node_id}/update?version=1"
         await must(first, "POST", path, {"Role": "worker", "Availability": "drain"})
-        assert "availability is drain" in (await ask_for_guest(worker, first, "c" * 64)).message
-    assert list(first.manager.views.networks.find("net").guests) == ["a" * 64]
+        assert "availability is drain" in (await ask_for_attachment(worker, first, "c" * 64)).message
+    assert list(first.manager.views.networks.find("net").attachments) == ["a" * 64]
 
 
 @given(1, 2)

@@ -200,7 +200,7 @@ async def test_a_task_that_was_stopped_in_a_lost_future_has_not_completed(swarm:
 
 
 @given(1, 1)
-async def test_a_guest_from_a_lost_future_keeps_its_address(swarm: Swarm) -> None:
+async def test_an_attachment_from_a_lost_future_keeps_its_address(swarm: Swarm) -> None:
     manager, worker = swarm.hosts
     await must(manager, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Attachable": True})
     await trio.sleep(1)
@@ -209,10 +209,10 @@ async def test_a_guest_from_a_lost_future_keeps_its_address(swarm: Swarm) -> Non
     await must(worker, "POST", "/containers/create?name=guest", body)
     await must(worker, "POST", "/containers/guest/start")
     await trio.sleep(1)
-    [before] = manager.manager.views.networks.find("net").guests.values()
+    [before] = manager.manager.views.networks.find("net").attachments.values()
     await go_back(manager, restore)
     await trio.sleep(10)
-    [after] = manager.manager.views.networks.find("net").guests.values()
+    [after] = manager.manager.views.networks.find("net").attachments.values()
     assert (after.addresses, after.names) == (before.addresses, before.names)
 
 

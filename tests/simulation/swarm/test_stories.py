@@ -173,7 +173,7 @@ async def test_a_manager_of_the_old_history_is_told_so_and_a_worker_can_take_its
 async def test_a_majority_of_the_old_history_is_told_so_until_it_demotes_the_one_that_left(swarm: Swarm) -> None:
     """SWM-22."""
     alone, *others = swarm.hosts
-    info = local_info(alone.status, alone.manager.cluster, tuple(alone.manager.views.nodes))
+    info = local_info(alone.status, alone.manager.swarm, tuple(alone.manager.views.nodes))
     assert len(info["RemoteManagers"]) == 3
     await go_on_alone(alone)
     await trio.sleep(10)
@@ -195,7 +195,7 @@ async def test_a_fork_tries_its_port_first_and_takes_the_settings_that_it_is_giv
     assert not only.manager.replica.membership.history
     await go_on_alone(only, AutoLockManagers=True)
     await go_on_alone(only, Spec={"Orchestration": {"TaskHistoryRetentionLimit": 9}})
-    spec = only.manager.cluster.spec
+    spec = only.manager.swarm.spec
     assert (spec.task_history_limit, spec.snapshot_interval, bool(only.manager.identity.unlock_key)) == (9, 16, True)
 
 

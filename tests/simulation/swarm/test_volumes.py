@@ -62,7 +62,7 @@ async def test_each_failed_call_is_shown_and_repeated_also_by_the_next_leader(sw
     await holder(swarm)
     await must(second, "DELETE", "/services/db")
     for call in ("unmount", "detach"):
-        await until(lambda: call in second.manager.views.volumes.find("data").trouble)
+        await until(lambda: call in second.manager.views.volumes.find("data").pending_error)
         assert (await must(second, "GET", "/volumes/data"))["Status"]["Error"] == f"{call} has timed out"
         array.failing.remove(call)
     await until(lambda: not second.manager.views.volumes.find("data").publications)

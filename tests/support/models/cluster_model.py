@@ -1,4 +1,4 @@
-"""The user's side of a `ClusterModel`."""
+"""The user's side of a `SwarmModel`."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.node import AdmitNode, ReportNodeDown, ReportNodeReady, UpdateNode
 from engine.aggregates.swarm.service import CreateService, ServiceState, UpdateService
 from engine.aggregates.swarm.task import Phase, TaskState
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.swarm.cluster import (
     SECOND_NS,
-    ClusterID,
     CsiNode,
     NodeDescription,
     NodeID,
     NodeSpec,
     Role,
+    SwarmID,
 )
 from engine.aggregates.values.swarm.service import Revision, ServiceSpec
 from engine.planning.network.requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
-from engine.planning.swarm.model import ClusterModel, succeeds
+from engine.planning.swarm.model import SwarmModel, succeeds
 from engine.planning.swarm.networks import create_swarm_network
 from engine.planning.swarm.specs import checked_spec
 
@@ -44,12 +44,12 @@ def node_key(number: int) -> NodeID:
     return NodeID(f"n{number:024}")
 
 
-class ModelSwarm(ClusterModel):
+class ModelSwarm(SwarmModel):
     """Each node has two processors. The first one is alone in zone a."""
 
     def __init__(self, nodes: int = 3) -> None:
         super().__init__(SECOND_NS, by_image)
-        self.put("cluster:c", ClusterState(id=ClusterID("c"), pools=("10.0.0.0/8",), subnet_size=24))
+        self.put("cluster:c", SwarmState(id=SwarmID("c"), pools=("10.0.0.0/8",), subnet_size=24))
         for number in range(nodes):
             spec = NodeSpec(role=Role.WORKER, labels={"zone": "b" if number else "a"})
             self.execute(AdmitNode(node_id=node_key(number), at=self.now, spec=spec))

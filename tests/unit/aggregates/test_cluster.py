@@ -22,11 +22,11 @@ from engine.aggregates.swarm.cluster import (
     UpdateCluster,
 )
 from engine.aggregates.swarm.membership import (
-    LeaveCluster,
+    LeaveSwarm,
     NodeAddresses,
-    ReportClusterChange,
     ReportJoined,
     ReportRole,
+    ReportSwarmChange,
 )
 from engine.aggregates.swarm.node import (
     AdmitNode,
@@ -41,11 +41,11 @@ from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.swarm.cluster import (
     Availability,
-    ClusterSpec,
     NodeDescription,
     NodeSpec,
     Role,
     RootCertificate,
+    SwarmSpec,
     TrustRoot,
     new_id,
 )
@@ -65,7 +65,7 @@ def root(name: str) -> RootCertificate:
 
 
 CREATE = CreateCluster(
-    cluster_id="c", at=1, spec=ClusterSpec(), root=root("first"), worker_token=sealed("worker"),
+    cluster_id="c", at=1, spec=SwarmSpec(), root=root("first"), worker_token=sealed("worker"),
     manager_token=sealed("manager"), unlock_key=sealed("unlock"), pools=("10.0.0.0/8",), subnet_size=24,
     data_path_port=4789, manager=ONE,
 )  # fmt: skip
@@ -73,7 +73,7 @@ CREATE = CreateCluster(
 
 def update(version: int = 1, **changes: Any) -> UpdateCluster:
     rotations = {"worker_token": None, "manager_token": None, "rotates_unlock_key": False, **changes}
-    spec = ClusterSpec(**{key: rotations.pop(key) for key in list(rotations) if key in ClusterSpec.__struct_fields__})
+    spec = SwarmSpec(**{key: rotations.pop(key) for key in list(rotations) if key in SwarmSpec.__struct_fields__})
     return UpdateCluster(cluster_id="c", at=2, version=version, spec=spec, unlock_key=sealed("new"), **rotations)
 
 
@@ -85,7 +85,7 @@ def test_an_update_names_the_version_that_was_read() -> None:
     """SWM-05: docker-py compares this message."""
     words = "rpc error: code = Unknown desc = update out of sequence"
     of_cluster(update(version=7)).rejected(Reason.SYSTEM, words)
-    state = of_cluster(update(task_history_limit=2)).then(ClusterUpdated(at=2, spec=ClusterSpec(task_history_limit=2)))
+    state = of_cluster(update(task_history_limit=2)).then(ClusterUpdated(at=2, spec=SwarmSpec(task_history_limit=2)))
     assert state.version == 2
 
 
@@ -97,23 +97,21 @@ def test_a_certificate_lives_an_hour_at_least() -> None:
 
 def test_a_rotated_token_leaves_the_other_one() -> None:
     state = of_cluster(update(worker_token=sealed("fresh"))).then(
-        ClusterUpdated(at=2, spec=ClusterSpec()), ClusterTokensRotated(worker_token=sealed("fresh"))
+        ClusterUpdated(at=2, spec=SwarmSpec()), ClusterTokensRotated(worker_token=sealed("fresh"))
     )
     assert (state.worker_token, state.manager_token) == (sealed("fresh"), sealed("manager"))
 
 
 def test_locked_managers_have_one_key_until_it_is_rotated() -> None:
     """SWM-06."""
-    lock, locked = update(autolock=True), ClusterSpec(autolock=True)
+    lock, locked = update(autolock=True), SwarmSpec(autolock=True)
     changed = ClusterUnlockKeyChanged(unlock_key=sealed("new"))
     assert of_cluster(lock).then(ClusterUpdated(at=2, spec=locked), changed).unlock_key == sealed("new")
     again = update(version=2, autolock=True)
     of_cluster(lock, again).then(ClusterUpdated(at=2, spec=locked))
     rotate = update(version=2, autolock=True, rotates_unlock_key=True)
     of_cluster(lock, rotate).then(ClusterUpdated(at=2, spec=locked), changed)
-    state = of_cluster(lock, update(version=2)).then(
-        ClusterUpdated(at=2, spec=ClusterSpec()), ClusterUnlockKeyChanged()
-    )
+    state = of_cluster(lock, update(version=2)).then(ClusterUpdated(at=2, spec=SwarmSpec()), ClusterUnlockKeyChanged())
     assert state.unlock_key is None
 
 
@@ -121,7 +119,7 @@ def test_the_old_root_is_trusted_until_all_nodes_have_the_next_one() -> None:
     """SWM-07."""
     begin = update(next_root=root("next"))
     state = of_cluster(begin).then(
-        ClusterUpdated(at=2, spec=ClusterSpec()), ClusterRootRotationBegan(at=2, root=root("next"))
+        ClusterUpdated(at=2, spec=SwarmSpec()), ClusterRootRotationBegan(at=2, root=root("next"))
     )
     assert (state.root, state.signing_root) == (root("first"), root("next"))
     end = EndRootRotation(
@@ -237,13 +235,13 @@ def test_a_name_is_taken_once_of_each_kind() -> None:
 
 ADDRESSES = NodeAddresses(listen="0.0.0.0:2377", advertise="10.0.0.1:2377", local="10.0.0.1")
 JOIN = ReportJoined(at=1, cluster_id="c", node_id=ONE, peer=3, addresses=ADDRESSES)
-CHANGE = ReportClusterChange(position=9, type="secret", action="create", actor_id=OTHER, attributes={"name": "db"})
+CHANGE = ReportSwarmChange(position=9, type="secret", action="create", actor_id=OTHER, attributes={"name": "db"})
 
 
 @pytest.mark.parametrize(
     ("life", "command", "expected"),
     [
-        ((), LeaveCluster(at=2), "no: unavailable"),
+        ((), LeaveSwarm(at=2), "no: unavailable"),
         ((), JOIN, "joined"),
         ((), CHANGE, "nothing"),
         ((JOIN,), JOIN, "no: unavailable"),
@@ -251,7 +249,7 @@ CHANGE = ReportClusterChange(position=9, type="secret", action="create", actor_i
         ((JOIN, CHANGE), CHANGE, "nothing"),
         ((JOIN,), ReportRole(at=2, peer=3), "nothing"),
         ((JOIN,), ReportRole(at=2, peer=0), "role_changed"),
-        ((JOIN, CHANGE, LeaveCluster(at=2), JOIN), CHANGE, "cluster_changed"),
+        ((JOIN, CHANGE, LeaveSwarm(at=2), JOIN), CHANGE, "cluster_changed"),
     ],
 )
 def test_a_node_is_in_one_cluster_at_a_time(life: tuple[Command, ...], command: Command, expected: str) -> None:

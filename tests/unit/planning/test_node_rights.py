@@ -37,7 +37,7 @@ def attach(model: ModelSwarm, node: int, container_id: str, *names: str) -> None
 
 
 def assignments(model: ModelSwarm, node: int) -> Assigned:
-    return Assigned(Assignments(model.views, bytes).of(node_key(node), {}))
+    return Assigned(Assignments(model.views, bytes).items_for(node_key(node), {}))
 
 
 def overlay(assigned: Assigned, network_id: str) -> OverlayPlan:
@@ -55,7 +55,7 @@ def resolve(model: ModelSwarm, name: str, *local: NameRecord) -> list[str]:
 
 
 @pytest.mark.parametrize("service", [{}, {"replicas": 0, "EndpointSpec": {"Mode": "dnsrr"}}], ids=["running", "empty"])
-def test_a_guest_takes_no_name_of_a_service_or_task(model: ModelSwarm, service: dict) -> None:
+def test_an_attachment_takes_no_name_of_a_service_or_task(model: ModelSwarm, service: dict) -> None:
     model.deploy(name="db", Networks=[{"Target": "back", "Aliases": ["sql"]}], **service)
     tasks = [task.name_in("db") for task in model.live("db")]
     names = ["db", "DB", "sql", "tasks.db", "db.back", "tasks.db.back", "web", "web.front", *tasks]
@@ -63,23 +63,26 @@ def test_a_guest_takes_no_name_of_a_service_or_task(model: ModelSwarm, service: 
     attach(model, 1, "guest", "own", *names)
     local = [NameRecord(name=name, ipv4_address="10.1.0.30") for name in names]
     assert {name: resolve(model, name, *local) for name in names} == before
-    assert resolve(model, "own") == list(model.views.networks.find("front").guests["guest"].addresses)
+    assert resolve(model, "own") == list(model.views.networks.find("front").attachments["guest"].addresses)
 
 
-def test_the_guests_of_workers_leave_addresses_for_tasks(model: ModelSwarm) -> None:
+def test_the_attachments_of_workers_leave_addresses_for_tasks(model: ModelSwarm) -> None:
     for number in range(40):
         attach(model, number % 3, f"guest{number}")
-    guests = model.views.networks.find("front").guests.values()
-    assert sum(bool(guest.addresses) for guest in guests) == 21
-    assert {guest.error for guest in guests} == {"", "network front: its remaining addresses are reserved for services"}
+    attachments = model.views.networks.find("front").attachments.values()
+    assert sum(bool(attachment.addresses) for attachment in attachments) == 21
+    assert {attachment.error for attachment in attachments} == {
+        "",
+        "network front: its remaining addresses are reserved for services",
+    }
     model.deploy(name="late", replicas=5, Networks=[{"Target": "front"}])
     assert len(model.live("late")) == 5
 
 
-def test_only_nodes_with_a_task_or_guest_may_send_into_a_network(model: ModelSwarm) -> None:
+def test_only_nodes_with_a_task_or_attachment_may_send_into_a_network(model: ModelSwarm) -> None:
     def senders(network_id: str) -> list[str]:
         assigned = assignments(model, 0)
-        others = {key: peer for key, peer in assigned.cluster.peers.items() if key != node_key(0)}
+        others = {key: peer for key, peer in assigned.swarm.peers.items() if key != node_key(0)}
         return sorted(peer.address for peer in overlay(assigned, network_id).tunnel(others).senders)
 
     model.deploy(name="db", Networks=[{"Target": "back"}], Placement={"Constraints": ["node.hostname==n1"]})
@@ -90,9 +93,9 @@ def test_only_nodes_with_a_task_or_guest_may_send_into_a_network(model: ModelSwa
     assert senders("back") == []
 
 
-def test_a_node_that_has_left_loses_its_guests_and_its_tunnels(model: ModelSwarm) -> None:
+def test_a_node_that_has_left_loses_its_attachments_and_its_tunnels(model: ModelSwarm) -> None:
     attach(model, 2, "guest")
     model.down(2, LEFT)
     model.wait()
-    assert not model.views.networks.find("front").guests
+    assert not model.views.networks.find("front").attachments
     assert list(assignments(model, 0).swarm.peers) == [node_key(0), node_key(1)]

@@ -244,7 +244,7 @@ def test_a_plan_is_executed_at_most_once(model: ModelSwarm) -> None:
 def test_a_node_gets_and_reports_only_its_own_tasks(model: ModelSwarm) -> None:
     model.add_network("net", "10.1.0.0/24")
     model.deploy(Networks=[{"Target": "net"}])
-    assert Assignments(model.views, bytes).of(node_key(1), {}) == {}
+    assert Assignments(model.views, bytes).items_for(node_key(1), {}) == {}
     model.execute(
         ReportTask(task_id=model.live()[0].id, at=1, node_id=node_key(1), seen=Observation(phase=Phase.FAILED))
     )

@@ -15,7 +15,7 @@ from engine.aggregates.values.encrypted import EncryptedValue
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 
-ClusterID = NewType("ClusterID", str)
+SwarmID = NewType("SwarmID", str)
 NodeID = NewType("NodeID", str)
 SecretID = NewType("SecretID", str)
 ConfigID = NewType("ConfigID", str)
@@ -116,7 +116,7 @@ class ExternalCA(msgspec.Struct, frozen=True, kw_only=True):
     options: Mapping[str, str] = {}
 
 
-class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
+class SwarmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a swarm. The defaults are those of a new one.
 
     Of the Raft settings, only the two below have an effect. The others are stored and shown: all segments are kept, and
@@ -141,7 +141,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
     external_cas: tuple[ExternalCA, ...] = ()
 
     def check(self) -> None:
-        """Raises Rejected with swarmkit's messages (manager/controlapi/cluster.go). 0 means the default."""
+        """Validate the settings, of which 0 means the default. Raises Rejected with swarmkit's messages."""
         if self.certificate_expiry_ns and self.certificate_expiry_ns < CERTIFICATE_EXPIRY_MIN_NS:
             raise refused("InvalidArgument", "minimum certificate expiry time is: 1h0m0s")
         if self.heartbeat_period_ns < 0:

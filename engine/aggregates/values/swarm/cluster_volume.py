@@ -33,7 +33,7 @@ class AccessMode(Value, frozen=True, kw_only=True):
 
 
 class Topology(Value, frozen=True, kw_only=True):
-    """A part of the cluster in a plugin's terms, such as a region and a zone."""
+    """A part of the swarm in a plugin's terms, such as a region and a zone."""
 
     segments: Mapping[str, str] = {}
 

@@ -59,7 +59,7 @@ def blueprint(swarm: SwarmAccess, clock: Clock) -> Blueprint:
 
 
 def shown(manager: SwarmManager, state: NodeState) -> dict[str, Any]:
-    return shapes.node(state, manager.cluster, leads=manager.is_leader(state), reachable=manager.is_reachable(state))
+    return shapes.node(state, manager.swarm, leads=manager.is_leader(state), reachable=manager.is_reachable(state))
 
 
 def _check(filters: Filters) -> None:

@@ -32,7 +32,7 @@ def blueprint(swarm: SwarmAccess, config: DaemonConfig) -> Blueprint:
     @routes.get("/swarm")
     async def inspect() -> Response:
         manager = await swarm.manager()
-        state = manager.cluster
+        state = manager.swarm
         assert state.worker_token is not None
         assert state.manager_token is not None
         tokens = {
@@ -91,7 +91,7 @@ async def _init(swarm: Swarm, body: shapes.InitBody) -> str:
     cause = cause_of(request)
     node_id = await swarm.init(shapes.init_request(body), cause)
     if goes_on:
-        state, root = swarm.manager.cluster, body.spec.signing_root
+        state, root = swarm.manager.swarm, body.spec.signing_root
         spec = shapes.merged_spec(body, state.spec)
         if spec != state.spec or root.certificate or root.key:
             await swarm.manager.settings.update(state.version, spec, root, Rotations(), cause)

@@ -88,7 +88,7 @@ async def swarm_info(swarm: SwarmAccess) -> Mapping[str, Any]:
     try:
         manager = swarm.membership.manager
         await manager.refresh()
-        return swarm_shapes.local_info(status, manager.cluster, tuple(manager.views.nodes))
+        return swarm_shapes.local_info(status, manager.swarm, tuple(manager.views.nodes))
     except Rejected as error:
         return swarm_shapes.local_info(replace(status, error=error.message), None, ())
 

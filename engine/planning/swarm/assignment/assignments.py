@@ -42,7 +42,7 @@ from engine.planning.swarm.assignment.items import (
 from engine.planning.swarm.networks import data_address, data_version, other_addresses, tunnel_key, tunnel_version
 from engine.planning.swarm.templates import TaskTemplates
 from engine.planning.swarm.volumes import for_plugin
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 
 class Assignments:
@@ -52,7 +52,7 @@ class Assignments:
         decrypt: Decrypts the values in the log.
     """
 
-    def __init__(self, views: ClusterViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
+    def __init__(self, views: SwarmViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
         self._views = views
         self._decrypt = decrypt
         self._revisions: tuple[int, ...] = ()
@@ -64,7 +64,7 @@ class Assignments:
         self._networks: list[SwarmNetworkState] = []
         self._volumes: tuple[int, dict[NodeID, dict[str, AnyItem]]] = 0, {}
 
-    def of(self, node_id: NodeID, previous: Mapping[str, AnyItem]) -> dict[str, AnyItem]:
+    def items_for(self, node_id: NodeID, previous: Mapping[str, AnyItem]) -> dict[str, AnyItem]:
         """Return a node's items by key.
 
         Args:
@@ -147,7 +147,7 @@ class Assignments:
         self._attached_networks = {}
         previous, self._services = self._services, {}
         for network in views.networks:
-            for attachment in network.guests.values():
+            for attachment in network.attachments.values():
                 self._attached_networks.setdefault(attachment.node_id, set()).add(network.id)
         down = frozenset(node.id for node in views.nodes if node.status is NodeStatus.DOWN)
         for service in views.services:
@@ -174,7 +174,7 @@ def _with_tunnel_options(network: SwarmNetworkState, version: int) -> SwarmNetwo
     return replace(network, settings=replace(network.settings, options=over_ipv6(network.settings.options)))
 
 
-def _peers_item(views: ClusterViews, networks: list[SwarmNetworkState], version: int) -> PeersItem:
+def _peers_item(views: SwarmViews, networks: list[SwarmNetworkState], version: int) -> PeersItem:
     ingress = next((network for network in networks if network.ingress), SwarmNetworkState(id=NetworkID("")))
     others = sorted({address for node in views.nodes for address in other_addresses(node)})
     return PeersItem(
@@ -185,7 +185,7 @@ def _peers_item(views: ClusterViews, networks: list[SwarmNetworkState], version:
         },
         other_addresses=tuple(others),
         has_ipv6=version == 6 or any(":" in address for address in others),
-        port=views.cluster.data_path_port if views.cluster else 0,
+        port=views.swarm.data_path_port if views.swarm else 0,
         mesh_vni=ingress.vni,
         mesh_is_encrypted=is_encrypted(ingress.settings.options),
         mesh_mtu=overlay_mtu(ingress.settings.options),
@@ -193,7 +193,7 @@ def _peers_item(views: ClusterViews, networks: list[SwarmNetworkState], version:
 
 
 def _service_items(
-    views: ClusterViews, service: ServiceState, down: Collection[NodeID]
+    views: SwarmViews, service: ServiceState, down: Collection[NodeID]
 ) -> dict[str, BackendsItem | PortsItem]:
     """A task that was taken from a node that is down leaves its networks at once, although it keeps its addresses."""
     backends: dict[str, list[Backend]] = {key: [] for key in (*service.vips, *service.spec.network_ids)}

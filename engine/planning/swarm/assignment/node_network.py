@@ -6,7 +6,7 @@ import enum
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from engine.aggregates.swarm.network import Guest, SwarmNetworkState
+from engine.aggregates.swarm.network import ContainerAttachment, SwarmNetworkState
 from engine.aggregates.swarm.task import TaskState, container_of
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.bridge_options import BRIDGE_NAME
@@ -54,8 +54,8 @@ class OverlayPlan:
     def __init__(self, network: SwarmNetworkState, services: Iterable[BackendsItem]) -> None:
         self.network = network
         self.vips: dict[str, tuple[str, ...]] = {}
-        self._members: list[Backend | Guest] = [
-            attachment for attachment in network.guests.values() if attachment.addresses
+        self._members: list[Backend | ContainerAttachment] = [
+            attachment for attachment in network.attachments.values() if attachment.addresses
         ]
         service_names: list[OverlayName] = []
         for service in services:
@@ -69,7 +69,9 @@ class OverlayPlan:
         reserved = {entry.name.lower() for entry in service_names}
         member_names = [
             OverlayName(
-                name, member.addresses, NamePriority.CONTAINER if isinstance(member, Guest) else NamePriority.TASK
+                name,
+                member.addresses,
+                NamePriority.CONTAINER if isinstance(member, ContainerAttachment) else NamePriority.TASK,
             )
             for member in self._members
             for name in member.names
@@ -98,8 +100,10 @@ def _service_names(name: str, targets: Sequence[tuple[str, ...]]) -> list[Overla
     return [OverlayName(name, addresses, NamePriority.SERVICE) for addresses in targets or [()]]
 
 
-def _mac_of(member: Backend | Guest) -> str:
-    return (member.mac_address if isinstance(member, Guest) else "") or mac_address(member.addresses[0], b"")
+def _mac_of(member: Backend | ContainerAttachment) -> str:
+    return (member.mac_address if isinstance(member, ContainerAttachment) else "") or mac_address(
+        member.addresses[0], b""
+    )
 
 
 def plan_overlays(assigned: Assigned, local: Networks) -> list[OverlayPlan]:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command
 from engine.aggregates.network.grants import WithdrawGrant
-from engine.aggregates.swarm.network import AllocateGuest, Guest, ReleaseGuest, SwarmNetworkState
+from engine.aggregates.swarm.network import AllocateGuest, ContainerAttachment, ReleaseGuest, SwarmNetworkState
 from engine.aggregates.swarm.node import LEFT, NumberNode
 from engine.aggregates.swarm.service import AllocateService, ServiceState
 from engine.aggregates.values.network.subnet import (
@@ -25,13 +25,13 @@ from engine.aggregates.values.network.subnet import (
     parse_mac_address,
     pool_of,
 )
-from engine.aggregates.values.swarm.cluster import refused
 from engine.aggregates.values.swarm.service import PortConfig
 from engine.errors import Reason, Rejected
 from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.orchestration.draft import STEP_COMMANDS, Draft
 from engine.planning.swarm.plugin_addresses import AddressPending, Demand, PluginAddresses, demands_of
-from engine.projections.swarm.views import ClusterViews
+from engine.planning.swarm.references import check_ports
+from engine.projections.swarm.views import SwarmViews
 
 DYNAMIC_PORTS = range(30000, 32768)
 ATTACHMENTS_AT_ONCE = 200
@@ -42,15 +42,14 @@ ATTACHMENTS_PER_FREE_ADDRESS = 3
 class AddressBook:
     """Hands out the free addresses of networks, for one transaction."""
 
-    def __init__(self, views: ClusterViews) -> None:
+    def __init__(self, views: SwarmViews) -> None:
         self._views = views
         self._taken: dict[str, set[str]] = {}
         self._plugin_addresses: dict[str, PluginAddresses] = {}
         self._cursors: dict[str, str] = {}
 
     def take(self, owner: str, network_ids: Iterable[str], requested: Sequence[str] = ()) -> dict[str, tuple[str, ...]]:
-        """Return addresses for a task, service or attachment on those of the networks that span nodes. Raises
-        Rejected."""
+        """Return addresses for a task, service or attachment, on the networks that span nodes. Raises Rejected."""
         addresses: dict[str, tuple[str, ...]] = {}
         for network in (self._views.networks.find(key) for key in network_ids if key not in NODE_NETWORKS):
             if network.awaits_plugins:
@@ -86,10 +85,10 @@ def free_address(
     return next_in_pools(pools, taken, chosen, cursors)
 
 
-def taken_addresses(views: ClusterViews, network: SwarmNetworkState) -> set[str]:
+def taken_addresses(views: SwarmViews, network: SwarmNetworkState) -> set[str]:
     return set(views.tasks.addresses(network.id)).union(
         *(service.vips.get(network.id, ()) for service in views.services),
-        *(attachment.addresses for attachment in network.guests.values()),
+        *(attachment.addresses for attachment in network.attachments.values()),
     )
 
 
@@ -108,7 +107,7 @@ def allocate_endpoint(draft: Draft, book: AddressBook) -> None:
     draft.change(AllocateService(service_id=service.id, ports=_allocate_ports(draft.views, service), vips=vips))
 
 
-def _allocate_ports(views: ClusterViews, service: ServiceState) -> tuple[PortConfig, ...]:
+def _allocate_ports(views: SwarmViews, service: ServiceState) -> tuple[PortConfig, ...]:
     requested = service.spec.endpoint.ports
     if requested == service.ports and all(port.published_port for port in requested):
         return requested
@@ -131,26 +130,17 @@ def _allocate_ports(views: ClusterViews, service: ServiceState) -> tuple[PortCon
     return tuple(ports)
 
 
-def check_ports(requested: Iterable[PortConfig], others: Iterable[tuple[ServiceState, Iterable[PortConfig]]]) -> None:
-    """Two services can share a port only if both publish it in host mode. Raises Rejected."""
-    by_place = {port.place: port for port in requested if port.published_port}
-    for other, ports in others:
-        for port in ports:
-            if port.place in by_place and (port.is_ingress or by_place[port.place].is_ingress):
-                kind = "an ingress" if port.is_ingress else "a host-published"
-                message = f"is already in use by service '{other.name}' ({other.id}) as {kind} port"
-                raise refused("InvalidArgument", f"port '{port.published_port}' {message}")
-
-
-def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:
+def plan_attachments(views: SwarmViews, network: SwarmNetworkState) -> tuple[Command, ...]:
     """Give addresses to the network's new attachments, and release those of nodes that have left or were removed."""
     book = AddressBook(views)
     commands: list[Command] = []
-    macs = {attachment.mac_address for attachment in network.guests.values() if attachment.addresses}
+    macs = {attachment.mac_address for attachment in network.attachments.values() if attachment.addresses}
     quota = (
-        _worker_quota(views, network) if any(_is_waiting(attachment) for attachment in network.guests.values()) else 0
+        _worker_quota(views, network)
+        if any(_is_waiting(attachment) for attachment in network.attachments.values())
+        else 0
     )
-    for key, attachment in network.guests.items():
+    for key, attachment in network.attachments.items():
         if len(commands) == ATTACHMENTS_AT_ONCE:
             break
         node = views.nodes.get(attachment.node_id)
@@ -176,15 +166,15 @@ def plan_guests(views: ClusterViews, network: SwarmNetworkState) -> tuple[Comman
     return tuple(commands)
 
 
-def _is_waiting(attachment: Guest) -> bool:
+def _is_waiting(attachment: ContainerAttachment) -> bool:
     return not (attachment.addresses or attachment.error)
 
 
-def _worker_quota(views: ClusterViews, network: SwarmNetworkState) -> int:
+def _worker_quota(views: SwarmViews, network: SwarmNetworkState) -> int:
     """Return how many more attachments of workers may get addresses on a network."""
     managers = {node.id for node in views.nodes if node.peer}
     allocated = sum(
-        bool(attachment.addresses) and attachment.node_id not in managers for attachment in network.guests.values()
+        bool(attachment.addresses) and attachment.node_id not in managers for attachment in network.attachments.values()
     )
     taken = taken_addresses(views, network)
     taken.update(address for pool in network.pools for address in (pool.gateway, *pool.auxiliary.values()) if address)
@@ -196,7 +186,7 @@ def _worker_quota(views: ClusterViews, network: SwarmNetworkState) -> int:
     return available - available // (ATTACHMENTS_PER_FREE_ADDRESS + 1) - allocated
 
 
-def _check_mac_address(network: SwarmNetworkState, attachment: Guest, taken: set[str]) -> None:
+def _check_mac_address(network: SwarmNetworkState, attachment: ContainerAttachment, taken: set[str]) -> None:
     """Raise Rejected if an attachment would get the frames of another container, present or future.
 
     To VXLAN, all zeros means every unknown address.
@@ -213,13 +203,13 @@ def _check_mac_address(network: SwarmNetworkState, attachment: Guest, taken: set
         raise Rejected(Reason.FORBIDDEN, f"{subject} is reserved for the container with the address {owner}")
 
 
-def plan_withdrawals(views: ClusterViews, network: SwarmNetworkState) -> tuple[Command, ...]:
+def plan_withdrawals(views: SwarmViews, network: SwarmNetworkState) -> tuple[Command, ...]:
     """Mark the addresses that the network's IPAM plugin gets back."""
     surplus = PluginAddresses(views, network).surplus(taken_addresses(views, network))
     return tuple(WithdrawGrant(network_id=network.id, grant=grant) for grant in surplus[:STEP_COMMANDS])
 
 
-def plan_numbers(views: ClusterViews, now: int) -> tuple[Command, ...]:
+def plan_numbers(views: SwarmViews, now: int) -> tuple[Command, ...]:
     """Give each new node the lowest free number, by which the routing mesh knows it."""
     taken = {node.number for node in views.nodes}
     free = (number for number in itertools.count(1) if number not in taken)

@@ -32,7 +32,7 @@ from engine.aggregates.values.swarm.cluster import ID_BYTES, SECOND_NS, new_id
 from engine.aggregates.values.swarm.service import Revision, ServiceSpec, TaskID
 from engine.planning.swarm.constraints import broken_constraint, is_eligible
 from engine.planning.swarm.specs import with_defaults
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 T = TypeVar("T")
 SKEW_NS = 5 * SECOND_NS
@@ -43,7 +43,7 @@ STEP_COMMANDS = 200
 class Freshness:
     """Tells which tasks of a service an update has to replace."""
 
-    def __init__(self, views: ClusterViews, service: ServiceState) -> None:
+    def __init__(self, views: SwarmViews, service: ServiceState) -> None:
         self._nodes = views.nodes
         self._placement = service.spec.placement
         current = _task_settings(service.revisions[service.version])
@@ -84,7 +84,7 @@ class Draft:
         lacks_resources: Whether the service waits for something that another service may release.
     """
 
-    def __init__(self, views: ClusterViews, service: ServiceState, now: int) -> None:
+    def __init__(self, views: SwarmViews, service: ServiceState, now: int) -> None:
         self.views = views
         self.service = service
         self.now = now

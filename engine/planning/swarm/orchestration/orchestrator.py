@@ -13,16 +13,16 @@ import msgspec
 
 from engine.aggregates.decider import Command
 from engine.aggregates.swarm.service import ServiceState
-from engine.planning.swarm.orchestration.allocator import plan_guests, plan_numbers, plan_withdrawals
+from engine.planning.swarm.orchestration.allocator import plan_attachments, plan_numbers, plan_withdrawals
 from engine.planning.swarm.orchestration.draft import Draft
 from engine.planning.swarm.orchestration.enforcer import end_unattended, evict, settle_evictions
+from engine.planning.swarm.orchestration.publications import plan_publications
 from engine.planning.swarm.orchestration.reaper import reap, remove_tasks
 from engine.planning.swarm.orchestration.restarts import restart_ended, start_ready
 from engine.planning.swarm.orchestration.rolling import advance_update, watch_update
 from engine.planning.swarm.orchestration.scheduler import schedule
 from engine.planning.swarm.orchestration.slots import fill_slots
-from engine.planning.swarm.volumes import plan_publications
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 PLANNERS = (
     evict,
@@ -39,7 +39,7 @@ PLANNERS = (
 REMOVAL = (remove_tasks, end_unattended, reap)
 
 
-def plan_service(views: ClusterViews, service: ServiceState, now: int) -> Draft:
+def plan_service(views: SwarmViews, service: ServiceState, now: int) -> Draft:
     """Return the service's next transaction, which has no commands if there is nothing to do now."""
     draft = Draft(views, service, now)
     for planner in PLANNERS if service.is_present else REMOVAL:
@@ -58,7 +58,7 @@ class _Idle(msgspec.Struct, frozen=True):
 class Orchestrator:
     """Runs the planners, and skips each service whose inputs have not changed since its last empty plan."""
 
-    def __init__(self, views: ClusterViews) -> None:
+    def __init__(self, views: SwarmViews) -> None:
         self._views = views
         self._idle: dict[str, _Idle] = {}
 
@@ -71,10 +71,10 @@ class Orchestrator:
         """Yield streams with their planners, which take the time. Execute each one's commands before the next."""
         views = self._views
         self._idle = {key: idle for key, idle in self._idle.items() if views.services.get(key)}
-        if len(views.services) or any(network.guests for network in views.networks):
+        if len(views.services) or any(network.attachments for network in views.networks):
             yield "nodes", partial(plan_numbers, views)
         for network in views.networks:
-            if network.guests or network.ipam_plugin:
+            if network.attachments or network.ipam_plugin:
                 yield f"swarm_network:{network.id}", partial(self._plan_network, network.id)
         for service in views.services:
             yield f"service:{service.id}", partial(self._plan, service.id)
@@ -86,7 +86,7 @@ class Orchestrator:
         if network is None:
             return ()
         withdrawals = plan_withdrawals(self._views, network) if network.ipam_plugin else ()
-        return (*withdrawals, *plan_guests(self._views, network))
+        return (*withdrawals, *plan_attachments(self._views, network))
 
     def _plan(self, service_id: str, now: int) -> tuple[Command, ...]:
         service = self._views.services.get(service_id)
@@ -116,4 +116,4 @@ class Orchestrator:
         )
         mounts = (mount for revision in service.revisions.values() for mount in revision.spec.container.mounts)
         volumes = views.volumes.revision if any(mount.type == "cluster" for mount in mounts) else 0
-        return service, views.tasks.revision_of(service.id), views.nodes.revision, views.cluster, volumes, others
+        return service, views.tasks.revision_of(service.id), views.nodes.revision, views.swarm, volumes, others

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from engine.aggregates.swarm.service import DropRevisions, ReportServiceRemoved
 from engine.aggregates.swarm.task import Phase, RemoveTask
-from engine.aggregates.values.swarm.cluster import ClusterSpec
+from engine.aggregates.values.swarm.cluster import SwarmSpec
 from engine.planning.swarm.orchestration.draft import Draft
 
 
 def reap(draft: Draft) -> None:
     """The newest task of a slot always stays, because it records whether the restart policy has given up."""
-    swarm = draft.views.cluster
+    swarm = draft.views.swarm
     service = draft.service
-    limit = (swarm.spec if swarm is not None else ClusterSpec()).task_history_limit
+    limit = (swarm.spec if swarm is not None else SwarmSpec()).task_history_limit
     surplus = []
     for slot, slot_tasks in draft.slots.items():
         node_is_removed = service.spec.mode.is_global and draft.views.nodes.get(slot) is None

@@ -9,13 +9,13 @@ from engine.aggregates.swarm.node import NodeStatus
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.swarm.cluster import NodeID
 from engine.aggregates.values.swarm.service import TaskID
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 Confirmations = Mapping[NodeID, Collection[TaskID] | None]
 """By node, the draining tasks that its rules no longer have. None for an earlier version, which does not say."""
 
 
-def withdrawn_tasks(views: ClusterViews, confirmations: Confirmations) -> list[TaskID]:
+def withdrawn_tasks(views: SwarmViews, confirmations: Confirmations) -> list[TaskID]:
     """Return the draining tasks that every ready node with a rule for them has confirmed."""
     ready = {node.id for node in views.nodes if node.status is NodeStatus.READY}
 
@@ -23,7 +23,7 @@ def withdrawn_tasks(views: ClusterViews, confirmations: Confirmations) -> list[T
     def nodes_on(network_id: str) -> set[NodeID]:
         network = views.networks.get(network_id)
         with_attachments = (
-            {attachment.node_id for attachment in network.guests.values()} if network is not None else set()
+            {attachment.node_id for attachment in network.attachments.values()} if network is not None else set()
         )
         return with_attachments | {
             task.node_id for task in views.tasks if task.occupies and network_id in task.addresses

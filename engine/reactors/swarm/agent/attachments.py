@@ -35,7 +35,7 @@ ALIASES_MAX = NAMES_MAX - 3
 _UNASSIGNED = Assigned({})
 
 
-class Guests:
+class NodeAttachments:
     """Requests and releases the addresses of this node's standalone containers on the swarm's networks.
 
     Args:
@@ -81,7 +81,7 @@ class Guests:
             if not network.vni:
                 return {network.name: config}
             require(len(config.aliases or ()) <= ALIASES_MAX, f"at most {ALIASES_MAX} aliases are allowed")
-            attachment = network.guests[report.container_id]
+            attachment = network.attachments[report.container_id]
             if attachment.mac_address != config.mac_address or {*report.wanted} - {
                 *attachment.wanted,
                 *attachment.addresses,
@@ -97,7 +97,7 @@ class Guests:
         if answer is not None and not answer.network_id:
             raise Rejected(answer.reason, answer.message)
         item = self.assigned.get(NetworkItem, answer.network_id) if answer is not None else None
-        attachment = item.network.guests.get(report.container_id) if item is not None else None
+        attachment = item.network.attachments.get(report.container_id) if item is not None else None
         if item is None or attachment is None:
             return None
         if attachment.error:
@@ -115,7 +115,7 @@ class Guests:
         busy = {report.container_id for report in self._requests}
         reports = [report for report, answer in self._requests.items() if answer is None]
         for network_id, item in self.assigned.all(NetworkItem).items():
-            for key, attachment in item.network.guests.items():
+            for key, attachment in item.network.attachments.items():
                 if attachment.node_id != self._node_id or key in busy:
                     continue
                 container = self._context.newest(key)
@@ -136,8 +136,7 @@ class Guests:
         return [*reports, *self._unrecorded(busy)]
 
     def _unrecorded(self, busy: Collection[str]) -> Iterator[AttachmentReport]:
-        """Claim the addresses of running containers that the swarm's log lacks, because it was restored from a
-        backup."""
+        """Claim the addresses of running containers that the swarm's log lacks after a restore from a backup."""
         if self.assigned is _UNASSIGNED:
             return
         views = self._context.views
@@ -145,7 +144,7 @@ class Guests:
             if not (network.settings.of_swarm and network.settings.attachable):
                 continue
             item = self.assigned.get(NetworkItem, network.network_id)
-            recorded = item.network.guests if item is not None else {}
+            recorded = item.network.attachments if item is not None else {}
             for key, endpoint in network.endpoints.items():
                 container = views.containers.get(key)
                 if key in recorded or key in busy or container is None or task_of(container):

@@ -151,7 +151,9 @@ class Executor:
         seen = self._observe(task, container)
         if seen.phase is Phase.RUNNING:
             warning = task.seen.error if task.is_running else await self._subnet_warning(task)
-            seen = replace(seen, error=warning, ipv6_ports=await self._listeners.of(task, container, assigned))
+            seen = replace(
+                seen, error=warning, ipv6_ports=await self._listeners.listening_ports(task, container, assigned)
+            )
         self._report(task_id, seen)
         is_over = task.has_ended or not task.is_wanted
         if container.alive:

@@ -40,7 +40,7 @@ class Ipv6Listeners:
         self._last_warning = ""
         self._check_again = check_again
 
-    async def of(self, task: TaskState, container: ContainerState, assigned: Assigned) -> tuple[str, ...]:
+    async def listening_ports(self, task: TaskState, container: ContainerState, assigned: Assigned) -> tuple[str, ...]:
         """Return `Observation.ipv6_ports` for a running task, which is then prepared for those clients."""
         context = self._context
         item = assigned.get(SpecItem, spec_key(task))

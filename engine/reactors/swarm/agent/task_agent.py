@@ -39,7 +39,7 @@ from engine.peers.task_frames import (
     ToNode,
 )
 from engine.planning.swarm.assignment.items import AnyItem, Assigned, TaskItem
-from engine.reactors.swarm.agent.attachments import Guests
+from engine.reactors.swarm.agent.attachments import NodeAttachments
 from engine.reactors.swarm.agent.condition import NodeCondition
 from engine.reactors.swarm.agent.executor import Executor, local_tasks, remove_task
 from engine.reactors.swarm.agent.manager_access import ManagerAccess
@@ -82,7 +82,7 @@ class TaskAgent:
         self._by_container: dict[str, TaskID] = {}
         self._unrecorded: dict[TaskID, Observation] = {}
         """The observations that the swarm's log does not have yet."""
-        self.guests = Guests(context, self.router, node_id, self._changed)
+        self.attachments = NodeAttachments(context, self.router, node_id, self._changed)
         self._keyed_tasks: KeyedTasks
         self._executor: Executor
 
@@ -150,7 +150,7 @@ class TaskAgent:
                     if message.is_last:
                         self._assign(Assigned(dict(items)))
                 case AttachmentReply():
-                    self.guests.handle_answer(message)
+                    self.attachments.handle_answer(message)
                 case LogsRequest():
                     self._keyed_tasks.begin(("logs", message.subscription), partial(self._send_logs, message))
                 case Refusal():
@@ -160,7 +160,7 @@ class TaskAgent:
         self._condition.assignments_lost_at = math.inf
         self._tasks = assigned.all(TaskItem)
         self._by_container = {container_of(key): TaskID(key) for key in self._tasks}
-        self.guests.assigned = assigned
+        self.attachments.assigned = assigned
         self.router.assign(assigned)
         self._volumes.assign(assigned)
         self._executor.assign(assigned)
@@ -174,7 +174,7 @@ class TaskAgent:
             changed = self._changed.next
             self._unrecorded = {key: seen for key, seen in self._unrecorded.items() if self._is_unrecorded(key, seen)}
             unsent = [pair for pair in self._unrecorded.items() if sent.get(pair[0]) != pair[1]]
-            others = [*self.guests.reports(), *self._volumes.reports.values()]
+            others = [*self.attachments.reports(), *self._volumes.reports.values()]
             messages: list[object] = [report for report in others if report not in sent_others]
             messages += map(TaskReports, _in_frames(unsent))
             sent = dict(self._unrecorded)

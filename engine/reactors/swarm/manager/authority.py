@@ -7,7 +7,7 @@ manager/controlapi/ca_rotation.go.
 from __future__ import annotations
 
 from engine.aggregates.values.encrypted import EncryptedValue
-from engine.aggregates.values.swarm.cluster import ClusterSpec, NodeID, Role, RootCertificate, refused
+from engine.aggregates.values.swarm.cluster import NodeID, Role, RootCertificate, SwarmSpec, refused
 from engine.errors import DriverError
 from engine.eventlog.cluster_keys import KEY_BYTES
 from engine.operations.context import EngineContext
@@ -61,9 +61,7 @@ class CertificateAuthority:
         assert swarm.signing_root is not None, "a swarm has a root"
         return await self._sign(swarm.signing_root, swarm.spec, node_id, peer, request)
 
-    async def _sign(
-        self, root: RootCertificate, spec: ClusterSpec, node_id: NodeID, peer: int, request: bytes
-    ) -> bytes:
+    async def _sign(self, root: RootCertificate, spec: SwarmSpec, node_id: NodeID, peer: int, request: bytes) -> bytes:
         cluster_id = self._replica.membership.cluster_id
         try:
             if root.key is None or self._external_urls(root, spec):
@@ -77,19 +75,19 @@ class CertificateAuthority:
                     peer=peer,
                     cluster_id=cluster_id,
                     now=utc(self._context.clock.now_ns()),
-                    expiry_s=(spec.certificate_expiry_ns or ClusterSpec().certificate_expiry_ns) / 1e9,
+                    expiry_s=(spec.certificate_expiry_ns or SwarmSpec().certificate_expiry_ns) / 1e9,
                 )
         except InvalidCertificateError as error:
             raise DriverError("sign a certificate", str(error)) from error
         return certificate + root.cross.encode()
 
-    def _external_urls(self, root: RootCertificate, spec: ClusterSpec) -> list[str]:
+    def _external_urls(self, root: RootCertificate, spec: SwarmSpec) -> list[str]:
         """Return the external CAs of a root. One that names no certificate belongs to the current root."""
         pem = "".join(root.trust.certificate.split())
         current = self.root_certificate
         return [ca.url for ca in spec.external_cas if pem in "".join((ca.certificate or current).split())]
 
-    def _external_signer(self, root: RootCertificate, spec: ClusterSpec) -> ExternalSigner:
+    def _external_signer(self, root: RootCertificate, spec: SwarmSpec) -> ExternalSigner:
         urls = self._external_urls(root, spec)
         return ExternalSigner(self._context.drivers.peers, urls, root.trust.certificate, self._identity.credentials)
 
@@ -98,10 +96,10 @@ class CertificateAuthority:
     @property
     def root_certificate(self) -> str:
         """The certificate (PEM) whose digest is in join tokens, or "" while there is no log."""
-        swarm = self._replica.views.cluster
+        swarm = self._replica.views.swarm
         return swarm.root.trust.certificate if swarm is not None and swarm.root is not None else ""
 
-    async def next_root(self, requested: SigningRoot, spec: ClusterSpec) -> RootCertificate | None:
+    async def next_root(self, requested: SigningRoot, spec: SwarmSpec) -> RootCertificate | None:
         """Return the root to which an update of the swarm rotates, or None if it rotates nothing.
 
         Raises:
@@ -136,7 +134,7 @@ class CertificateAuthority:
             )
         return await self._external_signer(old, self._replica.swarm.spec).cross_sign(new)
 
-    async def _check_can_sign(self, root: RootCertificate, spec: ClusterSpec, adjective: str) -> None:
+    async def _check_can_sign(self, root: RootCertificate, spec: SwarmSpec, adjective: str) -> None:
         """Let the external CA of a root without a key sign for this manager, as a trial. Raises Rejected."""
         if root.key is None:
             request = certificates.request_of(self._identity.keys.node)

@@ -9,7 +9,7 @@ from engine.aggregates.swarm.node import NodeState
 from engine.peers.frames import PeerGone, RaftHello
 from engine.peers.secure import SecureStream
 from engine.planning.swarm.membership import is_address
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.core.messages import PeerID
 from engine.reactors.swarm.identity import NodeIdentity
 
@@ -27,7 +27,7 @@ class ManagerDirectory:
     def __init__(
         self,
         membership: MembershipState,
-        views: ClusterViews,
+        views: SwarmViews,
         identity: NodeIdentity,
         *,
         is_log_current: Callable[[], bool],

@@ -42,7 +42,7 @@ from engine.planning.swarm.assignment.assignments import Assignments
 from engine.planning.swarm.assignment.items import AnyItem, Assigned, provided_key
 from engine.planning.swarm.constraints import takes_tasks
 from engine.planning.swarm.specs import require
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import NO_LEADER, ClusterLog
 from engine.reactors.swarm.manager.secret_plugins import SecretPlugins
 
@@ -72,7 +72,7 @@ class Dispatcher:
     def __init__(
         self,
         log: ClusterLog,
-        views: ClusterViews,
+        views: SwarmViews,
         decrypt: Callable[[EncryptedValue], bytes],
         clock: Clock,
         secrets: SecretPlugins,
@@ -97,7 +97,7 @@ class Dispatcher:
             after = application.position
             began = trio.current_time()
             for number, link in enumerate(list(self._links.values()), 1):
-                if (items := self._assignments.of(link.node_id, link.items)) != link.items:
+                if (items := self._assignments.items_for(link.node_id, link.items)) != link.items:
                     link.assign(items)
                 if number % NODES_AT_ONCE == 0:
                     await trio.lowlevel.checkpoint()
@@ -127,7 +127,7 @@ class Dispatcher:
 
     def _may_redirect(self, node_id: NodeID) -> bool:
         """Each worker must try its next manager only once, because it may reach no other."""
-        swarm = self._views.cluster
+        swarm = self._views.swarm
         node = self._views.nodes.get(node_id)
         has_followers = self._log.node.may_decide and swarm is not None and len(swarm.managers) > 1
         return has_followers and node is not None and not node.peer and node_id not in self._redirected
@@ -163,7 +163,7 @@ class Dispatcher:
             async with trio.open_nursery() as nursery:
                 link = self._links[node_id] = _NodeLink(frames, node_id, nursery, self._secrets)
                 try:
-                    link.assign(self._assignments.of(node_id, {}))
+                    link.assign(self._assignments.items_for(node_id, {}))
                     await self._receive(link)
                 finally:
                     link.end()
@@ -227,7 +227,7 @@ class Dispatcher:
             key = report.container_id
             command: Command = ReleaseGuest(network_id=network.id, container_id=key, node_id=node_id)
             if not report.has_left:
-                if key not in network.guests:
+                if key not in network.attachments:
                     await self._check_new_attachment(network, key, node_id)
                 command = ReportGuest(
                     network_id=network.id,
@@ -250,7 +250,7 @@ class Dispatcher:
         """
         # An IPAM plugin's grants are kept by owner, so an attachment must not have the id of a task or a service.
         require(_CONTAINER_ID.fullmatch(container_id), "invalid container id")
-        count = sum(attachment.node_id == node_id for attachment in network.guests.values())
+        count = sum(attachment.node_id == node_id for attachment in network.attachments.values())
         require(count < ATTACHMENTS_MAX, f"a node can have at most {ATTACHMENTS_MAX} containers on a network")
         with trio.move_on_after(FIRST_HEARTBEAT_S):
             await self._log.application.pump.until(NODE, node_id, lambda node: node.status is NodeStatus.READY)

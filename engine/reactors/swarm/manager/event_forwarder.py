@@ -16,7 +16,7 @@ import trio
 from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.decider import Decider, Event, Recorded
 from engine.aggregates.swarm import config, network, node, secret, service
-from engine.aggregates.swarm.membership import SELF, ReportClusterChange
+from engine.aggregates.swarm.membership import SELF, ReportSwarmChange
 from engine.aggregates.swarm.node import NodeState
 from engine.operations.context import EngineContext
 from engine.raft.cluster_log import ClusterLog
@@ -81,10 +81,10 @@ class SwarmEventForwarder:
         async with contextlib.aclosing(cast(Any, events)) as subscription:
             return int((await anext(subscription)).position)
 
-    def _change(self, recorded: Recorded) -> ReportClusterChange:
+    def _change(self, recorded: Recorded) -> ReportSwarmChange:
         kind, action = ACTIONS[type(recorded.event)]
         attributes = self._attributes(recorded, action)
-        return ReportClusterChange(
+        return ReportSwarmChange(
             position=recorded.position, type=kind, action=action, actor_id=recorded.key, attributes=attributes
         )
 

@@ -25,7 +25,7 @@ from engine.gocompat.rfc3339 import fixed_time
 from engine.peers.frames import Frames, LogsRequest
 from engine.peers.task_frames import ERROR_LENGTH_MAX, LOG_LINES, LogLines
 from engine.planning.swarm.assignment.containers import NODE_LABEL, SERVICE_LABEL, TASK_LABEL
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.core.messages import PeerID
 from engine.reactors.swarm.manager.directory import ManagerDirectory
 from engine.reactors.swarm.manager.dispatcher import Dispatcher
@@ -62,7 +62,7 @@ class LogBroker:
     def __init__(
         self,
         membership: MembershipState,
-        views: ClusterViews,
+        views: SwarmViews,
         directory: ManagerDirectory,
         dispatcher: Dispatcher,
         entropy: Entropy,

@@ -15,7 +15,7 @@ import trio
 
 from engine.aggregates.catalog import MEMBERSHIP
 from engine.aggregates.decider import Cause, Command, Decider
-from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.membership import SELF, MembershipState
 from engine.aggregates.swarm.node import NodeState
 from engine.aggregates.values.encrypted import EncryptedValue
@@ -144,7 +144,7 @@ class Manager:
         self.manager_access.start(nursery)
 
     async def _start_leader_loops(self, nursery: trio.Nursery) -> None:
-        if self.views.cluster is None:  # The swarm is being created.
+        if self.views.swarm is None:  # The swarm is being created.
             await self.replica.wait_for_node_event(0)
         context, log, views, leadership = self._context, self.log, self.views, self.leadership
         volumes = VolumeController(context, log, views, leadership, self._cipher)
@@ -223,7 +223,7 @@ class Manager:
         return LEFT_BEHIND.format(session.replication_error) if session.replication_error else ""
 
     @property
-    def cluster(self) -> ClusterState:
+    def swarm(self) -> SwarmState:
         """See `Replica.swarm`."""
         return self.replica.swarm
 

@@ -14,7 +14,7 @@ from engine.aggregates.swarm.membership import SELF, ReportLogRewound, ReportQuo
 from engine.errors import DriverError
 from engine.eventlog.pump import log_grows
 from engine.operations.context import EngineContext
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import ClusterLog
 from engine.reactors.swarm.manager.high_water_mark import Applied, HighWaterMark
 
@@ -32,7 +32,7 @@ logger = logging.getLogger("ishmael.swarm")
 class LogMonitor:
     """Compares the swarm's log with its high-water mark, and records recoveries and times without a leader."""
 
-    def __init__(self, context: EngineContext, log: ClusterLog, views: ClusterViews, mark: HighWaterMark) -> None:
+    def __init__(self, context: EngineContext, log: ClusterLog, views: SwarmViews, mark: HighWaterMark) -> None:
         self._context = context
         self._log = log
         self._views = views

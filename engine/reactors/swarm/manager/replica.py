@@ -10,11 +10,11 @@ from pathlib import Path
 import trio
 
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
-from engine.aggregates.swarm.cluster import ClusterState
+from engine.aggregates.swarm.catalog import SWARM_DECIDERS
+from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.membership import MembershipState
 from engine.aggregates.swarm.node import NodeState
-from engine.aggregates.values.swarm.cluster import ClusterSpec
+from engine.aggregates.values.swarm.cluster import SwarmSpec
 from engine.concurrency.waiting import until_first
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.eventlog.pump import log_grows
@@ -23,7 +23,7 @@ from engine.operations.context import EngineContext
 from engine.peers.connections import PeerConnections
 from engine.planning.swarm.membership import PREPARING
 from engine.projections.swarm.raft_members import MemberHistory
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import ClusterLog, Member
 from engine.raft.core.messages import PeerID
 from engine.raft.snapshots import Compaction
@@ -65,7 +65,7 @@ class Replica:
         is_new_swarm: bool,
     ) -> None:
         self.membership = membership
-        self.views = ClusterViews.empty()
+        self.views = SwarmViews.empty()
         self._member_history = MemberHistory()
         self._retired: tuple[int, ...] = ()
         self._retired_revision = -1
@@ -91,26 +91,26 @@ class Replica:
                 compaction=self._compaction,
                 rules=self.rules,
             ),
-            deciders=CLUSTER_DECIDERS,
+            deciders=SWARM_DECIDERS,
             clock=context.clock,
             projections=(*self.views.all(), self._member_history),
         )
 
     def _compaction(self) -> Compaction:
-        spec = self.views.cluster.spec if self.views.cluster is not None else ClusterSpec()
-        events = spec.snapshot_interval or ClusterSpec().snapshot_interval
+        spec = self.views.swarm.spec if self.views.swarm is not None else SwarmSpec()
+        events = spec.snapshot_interval or SwarmSpec().snapshot_interval
         return Compaction(segment_events=events, kept_entries=spec.slow_follower_entries)
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     @property
-    def swarm(self) -> ClusterState:
+    def swarm(self) -> SwarmState:
         """The swarm's settings, tokens and roots.
 
         Raises:
             Rejected: This manager has not received the log yet.
         """
-        state = self.views.cluster
+        state = self.views.swarm
         if state is None or state.root is None:
             raise Rejected(Reason.UNAVAILABLE, PREPARING)
         return state
@@ -118,7 +118,7 @@ class Replica:
     @property
     def is_prepared(self) -> bool:
         """Whether this manager has the log and may vote."""
-        state = self.views.cluster
+        state = self.views.swarm
         has_log = state is not None and state.history == self.membership.history
         return has_log and self.log.id in self.log.node.configuration.voters
 

@@ -22,7 +22,7 @@ from engine.aggregates.values.swarm.cluster import NodeID, Role, refused
 from engine.planning.swarm.networks import check_one_ingress, remove_swarm_network
 from engine.planning.swarm.references import resolved_spec
 from engine.planning.swarm.volume_requests import resolved_secrets
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 QUORUM_LOST = "can't remove member from the raft: this would result in a loss of quorum"
 _CONCERNED = (
@@ -38,7 +38,7 @@ class SwarmRules:
         can_vote: Returns whether a manager counts for the majority.
     """
 
-    def __init__(self, views: ClusterViews, can_vote: Callable[[NodeState], bool]) -> None:
+    def __init__(self, views: SwarmViews, can_vote: Callable[[NodeState], bool]) -> None:
         self._views = views
         self._can_vote = can_vote
 
@@ -67,7 +67,7 @@ class SwarmRules:
                 self.check_demotion(command.node_id)
 
     def check_demotion(self, node_id: NodeID) -> None:
-        """Raises Rejected if too few of the remaining managers can be reached."""
+        """Raise Rejected if too few of the remaining managers can be reached."""
         others = [node for node in self._views.nodes if node.peer and node.id != node_id]
         staying = [node for node in others if node.spec.role is Role.MANAGER]
         for managers in (others, staying):

@@ -17,7 +17,7 @@ from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.drivers.interfaces.plugins import SECRET, Answer, PluginRefused, Plugins
 from engine.errors import DriverError, Rejected
 from engine.planning.swarm.assignment.items import FileItem
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 
 METHOD = "SecretProvider.GetSecret"
 PROTOCOL_NUMBERS = {"tcp": 0, "udp": 1, "sctp": 2}
@@ -36,7 +36,7 @@ class _Secret(Answer, frozen=True):
 class SecretPlugins:
     """Fetches the values of secrets that have a driver, with a limit on the concurrent calls of each plugin."""
 
-    def __init__(self, plugins: Plugins, views: ClusterViews) -> None:
+    def __init__(self, plugins: Plugins, views: SwarmViews) -> None:
         self._plugins = plugins
         self._views = views
         self._call_slots: defaultdict[str, trio.Semaphore] = defaultdict(lambda: trio.Semaphore(CALLS_MAX))

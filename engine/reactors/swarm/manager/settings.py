@@ -6,7 +6,7 @@ from engine.aggregates.decider import Cause, Command
 from engine.aggregates.swarm.cluster import AddManager, CreateCluster, DropManager, UpdateCluster
 from engine.aggregates.swarm.node import AdmitNode, NodeState, UpdateNode
 from engine.aggregates.values.ids import NetworkID
-from engine.aggregates.values.swarm.cluster import ID_BYTES, ClusterSpec, NodeSpec, Role, RootCertificate, new_id
+from engine.aggregates.values.swarm.cluster import ID_BYTES, NodeSpec, Role, RootCertificate, SwarmSpec, new_id
 from engine.eventlog.cluster_keys import readable
 from engine.operations.context import EngineContext
 from engine.peers import certificates
@@ -70,7 +70,7 @@ class Settings:
         await self._local_node.sync()
 
     async def update(
-        self, version: int, spec: ClusterSpec, signing_root: SigningRoot, rotations: Rotations, cause: Cause
+        self, version: int, spec: SwarmSpec, signing_root: SigningRoot, rotations: Rotations, cause: Cause
     ) -> None:
         """Change the settings and rotate tokens, keys and roots. Return when this manager has applied the change."""
         authority = self._authority

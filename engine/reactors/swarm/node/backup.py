@@ -13,7 +13,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command
-from engine.aggregates.swarm.catalog import CLUSTER_DECIDERS
+from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from engine.aggregates.swarm.membership import ForkCluster, NodeAddresses, ReportJoined
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.entropy import Entropy
@@ -22,7 +22,7 @@ from engine.eventlog.cluster_keys import KeyFile, KeysLockedError, ValueCipher
 from engine.eventlog.salvage import salvage
 from engine.peers.certificates import identity_of
 from engine.planning.swarm.membership import PORT, AddressRequest, node_addresses, split_address
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.reactors.swarm.ids import new_history, new_peer
 from engine.reactors.swarm.node.folder import DISPOSABLE, KEYS, LOG, sync_path
 
@@ -32,10 +32,10 @@ _LOCKED = "the backup is of a locked swarm: `ishmaeld restore-swarm --unlock-key
 class SwarmBackup:
     """A verified copy of a manager's `cluster/`. Use `read_backup`."""
 
-    def __init__(self, views: ClusterViews, node_id: str, events: int) -> None:
-        assert views.cluster is not None, "the log has begun"
+    def __init__(self, views: SwarmViews, node_id: str, events: int) -> None:
+        assert views.swarm is not None, "the log has begun"
         self._views = views
-        self._swarm = views.cluster
+        self._swarm = views.swarm
         self._node = views.nodes.find(node_id)
         self._events = events
         self.node_id = self._node.id
@@ -89,12 +89,12 @@ def read_backup(folder: Path, unlock_key: bytes, entropy: Entropy) -> SwarmBacku
         keys = KeyFile(folder / KEYS, entropy).read(unlock_key)
     except KeysLockedError as error:
         raise Rejected(Reason.INVALID, _LOCKED) from error
-    views = ClusterViews.empty()
+    views = SwarmViews.empty()
     identity = identity_of(keys.certificate)
-    salvaged = salvage(folder, views.all(), "", CLUSTER_DECIDERS)
+    salvaged = salvage(folder, views.all(), "", SWARM_DECIDERS)
     if salvaged.problem:
         raise Rejected(Reason.INVALID, f"the backup cannot be used: {salvaged.problem}")
-    swarm = views.cluster
+    swarm = views.swarm
     if swarm is None or swarm.worker_token is None or identity.node_id not in swarm.managers or not keys.values:
         raise Rejected(Reason.INVALID, "the backup's keys are not those of a manager in its log")
     ValueCipher(keys.values, entropy).decrypt(swarm.worker_token)

@@ -15,7 +15,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.swarm.membership import (
     ALREADY_JOINED,
     NOT_JOINED,
-    LeaveCluster,
+    LeaveSwarm,
     MembershipState,
     ReportJoined,
     ReportManagers,
@@ -45,7 +45,7 @@ from engine.planning.swarm.membership import (
 from engine.reactors.swarm.agent.task_agent import clear_node
 from engine.reactors.swarm.agent.task_support import TaskSupport
 from engine.reactors.swarm.identity import NodeIdentity, first_keys, requested_root, utc
-from engine.reactors.swarm.ids import new_cluster_id, new_node_id, new_peer
+from engine.reactors.swarm.ids import new_node_id, new_peer, new_swarm_id
 from engine.reactors.swarm.manager.manager import Manager
 from engine.reactors.swarm.node.folder import SwarmFolder
 from engine.reactors.swarm.node.joining import JoinResult, ask_to_join
@@ -137,7 +137,7 @@ class Membership:
         request.spec.check()
         joined = ReportJoined(
             at=context.clock.now_ns(),
-            cluster_id=new_cluster_id(context.entropy),
+            cluster_id=new_swarm_id(context.entropy),
             node_id=new_node_id(context.entropy),
             peer=new_peer(context.entropy),
             addresses=addresses,
@@ -270,7 +270,7 @@ class Membership:
         # Only a manager that runs knows that the log is its own. Any other sets it aside.
         if was_manager and self.runner.role is not None:
             self._folder.mark_disposable()
-        await self._context.application.execute(LeaveCluster(at=self._context.clock.now_ns()), cause=cause)
+        await self._context.application.execute(LeaveSwarm(at=self._context.clock.now_ns()), cause=cause)
         await self.runner.stop(say_goodbye=True)
         await self._clean_up(set_aside=was_manager)
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import trio
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.swarm.membership import ForkCluster, LeaveCluster, NodeAddresses
+from engine.aggregates.swarm.membership import ForkCluster, LeaveSwarm, NodeAddresses
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.planning.swarm.membership import JOIN_S, AddressRequest, InitSwarm
@@ -96,7 +96,7 @@ class SwarmRestorer:
             addresses = backup.addresses(requested, await context.drivers.networks.interfaces())
             await self._runner.stop()
             if self._runner.membership.joined:
-                await context.application.execute(LeaveCluster(at=context.clock.now_ns()), cause=cause)
+                await context.application.execute(LeaveSwarm(at=context.clock.now_ns()), cause=cause)
             aside = await trio.to_thread.run_sync(install_backup, staged, self._folder.path)
         await self._record_adoption(backup, addresses, cause)
         return [*backup.summary(addresses), *([f"The former state of the swarm is in {aside}."] if aside else [])]

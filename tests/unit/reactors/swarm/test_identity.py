@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from engine.aggregates.values.swarm.cluster import ClusterID, NodeID, Role
+from engine.aggregates.values.swarm.cluster import NodeID, Role, SwarmID
 from engine.entropy import SystemEntropy
 from engine.errors import DriverError
 from engine.eventlog.cluster_keys import KeyFile
@@ -31,7 +31,7 @@ def made(tmp_path: Path) -> tuple[NodeIdentity, Clock, certificates.Root]:
     """The identity of a node with a certificate for 90 days."""
     clock, entropy = Clock(), SystemEntropy()
     root = certificates.new_root(utc(BEGIN_NS))
-    keys = first_keys(entropy, root, NodeID("n"), ClusterID("c"), utc(BEGIN_NS))
+    keys = first_keys(entropy, root, NodeID("n"), SwarmID("c"), utc(BEGIN_NS))
     file = KeyFile(tmp_path / "cluster/keys", entropy)
     file.write(keys)
     context = cast(Any, types.SimpleNamespace(clock=clock, entropy=entropy))
@@ -64,7 +64,7 @@ async def test_another_root_makes_a_new_certificate_due(tmp_path: Path) -> None:
     assert identity.needs_renewal
     assert identity.trust == root.trust
     certificate = certificates.sign(
-        following, identity.renewal_request(), node_id=NodeID("n"), cluster_id=ClusterID("c"),
+        following, identity.renewal_request(), node_id=NodeID("n"), cluster_id=SwarmID("c"),
         role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=86400.0,
     )  # fmt: skip
     await identity.update(roots, certificate)
@@ -79,7 +79,7 @@ async def test_a_certificate_for_an_hour_is_not_renewed_without_pause(tmp_path: 
     identity, clock, root = made(tmp_path)
     clock.days = ahead_s / 86400
     certificate = certificates.sign(
-        root, identity.renewal_request(), node_id=NodeID("n"), cluster_id=ClusterID("c"),
+        root, identity.renewal_request(), node_id=NodeID("n"), cluster_id=SwarmID("c"),
         role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=3600.0,
     )  # fmt: skip
     await identity.update(identity.keys.roots, certificate)
@@ -93,7 +93,7 @@ async def test_a_renewal_replaces_the_key_and_a_late_reply_changes_nothing(tmp_p
     old, request = identity.keys, identity.renewal_request()
     identity.renewal_request()  # the next heartbeat asks again
     certificate = certificates.sign(
-        root, request, node_id=NodeID("n"), cluster_id=ClusterID("c"), role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=1
+        root, request, node_id=NodeID("n"), cluster_id=SwarmID("c"), role=Role.MANAGER, now=utc(BEGIN_NS), expiry_s=1
     )
     for reply in (certificate, old.certificate, b"rubbish"):
         await identity.update(old.roots, reply)

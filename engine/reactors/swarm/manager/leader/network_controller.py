@@ -29,7 +29,7 @@ from engine.operations.network.ipam_requests import Described, IpamPlugins, Ipam
 from engine.planning.swarm.networks import address_space, end_swarm_network
 from engine.planning.swarm.orchestration.allocator import free_address, plan_withdrawals
 from engine.planning.swarm.plugin_addresses import Demand, PluginAddresses
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import ClusterLog
 from engine.reactors.swarm.manager.leader.leadership import Leadership
 
@@ -38,7 +38,7 @@ Step = Callable[[str], Awaitable[None]]
 
 
 async def run_network_controller(
-    context: EngineContext, log: ClusterLog, views: ClusterViews, leadership: Leadership, cipher: ValueCipher
+    context: EngineContext, log: ClusterLog, views: SwarmViews, leadership: Leadership, cipher: ValueCipher
 ) -> None:
     """Wait for the first network that needs a plugin, and run a controller from then on."""
     while not (len(views.grants) or any(network.has_global_plugins for network in views.networks)):
@@ -53,7 +53,7 @@ class NetworkController:
     """
 
     def __init__(
-        self, plugins: NetworkPlugins, log: ClusterLog, views: ClusterViews, leadership: Leadership, cipher: ValueCipher
+        self, plugins: NetworkPlugins, log: ClusterLog, views: SwarmViews, leadership: Leadership, cipher: ValueCipher
     ) -> None:
         self._log = log
         self._views = views
@@ -91,7 +91,7 @@ class NetworkController:
             return [self._catch_up]
         if network.awaits_plugins:
             return [self._create]
-        is_for_attachment = {demand.owner in network.guests for demand in self._unmet_demands(network)}
+        is_for_attachment = {demand.owner in network.attachments for demand in self._unmet_demands(network)}
         due = {
             self._catch_up: ledger.withdrawn or ledger.asked or self._ipams.awaits_replay(network_id),
             self._serve_attachment: True in is_for_attachment,
@@ -164,13 +164,13 @@ class NetworkController:
     async def _serve_service(self, network_id: str) -> None:
         network = self._views.networks.find(network_id)
         await self._grant(
-            network, next(demand for demand in self._unmet_demands(network) if demand.owner not in network.guests)
+            network, next(demand for demand in self._unmet_demands(network) if demand.owner not in network.attachments)
         )
 
     async def _serve_attachment(self, network_id: str) -> None:
         """A user waits for an attachment's address, so a failure is final."""
         network = self._views.networks.find(network_id)
-        demand = next(unmet for unmet in self._unmet_demands(network) if unmet.owner in network.guests)
+        demand = next(unmet for unmet in self._unmet_demands(network) if unmet.owner in network.attachments)
         try:
             await self._grant(network, demand)
         except (DriverError, Rejected) as error:

@@ -18,7 +18,7 @@ from engine.errors import DriverError, Rejected
 from engine.peers.frames import HealthReport
 from engine.peers.rate_limit import RateLimit
 from engine.planning.swarm.node_conditions import is_stuck, lag_condition, path_condition, reportable, stuck_condition
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.core.messages import PeerID
 from engine.raft.node import Node as RaftNode
 
@@ -84,7 +84,7 @@ class NodeHealth:
 
     async def run(
         self,
-        views: ClusterViews,
+        views: SwarmViews,
         raft: RaftNode,
         report_local: Callable[[], None],
         now_ns: Callable[[], int],

@@ -13,7 +13,7 @@ from engine.concurrency.bulkhead import Bulkhead
 from engine.errors import DriverError, Rejected
 from engine.eventlog.pump import log_grows
 from engine.planning.swarm.orchestration.orchestrator import Orchestrator
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import ClusterLog
 
 RETRY_S = 1.0
@@ -22,7 +22,7 @@ SLEEP_S_MAX = 60.0
 logger = logging.getLogger("ishmael.swarm")
 
 
-async def orchestrate(log: ClusterLog, views: ClusterViews, now_ns: Callable[[], int], term: int) -> None:
+async def orchestrate(log: ClusterLog, views: SwarmViews, now_ns: Callable[[], int], term: int) -> None:
     """Plan after each event and at each deadline, until cancelled.
 
     Nothing is appended once the term is over. A service whose plan fails does not hold up the others.

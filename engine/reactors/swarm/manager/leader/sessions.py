@@ -111,7 +111,7 @@ class NodeSessions:
     @property
     def period_s(self) -> float:
         """The time between two heartbeats."""
-        swarm = self._views.cluster
+        swarm = self._views.swarm
         period_ns = swarm.spec.heartbeat_period_ns if swarm is not None else 0
         return max(period_ns / 1e9 or HEARTBEAT_S, PERIOD_S_MIN)
 

@@ -29,7 +29,7 @@ from engine.eventlog.pump import log_grows
 from engine.operations.context import EngineContext
 from engine.planning.swarm.volume_requests import forget_cluster_volume
 from engine.planning.swarm.volumes import for_plugin
-from engine.projections.swarm.views import ClusterViews
+from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import ClusterLog
 from engine.reactors.swarm.manager.leader.leadership import Leadership
 
@@ -41,7 +41,7 @@ class VolumeController:
     """Creates, attaches, detaches and deletes cluster volumes, and records the outcomes."""
 
     def __init__(
-        self, context: EngineContext, log: ClusterLog, views: ClusterViews, leadership: Leadership, cipher: ValueCipher
+        self, context: EngineContext, log: ClusterLog, views: SwarmViews, leadership: Leadership, cipher: ValueCipher
     ) -> None:
         self._storage = context.drivers.swarm().storage
         self._clock = context.clock
