@@ -145,7 +145,7 @@ async def test_an_archive_is_unpacked_where_that_is_asked(storage: LinuxStorage,
     assert names(where(storage, STEP)) == ["in", "in/side", "p"]
 
 
-async def test_digests_tell_contents_and_not_times(trees: LinuxBuildTrees) -> None:
+async def test_digests_cover_contents_and_not_times(trees: LinuxBuildTrees) -> None:
     readings = [Selection(path="/d"), Selection(path="/f"), Selection(path="*", wildcard=True), Selection(path="/none")]
     await trees.receive(CONTEXT, archive({"d/": None, "d/x": b"1", "f": b"2"}))
     await trees.write(BASE, {"f": b"2"}, mtime_ns=5)
@@ -160,7 +160,7 @@ async def test_digests_tell_contents_and_not_times(trees: LinuxBuildTrees) -> No
     assert changed[2] != everything
 
 
-async def test_a_part_becomes_a_layer_and_stays(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+async def test_a_snapshot_becomes_a_layer_and_stays(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
     claimed: list[Digest] = []
 
     async def claim(digests: Sequence[Digest]) -> None:
@@ -181,7 +181,7 @@ async def test_a_part_becomes_a_layer_and_stays(storage: LinuxStorage, trees: Li
     assert empty.diff_id == EMPTY_TAR
 
 
-async def test_a_process_has_a_part_to_write_in(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+async def test_a_process_has_a_snapshot_to_write_to(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
     await trees.receive(BASE, archive({"f": b"text"}))
     rootfs = await trees.begin(STEP, (BASE,))
     Path(rootfs.upper, "new").write_text("by a process")
@@ -225,7 +225,7 @@ async def unclaimed(digests: Sequence[Digest]) -> None:
 
 
 @pytest.mark.parametrize("loss", ["prune", "power failure", "deletion by hand"])
-async def test_layers_outlive_their_part(storage: LinuxStorage, trees: LinuxBuildTrees, loss: str) -> None:
+async def test_layers_outlive_their_snapshot(storage: LinuxStorage, trees: LinuxBuildTrees, loss: str) -> None:
     await trees.write(BASE, {"f": b"text"})
     (packed,) = await trees.pack([BASE], unclaimed)
     await storage.layers.discard_layer((await trees.store(BASE, packed, None)).chain_id)
@@ -288,7 +288,7 @@ async def test_preloaded_files_are_read_without_a_task(
         await trees.read((CONTEXT,), paths)
 
 
-async def test_parts_that_are_packed_together_have_the_blobs_that_they_have_alone(trees: LinuxBuildTrees) -> None:
+async def test_snapshots_get_the_same_blobs_whether_packed_together_or_alone(trees: LinuxBuildTrees) -> None:
     for part, name in zip(PARTS, "abcabc", strict=False):
         await trees.receive(part, archive({name: name.encode()}))
     alone = [(await trees.pack([part], unclaimed))[0] for part in PARTS[:3]]

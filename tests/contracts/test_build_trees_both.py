@@ -34,7 +34,7 @@ async def trees(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         nursery.cancel_scope.cancel()
 
 
-async def test_a_part_is_there_until_it_is_discarded(trees: BuildTrees) -> None:
+async def test_a_snapshot_exists_until_it_is_discarded(trees: BuildTrees) -> None:
     assert await trees.recover() == ()
     await trees.write(BASE, {"f": b"text"})
     await trees.begin(STEP, (BASE,))
@@ -63,14 +63,14 @@ async def test_what_is_copied_is_read_and_digested_like_its_source(trees: BuildT
     assert await trees.digests((CONTEXT,), selections) == first
 
 
-async def test_a_missing_source_leaves_no_part(trees: BuildTrees) -> None:
+async def test_a_missing_source_leaves_no_snapshot(trees: BuildTrees) -> None:
     await trees.write(CONTEXT, {"f": b""})
     with pytest.raises(DriverError, match="lstat /none: no such file or directory"):
         await trees.edit(STEP, (), [copy("/none", "/", wildcard=False)], [(CONTEXT,)])
     assert await trees.snapshots() == (CONTEXT,)
 
 
-async def test_equal_parts_are_equal_layers(trees: BuildTrees) -> None:
+async def test_equal_snapshots_are_equal_layers(trees: BuildTrees) -> None:
     claimed: list[Digest] = []
 
     async def claim(digests: Sequence[Digest]) -> None:

@@ -232,7 +232,7 @@ async def test_what_was_unpacked_early_and_not_wanted_is_gone_with_its_archive(s
     assert (await storage.layers.inventory()).layers == ()
 
 
-async def test_an_early_layer_that_is_not_what_the_image_says_is_refused(storage: LinuxStorage) -> None:
+async def test_a_speculatively_unpacked_layer_with_the_wrong_diff_id_is_rejected(storage: LinuxStorage) -> None:
     """IMG-15."""
     image = image_of(layer_of({"a": b"1"}), oci=True)
     async with storage.archives.load(stream(image.oci_archive("app:1")), nobody) as (loaded,):

@@ -213,7 +213,7 @@ async def test_a_running_containers_files_are_those_it_sees(storage: LinuxStorag
         assert (await tar_of(storage.files.archive(root, "/etc"))).getnames()[:2] == ["etc", "etc/group"]
 
 
-async def test_changes_and_their_archive_tell_what_the_container_did(storage: LinuxStorage, tmp_path: Path) -> None:
+async def test_changes_and_their_archive_show_what_the_container_wrote(storage: LinuxStorage, tmp_path: Path) -> None:
     files: dict[str, bytes | None] = {"keep": None, "keep/same": b"", "keep/edit": b"1", "gone": b""}
     lower = layer_of({**files, "again": None, "again/hidden": b"", "quiet": None})
     rootfs = await rootfs_of(storage, lower)

@@ -150,7 +150,7 @@ async def test_what_came_wrong_is_not_gone_on_with(storage: LinuxStorage, wrong:
     assert (await storage.layers.inventory()).partial == ()
 
 
-async def test_one_goes_on_when_another_who_was_cancelled_has_let_go(storage: LinuxStorage) -> None:
+async def test_a_waiting_caller_takes_over_when_another_is_cancelled(storage: LinuxStorage) -> None:
     data = os.urandom(2 << 20)
     name = Digest(digest(data))
 
@@ -340,7 +340,7 @@ async def test_the_sweeper_abandons_what_an_earlier_run_left_and_nothing_else(tm
     assert not os.path.exists(left)
 
 
-async def test_the_sweeper_says_where_on_the_disk_it_deleted(
+async def test_the_sweeper_reports_deleted_inodes_by_region(
     storage: LinuxStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[dict[int, int]] = []

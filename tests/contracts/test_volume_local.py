@@ -111,7 +111,7 @@ async def test_a_bind_shows_the_device_and_can_be_read_only(volumes: LocalVolume
     assert (tmp_path / "shore/shell").exists()
 
 
-async def test_a_mount_that_fails_says_why_and_leaves_nothing(volumes: LocalVolumes) -> None:
+async def test_a_failed_mount_reports_its_reason_and_leaves_nothing(volumes: LocalVolumes) -> None:
     options = {"type": "none", "device": "/nowhere/at/all", "o": "bind,password=whale"}
     with pytest.raises(DriverError, match=r"failed to mount local volume: .*no such file or directory") as refused:
         await volumes.mount(NAME, options)

@@ -100,7 +100,7 @@ async def test_what_is_joined_is_in_the_inventory_and_what_left_is_not(world: Wo
     assert found.veths == found.ports == ()
 
 
-async def test_interfaces_go_with_their_namespace_and_ports_when_they_are_told_to(world: World) -> None:
+async def test_interfaces_disappear_with_their_namespace_and_ports_when_withdrawn(world: World) -> None:
     one = await world.container(await world.network(18), 2, WEB)
     world.end(one)
     with trio.fail_after(10):
@@ -163,7 +163,7 @@ async def test_nothing_is_published_for_an_internal_network(world: World) -> Non
     assert (await inventory(world)).ports == ()
 
 
-async def test_what_is_nobodys_is_found_and_mended_and_the_rest_stays(world: World) -> None:
+async def test_stray_objects_are_found_and_removed_and_the_rest_stays(world: World) -> None:
     mine, orphan = await world.network(18), await world.network(19)
     stays = await world.container(mine, 2, WEB)
     await world.container(orphan, 2, DNS)
@@ -201,7 +201,7 @@ async def test_a_namespace_of_nobody_is_not_entered(world: World) -> None:
             await asked(ContainerID(secrets.token_hex(32)), nobody)
 
 
-async def test_a_container_is_told_the_names_of_its_networks_until_nobody_serves_it(world: World) -> None:
+async def test_a_container_resolves_the_names_of_its_networks_until_serving_stops(world: World) -> None:
     """The Resolver port: serving again changes the networks, a zone is replaced as a whole, and stopping may be
     repeated."""
     front, back = await world.network(18), await world.network(19)

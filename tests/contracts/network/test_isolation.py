@@ -205,12 +205,12 @@ async def test_where_containers_reach_each_other_a_link_adds_no_rules(world: Wor
     assert "bridge ishmael" not in os.popen("nft list tables").read()
 
 
-async def test_forwarding_turned_on_by_the_driver_does_not_make_the_host_a_router_for_strangers(world: World) -> None:
+async def test_enabling_forwarding_does_not_make_the_host_a_router_for_other_hosts(world: World) -> None:
     assert Path("/proc/sys/net/ipv4/ip_forward").read_text() == "1\n"
     assert "policy drop" in os.popen("nft list chain ip ishmael forward").read()
 
 
-async def test_forwarding_is_left_alone_when_told_so(namespace: None) -> None:
+async def test_forwarding_is_left_alone_when_the_option_is_off(namespace: None) -> None:
     """NET-17."""
     async with open_world(NetworkingOptions(forwarding=False, pool_size=1)):
         assert Path("/proc/sys/net/ipv4/ip_forward").read_text() == "0\n"

@@ -104,7 +104,7 @@ async def test_containers_can_not_reach_what_listens_on_the_hosts_loopback(world
     assert not await world.reaches(one.netns_fd, "127.0.0.1", 9000)
 
 
-async def test_a_port_a_foreign_process_listens_on_is_refused_in_dockers_words_and_nothing_leaks(world: World) -> None:
+async def test_a_port_in_use_by_another_process_fails_with_dockers_message_and_leaks_nothing(world: World) -> None:
     spec = await world.network(18)
     await world.serve_tcp(HOST, 8080)
     before = link_names()

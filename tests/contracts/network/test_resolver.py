@@ -407,7 +407,7 @@ async def test_a_slow_upstream_does_not_keep_others_waiting(site: Site) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_new_zone_replaces_the_old_one_whole(site: Site) -> None:
+async def test_a_new_zone_replaces_the_old_one_entirely(site: Site) -> None:
     resolver = site.world.networking.resolver
     resolver.publish(site.first.network_id, [NameRecord(name="api", ipv4_address="172.18.0.7")])
     assert addresses(await site.ask("api")) == ["172.18.0.7"]
@@ -421,7 +421,7 @@ async def test_a_container_sees_only_the_networks_it_is_on(site: Site) -> None:
     assert (await site.ask("db")).header.rcode == dnslib.RCODE.SERVFAIL
 
 
-async def test_a_long_answer_is_cut_for_old_clients_and_whole_for_others(site: Site) -> None:
+async def test_a_long_answer_is_truncated_only_for_old_clients(site: Site) -> None:
     """NET-26."""
     records = [NameRecord(name="many", ipv4_address=f"172.18.1.{number}") for number in range(60)]
     site.world.networking.resolver.publish(site.first.network_id, records)
@@ -647,7 +647,7 @@ async def test_a_client_that_keeps_its_socket_is_answered_by_the_engines_next_ru
             assert addresses(dnslib.DNSRecord.parse(await client.recv(1000))) == ["172.18.0.5"]
 
 
-async def test_an_answer_is_remembered_only_as_long_as_it_is_true(site: Site) -> None:
+async def test_an_answer_is_cached_only_until_its_zone_changes(site: Site) -> None:
     """NET-24: the same query is repeated while names are added, changed and removed."""
     resolver = site.world.networking.resolver
     for address in ("172.18.0.40", "172.18.0.41"):

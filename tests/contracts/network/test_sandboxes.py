@@ -221,7 +221,7 @@ async def test_orphans_are_listed_by_their_owners_and_removed_and_foreign_things
     assert spec.network_id[:12] not in rules
 
 
-async def test_ipv6_works_beside_ipv4(world: World) -> None:
+async def test_ipv6_works_together_with_ipv4(world: World) -> None:
     """NET-12."""
     spec = await world.network(18, ipv6=True)
     one = await world.container(spec, 2, published(8080, host_ip="::"), published(8080))
@@ -354,7 +354,7 @@ async def test_whoever_is_not_root_in_a_container_may_bind_low_ports_and_ping(wo
     assert read == ["0\n", "0\t2147483647\n"]
 
 
-async def test_a_join_that_a_killed_engine_did_not_live_to_tell_is_done_anew(world: World) -> None:
+async def test_a_join_that_a_killed_engine_did_not_record_is_repeated(world: World) -> None:
     first, second = await world.network(18), await world.network(19)
     one = await world.container(first, 2)
     extra = world.plan_join(second, one.container_id, 7, interface="eth1")

@@ -209,7 +209,8 @@ class LinuxNetworkInspector:
                 await self._sandboxes.open_between(endpoint.join)
             return
         # The container's end disappeared together with the host's end, so a new pair replaces it.
-        join, owner = endpoint.join, endpoint.container_id
+        join = endpoint.join
+        owner = endpoint.container_id
         await self._sandboxes.leave(owner, (join,), sandbox_gone=False)
         if not join.fixed:
             prefix = join.interface.rstrip("0123456789")
@@ -221,7 +222,8 @@ class LinuxNetworkInspector:
             os.close(netns_fd)
 
     def _attach(self, endpoint: LiveEndpoint) -> None:
-        join, route = endpoint.join, self._kernel.route
+        join = endpoint.join
+        route = self._kernel.route
         veth = links.find(route, veth_name(join.endpoint.endpoint_id))
         bridge = links.find(route, networks.bridge_name(join.network))
         if veth is None or bridge is None:

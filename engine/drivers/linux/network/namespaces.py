@@ -239,7 +239,8 @@ class SandboxPool:
         self._size = size
         self._sysctls = dict(sysctls)
         self._ready: collections.deque[ReadySandbox] = collections.deque()
-        self._taken, self._joined = trio.Event(), trio.Event()
+        self._taken = trio.Event()
+        self._joined = trio.Event()
 
     async def take(self, owner: Owner = ENGINE_OWNER) -> ReadySandbox:
         """Return a prepared sandbox, or a new one if the pool is empty or its namespaces belong to another user."""
@@ -265,7 +266,8 @@ class SandboxPool:
             while True:
                 while len(self._ready) < self._size:
                     self._ready.append(await self._make())
-                self._taken, self._joined = trio.Event(), trio.Event()
+                self._taken = trio.Event()
+                self._joined = trio.Event()
                 await self._taken.wait()
                 # A container start follows. Creating the next namespace now would compete with it for the RTNL lock and
                 # the interpreter (3.0 ms per join instead of 2.1).

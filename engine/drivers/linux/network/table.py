@@ -1,6 +1,6 @@
 """The network drivers besides bridge, host and null. A driver is one file and a line here.
 
-bootstrap.py passes the table to the Linux driver. All other parts of the engine get the records from the port Networks.
+bootstrap.py passes the table to the Linux driver. All other parts of the engine get the records from `Networks`.
 """
 
 from __future__ import annotations

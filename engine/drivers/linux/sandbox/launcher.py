@@ -184,7 +184,8 @@ class Worker:
         return line
 
     async def _failure(self, error: _Error | None) -> DriverError:
-        name, policy = self._task.name, self._task.policy
+        name = self._task.name
+        policy = self._task.policy
         self._request_kill()  # It may have only closed its stderr. One that has exited keeps its status.
         exit_message = await self._wait()
         if limit := exit_message["limit"] or (error.limit if error else ""):

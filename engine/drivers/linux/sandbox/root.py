@@ -92,7 +92,8 @@ def _add_bind(mount: Mount) -> None:
 
 
 def _add_overlay(mount: Mount) -> None:
-    lowers, upper = mount["lowers"], mount["upper"]
+    lowers = mount["lowers"]
+    upper = mount["upper"]
     directories = [upper, *lowers] if upper else lowers
     if len(directories) == 1:
         _add_bind({**mount, "source": directories[0]})

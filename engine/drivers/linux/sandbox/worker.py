@@ -38,7 +38,7 @@ def run_task() -> int:
 
 
 def describe(error: OSError) -> str:
-    """Return `path: reason`, as Go words such errors."""
+    """Return `path: reason`, as Go formats such errors."""
     path = os.fsdecode(error.filename) if isinstance(error.filename, str | bytes) else ""
     reason = (error.strerror or str(error)).lower()
     return f"{path}: {reason}" if path else reason

@@ -71,7 +71,8 @@ class LinuxRepositories:
 
 def _host_trees() -> list[Bind]:
     """Return what git and ssh need of the host. Raises DriverError if there is no git."""
-    git, ssh = shutil.which("git"), shutil.which("ssh")
+    git = shutil.which("git")
+    ssh = shutil.which("ssh")
     if git is None:
         raise DriverError("git", "git is not installed on this host", kind=ErrorKind.NOT_IMPLEMENTED)
     programs = set(_PROGRAM_DIRECTORIES)

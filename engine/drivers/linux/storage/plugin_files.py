@@ -55,7 +55,9 @@ class LinuxPluginFiles:
     async def receive(self, tree: str, archive: AsyncIterator[bytes]) -> tuple[bytes, Descriptor, str]:
         with as_driver_error("create plugin"):
             folder = self._create_folder(tree)
-            upload, unpacked, tar = folder / "upload", folder / "unpacked", folder / "layer"
+            upload = folder / "upload"
+            unpacked = folder / "unpacked"
+            tar = folder / "layer"
             await _store(archive, upload, math.inf)
             await self._unpack(upload, unpacked, "")
             for name, kind, label in (("config.json", stat.S_ISREG, "config"), ("rootfs", stat.S_ISDIR, "rootfs")):
@@ -206,7 +208,8 @@ class LinuxPluginFiles:
 
 async def _store(chunks: AsyncIterator[bytes], path: Path, bytes_max: float) -> str:
     """Write a stream to a file, and return its digest."""
-    digest, size = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size = 0
     async with await trio.open_file(path, "wb") as file:
         async for chunk in chunks:
             digest.update(chunk)

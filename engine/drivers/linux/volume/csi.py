@@ -54,7 +54,8 @@ class CsiStorage:
         return sorted({*self._plugins.active(CONTROLLER), *self._plugins.active(NODE)})
 
     async def create(self, volume: CsiVolume) -> VolumeInfo:
-        settings, spec = volume.settings, volume.settings.spec
+        settings = volume.settings
+        spec = volume.settings.spec
         plugin = await self._controller(volume, CREATE_DELETE_VOLUME)
         if plugin is None:  # The volume exists already, and its options say where.
             return VolumeInfo(volume_id=settings.name, volume_context=settings.driver_opts)

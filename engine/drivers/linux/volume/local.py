@@ -100,7 +100,8 @@ class LocalVolumes:
 
     async def usages(self, names: Sequence[VolumeName]) -> Mapping[VolumeName, int]:
         """As in moby, what is mounted on a volume is not measured: it is not on this disk, and may not answer."""
-        root, mounted = os.path.realpath(self._root), set(user_paths.mount_points())
+        root = os.path.realpath(self._root)
+        mounted = set(user_paths.mount_points())
         trees = {name: self._data(name) for name in names if f"{root}/{name}/_data" not in mounted}
         return await tree_sizes(self._workers, trees)
 

@@ -90,7 +90,8 @@ def is_mounted_at_use(options: Mapping[str, str]) -> bool:
 
 def mount_request(options: Mapping[str, str]) -> MountRequest | None:
     """Return what to mount, or None for a plain directory."""
-    device, kind = options.get("device", ""), options.get("type", "")
+    device = options.get("device", "")
+    kind = options.get("type", "")
     if not device or not kind:
         return None
     flags, data = split_options(options.get("o", ""))

@@ -123,7 +123,7 @@ def test_deleted_inodes_are_counted_by_region() -> None:
     assert deletions.counts == {3: 2, 5: 1}
 
 
-def test_who_removes_a_tree_is_told_each_inode_of_it(tmp_path: Path) -> None:
+def test_removing_a_tree_reports_each_inode(tmp_path: Path) -> None:
     (tmp_path / "tree" / "below").mkdir(parents=True)
     (tmp_path / "tree" / "below" / "file").touch()
     (tmp_path / "tree" / "link").symlink_to("/")

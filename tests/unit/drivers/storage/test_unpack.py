@@ -163,7 +163,7 @@ def test_whiteouts_hide_what_is_below_and_never_their_own_layer(tmp_path: Path) 
 @pytest.mark.parametrize(
     "how", [["--format=gnu"], *(["--format=posix", f"--sparse-version={version}"] for version in ("0.0", "0.1", "1.0"))]
 )
-def test_sparse_files_of_gnu_tar_come_out_whole_and_sparse(tmp_path: Path, how: list[str]) -> None:
+def test_sparse_files_of_gnu_tar_are_unpacked_complete_and_sparse(tmp_path: Path, how: list[str]) -> None:
     source = tmp_path / "source"
     source.mkdir()
     with open(source / "sparse", "wb") as out:
@@ -243,7 +243,7 @@ def test_random_damage_never_ends_in_anything_but_a_refusal(tmp_path: Path) -> N
             continue
 
 
-def test_an_archive_without_its_last_padding_is_whole(tmp_path: Path) -> None:
+def test_an_archive_without_its_last_padding_is_accepted(tmp_path: Path) -> None:
     """BLD-01: the docker CLI sends such a context if the Dockerfile is outside of it."""
     whole = archive(("a", {}), ("b", {}), data=b"text")
     end = whole.rindex(b"text") + len(b"text")

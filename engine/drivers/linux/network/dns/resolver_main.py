@@ -141,7 +141,8 @@ def main() -> None:
     Path("/proc/self/comm").write_text("ishmael-dns")
     # Process 1 of a PID namespace would ignore the signal.
     signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
-    listener, channel = socket.socket(fileno=settings.listener_fd), socket.socket(fileno=settings.channel_fd)
+    listener = socket.socket(fileno=settings.listener_fd)
+    channel = socket.socket(fileno=settings.channel_fd)
     listener.setblocking(False)
     listener.listen()  # Here and not in the engine, because SO_PEERCRED names the process that has called `listen`.
     _enter_sandbox(settings)

@@ -89,7 +89,8 @@ class ResolverProcess:
             report, fds = await protocol.receive_report(self._channel)
             protocol.close_all(fds)
             if isinstance(report, protocol.Ready):
-                self.version, self._last_reply = report.version, report.sequence
+                self.version = report.version
+                self._last_reply = report.sequence
                 self._replied.set()
                 self._replied = trio.Event()
 

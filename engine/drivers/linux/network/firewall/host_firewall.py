@@ -108,7 +108,8 @@ class HostFirewall:
                 managed = {*managed, (chain["family"], chain["table"])}
         differences = []
         for chain in foreign_chains.forward_chains(chains):
-            family, table = chain["family"], chain["table"]
+            family = chain["family"]
+            table = chain["table"]
             if table.startswith(TABLE) or (family, table) in managed:
                 continue
             with contextlib.suppress(DriverError):  # It has just been deleted, or nft is not installed.

@@ -1,6 +1,6 @@
 """Implements `Overlays` on Linux: VXLAN devices, the routing mesh, and virtual addresses (docs/design/overlay.md).
 
-A cluster of one node gets no VXLAN device at all. Does not know: services and tasks, and the bridges (networks.py).
+A swarm of one node gets no VXLAN device at all. Does not know: services and tasks, and the bridges (bridge.py).
 """
 
 from __future__ import annotations
@@ -207,7 +207,8 @@ class LinuxOverlays:
 
     def _reconcile_links(self, required: Mapping[str, VxlanSettings]) -> None:
         """Delete all other devices first, because a new network may have the VNI of a removed one."""
-        route, engine_id = self._kernel.route, self._kernel.options.engine_id
+        route = self._kernel.route
+        engine_id = self._kernel.options.engine_id
         if self._inherited is None:
             vxlans = [link for link in links.all_links(route) if link.kind == "vxlan"]
             self._inherited = {

@@ -54,7 +54,8 @@ class PathProbes:
         `source` is the outer address of unencrypted packets; "" lets the route choose.
         """
         assert self._kernel.nursery is not None, "the driver is running"
-        self._path, self._source = path, source
+        self._path = path
+        self._source = source
         is_needed = bool(path.peers and path.links)
         if is_needed and self._listening is None:
             try:

@@ -192,7 +192,8 @@ def _entrance(
     The ports in `peers_only` (`80/tcp`) serve only other nodes. `clients` is an nftables match for all other clients.
     """
     assert path.mesh is not None
-    ip, node_address = family.name, family.of_node(path.own.number)
+    ip = family.name
+    node_address = family.of_node(path.own.number)
     hidden = (*family.unroutable, *path.mesh.hidden, *(peer.address for peer in path.peers))
     passed_on = f'iifname "{MESH_LINK}" {ip} daddr {node_address}'
     body = f"""
@@ -226,7 +227,8 @@ def _entrance(
 
 def mesh_rules(path: DataPath, *, has_firewall: bool = True) -> str:
     """Return the mesh's IPv4 rules. Without a firewall, they also close what `route_localnet` and hairpins open."""
-    mesh, address = path.mesh, path.own.address
+    mesh = path.mesh
+    address = path.own.address
     if mesh is None:
         return _table("ip", MESH_TABLE)
     node_address = IPV4.of_node(path.own.number)

@@ -104,7 +104,8 @@ def _changes(old: VirtualIPs, new: VirtualIPs) -> str:
     for vip, backends in new.items():
         if backends == old.get(vip):
             continue
-        family, chain = family_of(vip).name, _chain(vip)
+        family = family_of(vip).name
+        chain = _chain(vip)
         if vip in old:
             commands.append(f"flush chain {TABLE} {chain}")
         else:

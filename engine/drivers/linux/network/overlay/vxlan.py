@@ -55,7 +55,8 @@ class VxlanLink:
 
     def ensure(self) -> bool:
         """Create the device, or take over the one of an earlier engine. Return whether it had to be set up."""
-        route, settings = self._route, self.settings
+        route = self._route
+        settings = self.settings
         master = links.index_of(route, settings.bridge) if settings.bridge else 0
         existing = links.find(route, self._name)
         if existing is not None and (existing.index, existing.master, existing.up) == (self.index, master, True):
@@ -81,7 +82,8 @@ class VxlanLink:
         if master:
             # A learned address would stay on this port for minutes after it has passed to a container of this node.
             transport.transact(route, [links.set_bridge_port(self._name, isolated=False, learns=False)])
-        self.index, self._neighbours = index, {}
+        self.index = index
+        self._neighbours = {}
         return True
 
     def set_neighbours(self, neighbours: Mapping[str, tuple[str, str]], group: str = "") -> None:

@@ -31,7 +31,8 @@ def wire_address(number: int) -> str:
 def wireguard_family() -> int:
     """Return WireGuard's number in generic netlink; 0 if the kernel has none."""
     message = ctrlmsg()
-    message["cmd"], message["version"] = CTRL_CMD_GETFAMILY, 1
+    message["cmd"] = CTRL_CMD_GETFAMILY
+    message["version"] = 1
     message["attrs"] = [("CTRL_ATTR_FAMILY_NAME", "wireguard")]
     with contextlib.suppress(OSError), transport.open_socket(NETLINK_GENERIC) as generic:
         return int(transport.query(generic, message, GENL_ID_CTRL)[0].get_attr("CTRL_ATTR_FAMILY_ID"))
@@ -67,7 +68,9 @@ class WireGuardLink:
             self._configure(private_key, path.port + 1, configured - peers, peers - configured)
         address = links.new_address(index, wire_address(path.own.number), _SUBNET_BITS)
         transact_unless(route, [links.set_link(index, mtu=mtu, up=True), address], errno.EEXIST)
-        self._index, self._peers, self._private_key = index, peers, private_key
+        self._index = index
+        self._peers = peers
+        self._private_key = private_key
 
     def _configure(self, private_key: bytes, port: int, removed: Iterable[DataPeer], added: Iterable[DataPeer]) -> None:
         def of_peer(peer: DataPeer, *attributes: tuple[str, object]) -> links.Attributes:
@@ -94,6 +97,7 @@ class WireGuardLink:
         with transport.open_socket(NETLINK_GENERIC) as generic:
             for attributes in changes:
                 message = wireguard.wgmsg()
-                message["cmd"], message["version"] = wireguard.WG_CMD_SET_DEVICE, wireguard.WG_GENL_VERSION
+                message["cmd"] = wireguard.WG_CMD_SET_DEVICE
+                message["version"] = wireguard.WG_GENL_VERSION
                 message["attrs"] = [("WGDEVICE_A_IFNAME", WIRE_LINK), *attributes]
                 transport.transact(generic, [transport.encoded(message, family)])

@@ -571,7 +571,8 @@ def _join_failed(error: OSError) -> DriverError:
 def _attachment_failed(join: Join, error: OSError) -> DriverError:
     """A bridge has at most 1,023 ports; otherwise the kernel returns EXFULL."""
     number = error.errno or 0
-    veth, bridge = veth_name(join.endpoint.endpoint_id), networks.bridge_name(join.network)
+    veth = veth_name(join.endpoint.endpoint_id)
+    bridge = networks.bridge_name(join.network)
     reason = f"adding interface {veth} to bridge {bridge} failed: {os.strerror(number).lower()}"
     if number == errno.EOPNOTSUPP:
         reason = "this kernel has no veth interfaces: load them with `modprobe veth`"

@@ -24,7 +24,8 @@ def lend(layout: DataRootLayout, snapshot: str, layer: ChainID, directory: str) 
     Returns:
         False if the snapshot is already lent to another layer, because an overlay takes a directory only once.
     """
-    borrower_link, target = f"{layout.snapshot(snapshot)}/{_BORROWER}", f"../../layers/{hex_of(layer)}"
+    borrower_link = f"{layout.snapshot(snapshot)}/{_BORROWER}"
+    target = f"../../layers/{hex_of(layer)}"
     with contextlib.suppress(FileExistsError):
         os.symlink(target, borrower_link)
     if os.readlink(borrower_link) != target:

@@ -122,7 +122,8 @@ class LinuxBlobStore:
                     raise _mismatch(f"more than the expected {size} bytes")
                 if length >= _BATCH:
                     await self._flush(writer, batch, size, progress)
-                    batch, length = [], 0
+                    batch = []
+                    length = 0
         if batch:
             await self._flush(writer, batch, size, progress)
 

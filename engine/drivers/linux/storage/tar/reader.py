@@ -107,7 +107,9 @@ class TarReader:
                     entry.link = long_link
                 self._prepare(entry, header, pax)
                 yield entry
-                pax, long_name, long_link = {}, b"", b""
+                pax = {}
+                long_name = b""
+                long_link = b""
 
     def chunks(self) -> Iterator[memoryview]:
         """Yield the data of the current entry; for a sparse file its data segments, one after the other."""
@@ -183,7 +185,8 @@ class TarReader:
             entry.kind = DIRECTORY  # the V7 convention, which Go also follows
         stored = 0 if entry.kind in _HEADER_ONLY else entry.size
         entry.data_size = stored
-        self._data_left, self._padding = stored, -stored % BLOCK
+        self._data_left = stored
+        self._padding = -stored % BLOCK
         if entry.kind == _GNU_SPARSE:
             self._old_gnu_sparse(entry, header)
         elif pax and entry.kind == REGULAR:
@@ -246,7 +249,8 @@ class TarReader:
     def _extended(self, size: int) -> bytes:
         if size > EXTENDED_BYTES_MAX:
             raise TarError("archive/tar: header field too long")
-        self._data_left, self._padding = size, -size % BLOCK
+        self._data_left = size
+        self._padding = -size % BLOCK
         return b"".join(self.chunks())
 
     def _block(self) -> bytes | None:

@@ -52,7 +52,8 @@ def digest_tree(fields: DigestFields) -> list[str]:
     tree_digest = TreeDigest(root, use_cached_digests=fields["use_cached_digests"])
     digests = []
     for request in fields["selections"]:
-        path, follow = os.fsencode(request["path"]), request["follow_symlink"]
+        path = os.fsencode(request["path"])
+        follow = request["follow_symlink"]
         paths = matches(root, path, follow=follow) if request["wildcard"] else [path]
         selected = selection(request["include"], request["exclude"])[0]
         digests.append(tree_digest.of(paths, selected, follow=follow, named=request["wildcard"]))

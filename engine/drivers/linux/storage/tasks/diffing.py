@@ -172,7 +172,8 @@ def _archive_child(writer: TreeWriter, path: bytes, name: bytes, child: bytes) -
     if stat.S_ISDIR(status.st_mode):
         _refuse_redirect(path)
         if is_opaque(path):
-            mode, mtime_s = stat.S_IMODE(status.st_mode) & 0o777, writer.time_of(status)
+            mode = stat.S_IMODE(status.st_mode) & 0o777
+            mtime_s = writer.time_of(status)
             writer.raw(header(archive_name + b"/" + OPAQUE_MARKER, mode=mode, mtime_s=mtime_s))
         _archive(writer, path, archive_name + b"/")
 

@@ -28,7 +28,8 @@ _TIME_DIGITS_MAX = 10
 
 def check_out(fields: CheckoutFields) -> CommitInfo:
     """Check out into an empty directory, and return the commit."""
-    directory, checksum = fields["directory"], fields["checksum"]
+    directory = fields["directory"]
+    checksum = fields["checksum"]
     if checksum and not _is_hexadecimal(checksum):
         raise TaskError("invalid", f"invalid checksum {checksum} for Git URL, expected hex commit hash")
     if fields["reference"].startswith("-"):

@@ -18,7 +18,8 @@ def remove_stubs(fields: StubFields) -> None:
 
     A directory that existed stays even if it is empty in the upper layer: the step may have changed its attributes.
     """
-    root, below = Root(fields["upper"]), Root(fields["below"])
+    root = Root(fields["upper"])
+    below = Root(fields["below"])
     for stub in fields["paths"]:
         path = root.resolve(below.resolve(os.fsencode(stub)))
         while path and below.stat(below.resolve(path)) is None and _remove(root, path) and fields["with_parents"]:

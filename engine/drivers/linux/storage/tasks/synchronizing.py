@@ -364,7 +364,8 @@ def send_files(fields: TreeFields) -> None:
     """Send the list of all files to a client, then the files that it requests."""
     root = Root(fields["tree"])
     fd = root.directory(b"")
-    paths, names = Table(), Table()
+    paths = Table()
+    names = Table()
     for number, (path, status) in enumerate(walk(fd, b"")):
         paths[_key(number)] = path
         _write(packets.framed(packets.STAT, entry=packets.encoded(described(fd, path, status, names))))

@@ -25,7 +25,9 @@ _CHUNKS_AHEAD = 4
 
 def unpack_layer(fields: UnpackFields) -> UnpackedLayer:
     """Unpack the blob on stdin."""
-    directory, hashed, below = fields["directory"], fields["hashed"], fields["below"]
+    directory = fields["directory"]
+    hashed = fields["hashed"]
+    below = fields["below"]
     if below:
         copy_tree(below, directory)
     read_chunk = decompressed(io.FileIO(0, closefd=False))
@@ -40,7 +42,8 @@ def unpack_layer(fields: UnpackFields) -> UnpackedLayer:
         raise TaskError("invalid", f"failed to register layer: {error}") from error
     finally:
         os.close(root_fd)
-    diff_id, expected = source.digest(), fields["expects"]
+    diff_id = source.digest()
+    expected = fields["expects"]
     if hashed and expected and diff_id != expected:
         raise TaskError("invalid", f"layers from manifest don't match image configuration: {diff_id} is not {expected}")
     if "implied" in fields:

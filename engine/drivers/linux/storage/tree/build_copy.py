@@ -133,7 +133,8 @@ class Copier:
             self._copy_directory(source, source_path, target_path, status)
             return
         source_parent, name = split(source_path)
-        source_fd, target_fd = source.directory(source_parent), self._target.directory(parent)
+        source_fd = source.directory(source_parent)
+        target_fd = self._target.directory(parent)
         try:
             self._make_room(target_fd, base, target_path)
             self._file(source_fd, name, target_fd, base, target_path, status)
@@ -179,7 +180,8 @@ class Copier:
             elif directory.target >= 0:
                 self._attributes.set_times(directory.target, directory.status)
             directory.close()
-        self._pending_files, self._walked = [], []
+        self._pending_files = []
+        self._walked = []
 
     def _child(self, directory: _Directory, name: bytes, relative_path: bytes) -> None:
         selected = self._selected is None or self._selected(os.fsdecode(relative_path))
@@ -214,7 +216,8 @@ class Copier:
         if directory.target >= 0:
             return directory.target
         if directory.parent is not None:
-            parent, base = self._make(directory.parent), os.path.basename(directory.target_path)
+            parent = self._make(directory.parent)
+            base = os.path.basename(directory.target_path)
         else:
             parent, base = (
                 self._target.directory(split(directory.target_path)[0]),

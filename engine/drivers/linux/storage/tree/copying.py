@@ -51,7 +51,8 @@ def _host_id(ranges: IdRanges, inside: int) -> int:
 def copy_tree(source: str, target: str, *, missing: bool = False) -> None:
     """Copy a directory's contents and attributes to another. With `missing`, copy only what the target lacks."""
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-    source_fd, target_fd = os.open(source, flags), os.open(target, flags)
+    source_fd = os.open(source, flags)
+    target_fd = os.open(target, flags)
     try:
         (_copy_missing if missing else copy_directory)(source_fd, target_fd, Copy())
     finally:
@@ -121,7 +122,8 @@ def _copy_tree(source: int, target: int, name: str, status: os.stat_result, copy
 @contextlib.contextmanager
 def _open_children(source: int, target: int, name: str) -> Iterator[tuple[int, int]]:
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-    source_child, target_child = os.open(name, flags, dir_fd=source), os.open(name, flags, dir_fd=target)
+    source_child = os.open(name, flags, dir_fd=source)
+    target_child = os.open(name, flags, dir_fd=target)
     try:
         yield source_child, target_child
     finally:
@@ -130,7 +132,8 @@ def _open_children(source: int, target: int, name: str) -> Iterator[tuple[int, i
 
 
 def _copy_file(source: int, target: int, name: str, status: os.stat_result, copy: Copy) -> None:
-    source_path, target_path = f"/proc/self/fd/{source}/{name}", f"/proc/self/fd/{target}/{name}"
+    source_path = f"/proc/self/fd/{source}/{name}"
+    target_path = f"/proc/self/fd/{target}/{name}"
     first = copy.links.get((status.st_dev, status.st_ino)) if status.st_nlink > 1 else None
     if first is not None:
         os.link(first, target_path, follow_symlinks=False)

@@ -38,7 +38,8 @@ class Entry:
     __slots__ = ("device", "gid", "link", "mode", "mtime_ns", "path", "size", "uid", "xattrs")
 
     def __init__(self) -> None:
-        self.path, self.link = b"", b""
+        self.path = b""
+        self.link = b""
         self.mode = stat.S_IFREG
         self.uid = self.gid = self.size = self.mtime_ns = 0
         self.device = (0, 0)
@@ -151,7 +152,9 @@ def _packet(message: bytes) -> Packet:
     packet = Packet()
     packet.message = message
     if usual := _USUAL_DATA.match(message, HEAD_BYTES):
-        packet.kind, packet.number, packet.data = DATA, _short(usual[1]), message[usual.end() :]
+        packet.kind = DATA
+        packet.number = _short(usual[1])
+        packet.data = message[usual.end() :]
         if len(packet.data) == _short(usual[2] or b""):
             return packet
         packet.data = b""
@@ -227,7 +230,8 @@ def _fields(body: bytes, position: int = 0) -> Iterator[tuple[int, int | bytes]]
 
 
 def _varint(body: bytes, position: int) -> tuple[int, int]:
-    value, shift = 0, 0
+    value = 0
+    shift = 0
     while True:
         byte = body[position]
         position += 1

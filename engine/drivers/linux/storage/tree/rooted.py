@@ -135,7 +135,8 @@ class ParentDirectory:
         if path != self._path:
             fd = self._root.directory(path)
             os.close(self._fd)
-            self._path, self._fd = path, fd
+            self._path = path
+            self._fd = fd
         return self._fd, name
 
     def close(self) -> None:

@@ -31,7 +31,8 @@ def selection(include: list[str], exclude: list[str]) -> tuple[Selection | None,
     from engine.llb.ignore import Matcher  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
     try:
-        included, excluded = Matcher(include) if include else None, Matcher(exclude)
+        included = Matcher(include) if include else None
+        excluded = Matcher(exclude)
     except Rejected as error:
         raise TaskError("invalid", error.message) from error
 
