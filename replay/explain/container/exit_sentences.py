@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from engine.aggregates.container import events as c
-from engine.aggregates.decider import Recorded
+from engine.aggregates.decider import Event, Recorded
 from engine.clock import SECOND_NS
 from replay.explain.container.host_events import HostEvents
 from replay.explain.container.runs import Run, end_request
@@ -43,12 +43,14 @@ class Ending(msgspec.Struct, frozen=True, kw_only=True):
         at: The time of the end, in ns.
         failure: Nobody wanted the end.
         with_host: The host or the engine failed, and the container ended with it.
+        mentions: The types of events that the text reports, so that they need not be listed beside it.
     """
 
     text: str
     at: int
     failure: bool
     with_host: bool = False
+    mentions: tuple[type[Event], ...] = ()
 
 
 class Formatter(msgspec.Struct, frozen=True):
@@ -87,8 +89,9 @@ def ending(run: Run, host_events: HostEvents, formatter: Formatter) -> Ending:
             return requested
         who = person(request.cause.actor)
         when = formatter.times.at(request.time_ns)
-        text = f"{_spontaneous_ending(run, exited, formatter).text} {who} had asked it to stop {when}."
-        return Ending(text=text, at=requested.at, failure=True)
+        crash = _spontaneous_ending(run, exited, formatter)
+        text = f"{crash.text} {who} had asked it to stop {when}."
+        return Ending(text=text, at=requested.at, failure=True, mentions=crash.mentions)
     if exited.lost:
         return _unobserved_ending(run, exited, host_events, formatter)
     return _spontaneous_ending(run, exited, formatter)
@@ -190,7 +193,8 @@ def _spontaneous_ending(run: Run, exited: c.ContainerExited, formatter: Formatte
     failure = True
     if _short_of_memory(run, exited):
         text = _out_of_memory(run, exited, formatter, killed=signal == SIGKILL and not by_child)
-    elif signal == SIGKILL and by_child:
+        return Ending(text=text, at=run.ended_at, failure=True, mentions=(c.ContainerOutOfMemory,))
+    if signal == SIGKILL and by_child:
         text = f"{name} failed {when}: a process inside it was killed, and its program ended with exit code 137."
     elif signal == SIGKILL and exited.signal is None:
         text = f"{name} was killed {when} (exit code 137), and not through the engine."

@@ -51,7 +51,7 @@ def recent_changes(
         later = (
             candidate
             for candidate in history.events
-            if candidate.position > verdict.position and not _is_in_verdict(candidate.event, verdict)
+            if candidate.position > verdict.position and not isinstance(candidate.event, verdict.mentions)
         )
         changes += [change for recorded in later for change in _container_changes(history, recorded, network_name)]
     elif (
@@ -90,7 +90,7 @@ def _changes_before(
         if recorded.time_ns < verdict.at - WINDOW_NS:
             break
         if recorded.key == key:
-            if not _is_in_verdict(recorded.event, verdict):
+            if not isinstance(recorded.event, verdict.mentions):
                 yield from _container_changes(history, recorded, network_name)
         elif isinstance(recorded.event, c.ContainerExited):
             if not verdict.failure:
@@ -105,17 +105,6 @@ def _changes_before(
                 yield Change(recorded.time_ns, text, 2)
         elif recorded.kind == "daemon" and not verdict.with_host:
             yield from _engine_changes(recorded)
-
-
-def _is_in_verdict(event: Event, verdict: Verdict) -> bool:
-    """Return whether the verdict already says it."""
-    match event:
-        case c.ContainerHealthReported():
-            return "unhealthy" in verdict.text
-        case c.ContainerOutOfMemory():
-            return "memory" in verdict.text
-        case _:
-            return False
 
 
 def _container_changes(history: ContainerHistory, recorded: Recorded, network_name: NetworkName) -> Iterator[Change]:

@@ -11,7 +11,7 @@ import msgspec
 
 from engine.aggregates.container import events as c
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.decider import Recorded
+from engine.aggregates.decider import Event, Recorded
 from replay.explain.container.exit_sentences import Ending, Formatter, ending, size
 from replay.explain.container.host_events import HostEvents
 from replay.explain.container.runs import ContainerHistory, Run, disconnections, end_request, unhealthy_since
@@ -32,6 +32,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
         position: Its position.
         failure: Something went wrong.
         with_host: The host or the engine failed, and the container ended with it.
+        mentions: The types of events that the text reports, so that they need not be listed beside it.
     """
 
     text: str
@@ -39,6 +40,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     position: int
     failure: bool = False
     with_host: bool = False
+    mentions: tuple[type[Event], ...] = ()
 
 
 def verdict(
@@ -67,7 +69,18 @@ def verdict(
         who = person(stop.cause.actor)
         when = formatter.times.at(stop.time_ns)
         text = f"{who} stopped {formatter.name} {when} while it waited to be started again. Before, {_lowered(text)}"
-    return Verdict(text=text, at=ended.at, position=run.end.position, failure=ended.failure, with_host=ended.with_host)
+    return _verdict_on(ended, text, run.end.position)
+
+
+def _verdict_on(ended: Ending, text: str, position: int) -> Verdict:
+    return Verdict(
+        text=text,
+        at=ended.at,
+        position=position,
+        failure=ended.failure,
+        with_host=ended.with_host,
+        mentions=ended.mentions,
+    )
 
 
 def _lowered(sentence: str) -> str:
@@ -175,7 +188,8 @@ def _running(
         first = troubles[0][0]
         clauses = "; then ".join(clause for _, clause in troubles)
         text = f"{name} {formatter.tense('is running', 'was running')}, but {clauses}."
-        return Verdict(text=text, at=first.time_ns, position=first.position, failure=bool(unhealthy or shortage))
+        failures = tuple(type(recorded.event) for recorded in (unhealthy, shortage) if recorded is not None)
+        return Verdict(text=text, at=first.time_ns, position=first.position, failure=bool(failures), mentions=failures)
     return _how_started(history, run, events_around, formatter)
 
 
@@ -214,9 +228,11 @@ def _how_started(history: ContainerHistory, run: Run, events_around: HostEventsA
             "restarted" if isinstance(request.event, c.ContainerStartRequested) and request.event.restart else "started"
         )
         text = f"{name} {formatter.running(since)}; {person(request.cause.actor)} {verb} it."
-        if before is not None and before.end is not None:
-            text += f" Before, {_lowered(ending(before, events_around(before.end.position), formatter).text)}"
-        return Verdict(text=text, at=request.time_ns, position=request.position)
+        if before is None or before.end is None:
+            return Verdict(text=text, at=request.time_ns, position=request.position)
+        ended = ending(before, events_around(before.end.position), formatter)
+        text += f" Before, {_lowered(ended.text)}"
+        return Verdict(text=text, at=request.time_ns, position=request.position, mentions=ended.mentions)
     ended = ending(before, events_around(before.end.position), formatter)
     end_cause = end_request(before)
     if end_cause is not None and isinstance(end_cause.event, c.ContainerStopRequested) and end_cause.event.restart:
@@ -226,6 +242,4 @@ def _how_started(history: ContainerHistory, run: Run, events_around: HostEventsA
         again = f" {_restart_summary(restarts)}" if len(restarts) > 1 else ""
         by = "Its restart policy" if before.restart is not None else "The engine"
         text = f"{ended.text}{again} {by} started it again, and it {formatter.running(since)}."
-    return Verdict(
-        text=text, at=ended.at, position=before.end.position, failure=ended.failure, with_host=ended.with_host
-    )
+    return _verdict_on(ended, text, before.end.position)
