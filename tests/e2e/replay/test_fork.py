@@ -74,7 +74,7 @@ def comparable(world: StateAt) -> dict[str, Any]:
     return {key: without_defaults(sorted(each, key=json.dumps)) for key, each in found.items()}
 
 
-def test_what_fork_says_of_commands_is_what_the_engine_makes_of_them(engine: Engine) -> None:
+def test_fork_predicts_the_state_of_a_real_engine(engine: Engine) -> None:
     engine.cli("create", "--name", "base", "busybox", "true")
     changes = ("EXPOSE 80", "VOLUME /data", 'CMD ["sleep", "1000"]', "ENV A=b", "LABEL version=1", "STOPSIGNAL SIGKILL")
     engine.cli("commit", *(word for change in changes for word in ("-c", change)), "base", "app:v1")

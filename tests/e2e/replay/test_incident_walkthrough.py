@@ -102,7 +102,7 @@ def test_another_address_than_before_is_mentioned(engine: Engine) -> None:
     assert "its address on network shop became 10.98.0.3; it was 10.98.0.2" in before
 
 
-def test_a_crash_of_the_engine_is_part_of_the_story(engine: Engine) -> None:
+def test_a_crash_of_the_engine_is_mentioned(engine: Engine) -> None:
     """One container continues without an engine. Another is lost when the supervisor dies, too."""
     engine.cli("run", "-d", "--name", "lasting", "busybox", "sleep", "1000")
     engine.kill()
@@ -124,13 +124,13 @@ def test_a_crash_of_the_engine_is_part_of_the_story(engine: Engine) -> None:
     engine.start()
 
 
-def test_the_log_is_that_of_the_engine_which_runs(engine: Engine) -> None:
+def test_the_default_log_is_that_of_the_running_engine(engine: Engine) -> None:
     command = [sys.executable, "-m", "replay", "log", "-n", "1", "--json"]
     told = subprocess.run(command, env=engine.environment, capture_output=True, text=True, check=True).stdout
     assert told == engine.replay("log", "-n", "1", "--json").stdout
 
 
-def test_what_has_another_name_now_is_found_by_the_old_one(engine: Engine) -> None:
+def test_a_renamed_container_is_found_by_its_old_name(engine: Engine) -> None:
     engine.cli("create", "--name", "old", "busybox")
     engine.cli("rename", "old", "new")
     assert "new, before that old" in engine.replay("why", "old").stdout

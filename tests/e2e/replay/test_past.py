@@ -68,7 +68,7 @@ def past(engine: Engine) -> Iterator[Then]:
     return then
 
 
-def test_a_read_at_a_position_or_time_is_what_was_read_then(engine: Engine, past: Then) -> None:
+def test_a_read_at_a_position_or_time_returns_the_response_of_then(engine: Engine, past: Then) -> None:
     for moment in (past.position, past.time):
         for path, answer in past.answers.items():
             found = read(engine, path, moment)
@@ -98,7 +98,7 @@ def made_inspect(path: str) -> bool:
         ("GET", "/containers/json?at="),
     ],
 )  # fmt: skip
-def test_what_has_no_past_says_so(engine: Engine, method: str, path: str) -> None:
+def test_unsupported_reads_of_the_past_are_refused(engine: Engine, method: str, path: str) -> None:
     status, body = engine.request(method, path)
     assert status == 400, body
     assert len(json.loads(body)["message"]) > 20

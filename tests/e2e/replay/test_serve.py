@@ -36,7 +36,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
         yield made
 
 
-def test_the_page_shows_what_runs_to_those_who_know_its_address(engine: Engine, browser: Browser) -> None:
+def test_the_page_shows_running_containers_only_with_the_password(engine: Engine, browser: Browser) -> None:
     web = engine.out("run", "-d", "--name=web", "busybox", "sh", "-c", "echo '<b>hello</b>'; exec sleep 1000")
     engine.cli("run", "-d", "--name=db", "--health-cmd=false", "--health-interval=1s", "busybox", "sleep", "1000")
     with serving(engine) as url:
@@ -51,7 +51,7 @@ def test_the_page_shows_what_runs_to_those_who_know_its_address(engine: Engine, 
         assert browser.run(f"fetch('pause?id={web}', {{method: 'POST'}}).then((answer) => answer.status)") == 403
 
 
-def test_the_page_changes_containers_if_it_may(engine: Engine, browser: Browser) -> None:
+def test_the_page_changes_containers_with_control(engine: Engine, browser: Browser) -> None:
     engine.cli("create", "--name=shop", "--stop-timeout=0", "busybox", "sleep", "1000")
     engine.cli("create", "--name=broken", "busybox", "/missing")
 

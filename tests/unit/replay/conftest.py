@@ -31,16 +31,16 @@ class Replay:
         self.code = 0
         self.complaint = ""
 
-    def __call__(self, *question: str) -> str:
-        self.code = main(["--log", str(self.path), *question])
+    def __call__(self, *arguments: str) -> str:
+        self.code = main(["--log", str(self.path), *arguments])
         out, self.complaint = self._capsys.readouterr()
         return out
 
-    def json(self, *question: str):
-        return json.loads(self(*question, "--json"))
+    def json(self, *arguments: str):
+        return json.loads(self(*arguments, "--json"))
 
-    def lines(self, *question: str):
-        return [json.loads(line) for line in self(*question, "--json").splitlines()]
+    def lines(self, *arguments: str):
+        return [json.loads(line) for line in self(*arguments, "--json").splitlines()]
 
 
 @pytest.fixture

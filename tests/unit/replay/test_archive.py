@@ -37,7 +37,7 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path, dict[str
     return unsealed, copied, marks
 
 
-QUESTIONS: list[tuple[str, ...]] = [
+COMMAND_LINES: list[tuple[str, ...]] = [
     ("log", "--until", "END"),
     ("log", "--until", "END", "-n", "30"),
     ("log", "--object", "web"),
@@ -52,13 +52,13 @@ QUESTIONS: list[tuple[str, ...]] = [
 ]
 
 
-@pytest.mark.parametrize("question", QUESTIONS, ids=" ".join)
-def test_sealed_history_answers_as_unsealed_does(
-    both: tuple[Path, Path, dict[str, int]], question: tuple[str, ...], capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("command_line", COMMAND_LINES, ids=" ".join)
+def test_archived_history_gives_the_same_answers(
+    both: tuple[Path, Path, dict[str, int]], command_line: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     unsealed, copied, marks = both
     known = {"MARK": str(marks["web runs"]), "END": str(marks["end"])}
-    words = [known.get(word, word) for word in question]
+    words = [known.get(word, word) for word in command_line]
 
     def answer(path: Path) -> Any:
         code = main(["--log", str(path), *words, "--json"])
@@ -69,7 +69,7 @@ def test_sealed_history_answers_as_unsealed_does(
     assert answer(copied) == answer(unsealed)
 
 
-def test_the_log_tells_of_its_own_sealing_and_is_whole(
+def test_the_log_records_its_archiving_and_verifies(
     both: tuple[Path, Path, dict[str, int]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     _, copied, marks = both

@@ -24,7 +24,7 @@ async def grow(application: Any, calls: int) -> None:
         await application.execute(Add(name=f"c{number % 7}", amount=4), cause=CAUSE)
 
 
-async def test_a_log_is_copied_while_it_is_written_and_sealed(tmp_path: Path) -> None:
+async def test_a_log_is_copied_while_it_is_written_and_archived(tmp_path: Path) -> None:
     log, copies = tmp_path / "log", []
     log.mkdir()
     async with counters(log, totals=Totals()).running() as application:
@@ -52,7 +52,7 @@ async def test_a_log_is_copied_while_it_is_written_and_sealed(tmp_path: Path) ->
     assert (copy / "events.db").stat().st_mode & 0o777 == 0o600
 
 
-async def test_an_engine_goes_on_from_a_backup(tmp_path: Path) -> None:
+async def test_an_engine_starts_from_a_backup(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     async with counters(tmp_path / "log").running() as application:
         await fill(application)

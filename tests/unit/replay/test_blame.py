@@ -24,7 +24,7 @@ def went(*states: dict[str, Any], actors: tuple[str, ...] = ()) -> Iterator[Vers
         yield Version(recorded=recorded, state=state, has_ended=position == len(states))
 
 
-def test_each_field_is_blamed_on_the_event_that_made_it_what_it_is() -> None:
+def test_each_field_is_blamed_on_the_event_that_set_it() -> None:
     story = went(
         {"name": "a", "limits": {"cpu": 1, "memory": 5}, "tags": ["x"], "ends": [{"ip": "1"}]},
         {"name": "b", "limits": {"cpu": 1, "memory": 6}, "tags": ["x", "y"], "ends": [{"ip": "1"}, {"ip": "2"}]},
@@ -47,7 +47,7 @@ def test_a_field_that_went_away_and_came_back_is_blamed_on_its_return() -> None:
     assert blame(went({"a": 1}, {"a": None})) == []
 
 
-def test_the_person_is_blamed_who_asked_for_it_and_capitals_do_not_matter() -> None:
+def test_blame_names_the_requester_and_ignores_case() -> None:
     story = went({}, {"host": {"Memory": 5}}, actors=("uid=7", "reactor:lifecycle"))
     assert [(one.path, one.actor) for one in blame(story, "host.memory")] == [("host.Memory", "uid=7")]
     story = went({}, {"host": {"Memory": 5}})
@@ -73,7 +73,7 @@ def test_bisect_finds_the_first_event_after_which_it_holds(text: str, position: 
 
 
 @pytest.mark.parametrize("text", ["", "a b", "=5", "status~("])
-def test_what_is_no_predicate_is_refused(text: str) -> None:
+def test_an_invalid_predicate_is_refused(text: str) -> None:
     with pytest.raises(PredicateError):
         predicate(text)
 

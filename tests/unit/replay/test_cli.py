@@ -29,7 +29,7 @@ from tests.support.models.story import BACKEND, JOB, LONE, SECRET, WEB, Teller
 from tests.unit.replay.conftest import Replay
 
 
-def test_log_tells_everything_in_order(replay: Replay) -> None:
+def test_log_prints_all_events_in_order(replay: Replay) -> None:
     events = replay.lines("log")
     assert [event["position"] for event in events] == list(range(1, replay.marks["end"] + 1))
     created = next(event for event in events if event["name"] == "container.created")
@@ -82,7 +82,7 @@ def test_show_finds_an_object_by_id_part_of_an_id_and_name_also_when_it_is_gone(
     assert "stopped, as asked" in replay("show", "web")
 
 
-def test_an_unknown_or_ambiguous_object_is_a_no(replay: Replay) -> None:
+def test_an_unknown_or_ambiguous_object_exits_with_1(replay: Replay) -> None:
     replay("show", "nobody")
     assert (replay.code, "nobody" in replay.complaint) == (1, True)
     replay("show", "4f")
@@ -117,7 +117,7 @@ def test_at_inspect_is_the_state_then_by_position_or_time(replay: Replay) -> Non
     assert replay.code == 1, "it did not exist yet"
 
 
-def test_diff_says_what_came_went_and_changed(replay: Replay) -> None:
+def test_diff_lists_added_removed_and_changed_objects(replay: Replay) -> None:
     changes = replay.json("diff", f"@{replay.marks['web runs']}", "now")
     kinds = {change["stream"]: change["kind"] for change in changes}
     assert kinds[f"container:{WEB}"] == "removed"
@@ -151,7 +151,7 @@ def test_why_names_who_asked_and_why_it_ended(replay: Replay) -> None:
 @pytest.mark.parametrize(
     "question", [["log"], ["show", "web"], ["at", "20", "inspect", "web"], ["why", "web"], ["diff", "@0", "now"]]
 )
-def test_sealed_values_are_never_printed(replay: Replay, question: list[str]) -> None:
+def test_encrypted_values_are_never_printed(replay: Replay, question: list[str]) -> None:
     for text in (replay(*question), replay(*question, "--json")):
         assert SECRET.decode() not in text
         assert base64.b64encode(SECRET).decode() not in text
@@ -173,7 +173,7 @@ def test_verify_passes_says_the_head_and_finds_a_flipped_byte(replay: Replay, tm
     assert main(["--log", str(damaged), "verify", "--json"]) == 1
 
 
-def test_what_can_not_be_read_is_said_in_a_line(replay: Replay, tmp_path: Path, capsys) -> None:
+def test_errors_are_reported_in_one_line(replay: Replay, tmp_path: Path, capsys) -> None:
     assert main(["--log", str(tmp_path / "nothing.db"), "log"]) == 2
     (tmp_path / "noise.db").write_bytes(b"noise" * 5000)
     assert main(["--log", str(tmp_path / "noise.db"), "log"]) == 2
@@ -217,7 +217,7 @@ def test_a_user_who_may_not_read_the_log_gets_one_line(tmp_path: Path) -> None:
     assert result.stderr == f"replay: {path} may be read by root only: use sudo, or --log with a copy\n"
 
 
-async def test_the_log_of_a_living_engine_is_read_with_what_is_not_yet_in_its_file(tmp_path: Path) -> None:
+async def test_the_log_of_a_running_engine_is_read_with_its_wal(tmp_path: Path) -> None:
     codec = EventCodec(COUNTER.events)
     async with counters(tmp_path).running() as application:
         await application.execute(Add(name="a", amount=5), cause=CAUSE)
@@ -256,7 +256,7 @@ def test_the_events_of_an_impossible_history_are_still_listed(replay: Replay, tm
     assert (broken.code, "position 35" in broken.complaint) == (2, True)
 
 
-async def test_follow_tells_what_a_living_engine_appends(tmp_path: Path) -> None:
+async def test_follow_prints_what_a_running_engine_appends(tmp_path: Path) -> None:
     command = [sys.executable, "-u", "-m", "replay", "--log", str(tmp_path), "log", "--follow", "--json"]
     root = Path(__file__).parents[3]
     clock = SteppingClock()

@@ -26,7 +26,7 @@ class Why:
 
 
 @pytest.mark.root
-async def test_a_layer_is_kept_by_what_names_it_and_goes_with_the_last(
+async def test_a_layer_is_kept_until_its_last_user_is_removed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """IMG-26."""
@@ -59,7 +59,7 @@ async def test_a_layer_is_kept_by_what_names_it_and_goes_with_the_last(
         assert "Deleted with it: layers: 1, blobs: 3." in why("alpine:2")
 
 
-async def test_a_lease_keeps_and_a_prune_gives_up(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_lease_keeps_content_until_a_prune(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """IMG-26."""
     registry = MemoryRegistry()
     image = image_of(BASE)
@@ -75,7 +75,9 @@ async def test_a_lease_keeps_and_a_prune_gives_up(tmp_path: Path, capsys: pytest
         assert verdict.endswith("nothing used it: found by a prune.")
 
 
-async def test_what_nobody_ever_used_is_told_when_it_goes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_discarded_content_that_was_never_used_is_explained(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """IMG-26: one event for everything that a collection finds, and none if there is nothing."""
     why = Why(tmp_path, capsys)
 

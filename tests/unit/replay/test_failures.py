@@ -13,7 +13,7 @@ def told(it: Incident, first: int = 1) -> list[str]:
     return [each.text for each in failures(log, it.memory.log[first - 1 :], lambda key: NAMES[key])]
 
 
-def test_what_people_asked_for_is_no_failure() -> None:
+def test_a_requested_end_is_not_a_failure() -> None:
     it = Incident()
     it.run()
     it.stop()
@@ -50,7 +50,7 @@ def test_a_loop_that_goes_on_is_listed_once() -> None:
     assert len(told(it)) == 1
 
 
-def test_containers_that_the_host_took_with_it_are_named_in_one_sentence() -> None:
+def test_containers_that_ended_with_the_host_are_named_in_one_sentence() -> None:
     it = Incident()
     for name in ("web", "db"):
         it.run(name)

@@ -149,14 +149,14 @@ def swapped(commits: list[Commit]) -> list[Commit]:
 
 
 @pytest.mark.parametrize("attack", [without(4), edited, swapped], ids=["remove", "edit", "reorder"])
-def test_a_segment_that_was_made_anew_is_no_longer_the_one_that_was_sealed(log: Path, attack: Any) -> None:
+def test_a_rewritten_segment_is_detected(log: Path, attack: Any) -> None:
     head = head_of(log)
     rewritten(log, attack)
     for result in (checked(log), checked(log, head)):
         assert "manifest" in kinds(result), result.findings
 
 
-def test_rows_taken_out_as_retention_does_it_are_missed(log: Path) -> None:
+def test_rows_removed_without_a_record_of_retention_are_detected(log: Path) -> None:
     """With the engine's own worker, and an updated manifest."""
     head = head_of(log)
     made = worker.thin(log / "events.db", 1, Level.LIVES)
@@ -167,7 +167,7 @@ def test_rows_taken_out_as_retention_does_it_are_missed(log: Path) -> None:
     assert "records the removal of 0" in " ".join(finding.message for finding in result.findings)
 
 
-def test_what_retention_removes_is_recorded_and_a_head_says_what_it_did_not_see(log: Path) -> None:
+def test_retention_is_recorded_and_noted_against_an_older_head(log: Path) -> None:
     before = head_of(log)
     live(log, policy=msgspec.structs.replace(POLICY, bytes_max=1))
     after = head_of(log)
@@ -202,7 +202,7 @@ def test_a_forged_record_can_not_hide_how_much_is_missing(log: Path) -> None:
     assert kinds(checked(log, head)) == {"removed"}
 
 
-def test_segments_that_changed_places_or_came_back_are_found(log: Path) -> None:
+def test_swapped_or_restored_segments_are_detected(log: Path) -> None:
     old = segments(log)
     live(log, policy=msgspec.structs.replace(POLICY, bytes_max=1))
     head = head_of(log)
@@ -239,7 +239,7 @@ def names_at(directory: Path, position: int, capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.parametrize("corrected", [False, True], ids=["file", "file and its hash"])
-def test_a_forged_state_snapshot_is_neither_believed_nor_overlooked(
+def test_a_forged_state_snapshot_is_ignored_and_reported(
     log: Path, corrected: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     segment = segments(log)[-1]
@@ -283,7 +283,7 @@ def forge_view(directory: Path, *, key: bytes) -> None:
         database.execute("UPDATE views SET data=?, digest=? WHERE name='containers'", (data, digest))
 
 
-def test_a_forged_view_is_not_believed_by_the_engine_and_found_by_verify(log: Path) -> None:
+def test_a_forged_view_is_ignored_by_the_engine_and_found_by_verify(log: Path) -> None:
     forge_view(log, key=b"")
     assert kinds(checked(log)) == {"views"}
     assert live(log, lambda _, views: views.containers.get(JOB).name) == "job"
@@ -302,12 +302,12 @@ def test_a_forged_view_is_not_believed_by_the_engine_and_found_by_verify(log: Pa
     ],
     ids=["edit", "remove", "add", "hide"],
 )
-def test_messages_of_events_are_those_that_the_log_tells(log: Path, statement: str) -> None:
+def test_stored_event_messages_are_compared_with_the_log(log: Path, statement: str) -> None:
     changed(log, statement, file="views-events.db")
     assert kinds(checked(log)) == {"views"}
 
 
-def test_an_older_views_db_is_only_older(log: Path) -> None:
+def test_an_older_views_db_is_not_damage(log: Path) -> None:
     shutil.copy(log / "views.db", log / "older")
     live(log, policy=msgspec.structs.replace(POLICY, bytes_max=1))
     shutil.copy(log / "older", log / "views.db")
@@ -315,7 +315,7 @@ def test_an_older_views_db_is_only_older(log: Path) -> None:
     assert live(log, lambda _, views: views.containers.get(JOB).name) == "job"
 
 
-def test_a_log_rolled_back_with_all_that_belongs_to_it_is_missed_by_the_head(log: Path, tmp_path: Path) -> None:
+def test_a_complete_rollback_is_detected_by_a_head(log: Path, tmp_path: Path) -> None:
     shutil.copytree(log, tmp_path / "older")
     live(log, policy=msgspec.structs.replace(POLICY, bytes_max=1))
     head = head_of(log)
@@ -345,7 +345,7 @@ def old(tmp_path: Path) -> Path:
     return tmp_path / "old"
 
 
-def test_an_old_log_is_whole_and_verify_says_what_nothing_proves(old: Path) -> None:
+def test_a_log_without_segment_records_verifies_with_notes(old: Path) -> None:
     result = checked(old)
     assert result.whole, result.findings
     assert (result.position, result.seal) == OLD_HEAD

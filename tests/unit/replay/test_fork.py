@@ -72,7 +72,7 @@ def test_with_a_restart_policy_the_container_that_ran_out_of_memory_is_started_a
     assert changed(answer, f"container:{JOB}")["restart_count"] == (0, 1)
 
 
-def test_commands_are_given_one_after_the_other_and_refused_in_dockers_words(replay: Replay) -> None:
+def test_commands_run_in_order_and_are_refused_with_dockers_messages(replay: Replay) -> None:
     all_asked = ("rm lone", "stop lone", "rename lone alone", "rm alone", "pause alone", "update --pids-limit 7 job")
     answer = replay.json("fork", *(word for asked in all_asked for word in ("--what-if", asked)))
     assert [(each["wish"], each["message"][:38]) for each in answer["refused"]] == [
@@ -97,7 +97,7 @@ def test_a_network_that_is_used_stays_and_a_container_can_join_another(replay: R
     ]
 
 
-def test_nothing_asked_is_nothing_changed(replay: Replay) -> None:
+def test_a_fork_without_a_change_has_no_differences(replay: Replay) -> None:
     for moment in ("1", "@16", "@30", "now"):
         answer = replay.json("fork", moment)
         assert [answer[key] for key in ("would", "would_not", "refused", "changes")] == [[], [], [], []]
@@ -116,9 +116,7 @@ def test_nothing_asked_is_nothing_changed(replay: Replay) -> None:
         (("--without", "@999"), 2, "past the end of the log"),
     ],
 )
-def test_what_nobody_can_answer_is_said_so(
-    replay: Replay, question: tuple[str, ...], code: int, complaint: str
-) -> None:
+def test_undecidable_commands_are_refused(replay: Replay, question: tuple[str, ...], code: int, complaint: str) -> None:
     assert replay("fork", *question) == ""
     assert replay.code == code
     assert complaint in replay.complaint
@@ -144,7 +142,7 @@ def states(world: StateAt) -> dict[str, Any]:
     return found
 
 
-def test_the_model_of_the_host_makes_of_an_engines_requests_what_the_engine_made_of_them(tmp_path: Path) -> None:
+def test_the_host_model_reproduces_a_recorded_history(tmp_path: Path) -> None:
     """From the end of each transaction on, the result has the same containers, addresses, ports, exits and volumes."""
 
     async def story(engine: Engine) -> None:

@@ -114,7 +114,7 @@ def test_an_upgrade_is_planned_with_addresses_ports_and_volumes(here: Replay) ->
     assert "started, address 172.18.0.3, port 80 to 80/tcp  " in told, "a port of both families is told once"
 
 
-def test_the_same_question_has_the_same_answer(here: Replay) -> None:
+def test_fork_is_deterministic(here: Replay) -> None:
     at = here.lines("log")[-1]["position"]
     all_asked = ("fork", f"@{at}", *what_if("run app:v2", "run app:v2")[1:])
     first, second = (here.json(*all_asked) for _ in range(2))
@@ -124,13 +124,13 @@ def test_the_same_question_has_the_same_answer(here: Replay) -> None:
     assert all("_" in name for name in names), "an adjective and a surname"
 
 
-def test_a_signal_of_the_image_ends_what_was_run_from_it(here: Replay) -> None:
+def test_a_container_inherits_the_stop_signal_of_its_image(here: Replay) -> None:
     answer = here.json(*what_if("run -d --name app app:v2", "stop app"))
     assert only(answer, "container.stop_requested")["signal"] == 2
     assert only(answer, "container.exited")["exit_code"] == 130
 
 
-def test_a_drain_stops_all_and_gives_everything_back(here: Replay) -> None:
+def test_stopping_all_containers_releases_their_resources(here: Replay) -> None:
     answer = here.json(*what_if("stop web db"))
     assert answer["refused"] == []
     assert len(said(answer, "container.exited")) == 2
@@ -141,7 +141,7 @@ def test_a_drain_stops_all_and_gives_everything_back(here: Replay) -> None:
     assert "- network front" in told
 
 
-def test_of_several_objects_those_that_can_be_are_changed(here: Replay) -> None:
+def test_a_command_for_several_objects_continues_after_a_refusal(here: Replay) -> None:
     answer = here.json(*what_if("stop db", "rm web db"))
     (asked,) = refusals(answer)
     assert asked == "rm web"
@@ -225,7 +225,7 @@ def test_an_image_gets_another_name_and_is_run_by_it(here: Replay) -> None:
     assert only(answer, "container.created")["image_id"] == digest(V2)
 
 
-def test_an_image_that_nothing_uses_goes_with_what_only_it_has(here: Replay) -> None:
+def test_an_unused_image_is_removed_with_its_unshared_content(here: Replay) -> None:
     answer = here.json(*what_if("rm -f db web", "rmi app:v2", "rmi busybox", "run -d app:v2"))
     assert refusals(answer) == {"run -d app:v2": "No such image: app:v2"}
     assert [each["blobs"] for each in said(answer, "image.removed")] == [[digest(V2)], [digest(CONFIG)]]
@@ -266,9 +266,7 @@ def test_an_image_that_nothing_uses_goes_with_what_only_it_has(here: Replay) -> 
         ("rmi nope", "No such image: nope:latest"),
     ],
 )
-def test_what_the_engine_would_refuse_is_refused_in_its_words_and_makes_nothing(
-    here: Replay, asked: str, message: str
-) -> None:
+def test_a_refusal_has_the_engines_message_and_creates_nothing(here: Replay, asked: str, message: str) -> None:
     answer = here.json(*what_if(asked))
     assert [key for key in ("would", "would_not", "changes") if answer[key]] == []
     assert message in refusals(answer)[asked]
@@ -293,7 +291,7 @@ def test_a_port_that_is_taken_refuses_the_start_and_leaves_the_container_as_dock
     assert refusals(again)["restart late"].startswith("Cannot restart container late: failed to set up container")
 
 
-def test_the_network_of_a_container_that_does_not_run_is_not_to_be_had(here: Replay) -> None:
+def test_the_network_of_a_stopped_container_cannot_be_joined(here: Replay) -> None:
     asked = "run -d --network container:web app:v2"
     answer = here.json(*what_if("stop web", asked))
     words = "cannot join network namespace of a non running container: container web is exited"
@@ -321,7 +319,7 @@ def test_the_network_of_a_container_that_does_not_run_is_not_to_be_had(here: Rep
         ("network create --subnet 10.0.0.0/24 --gateway 10.0.1.1 back", "no matching subnet for gateway 10.0.1.1"),
     ],
 )
-def test_what_the_cli_would_not_send_or_nobody_can_answer_is_said(here: Replay, asked: str, complaint: str) -> None:
+def test_invalid_or_undecidable_commands_are_refused(here: Replay, asked: str, complaint: str) -> None:
     assert here(*what_if(asked)) == ""
     assert here.code == 2
     assert complaint in here.complaint
@@ -360,14 +358,14 @@ def test_with_the_images_configuration_every_exposed_port_is_published(here: Rep
     assert ports == {(80, "tcp"), (53, "udp")}
 
 
-def test_a_configuration_that_is_not_what_it_was_is_not_believed(data_root: Path, copied: Replay) -> None:
+def test_an_image_configuration_with_a_wrong_digest_is_ignored(data_root: Path, copied: Replay) -> None:
     blobs = copied.path.parent / "content" / "sha256"
     blobs.mkdir(parents=True)
     (blobs / digest(V2).partition(":")[2]).write_bytes(V2.replace(b"serve", b"steal"))
     assert copied.json(*what_if("run -d app:v2"))["notes"]
 
 
-def test_what_an_engine_would_warn_of_is_noted(here: Replay) -> None:
+def test_the_engines_warnings_are_noted(here: Replay) -> None:
     answer = here.json(*what_if("run -d --network host -p 81:81 app:v2"))
     assert answer["notes"] == ["Published ports are discarded when using host network mode"]
 
@@ -381,7 +379,7 @@ def test_the_data_root_is_left_as_it_is(here: Replay, data_root: Path) -> None:
     assert everything() == before
 
 
-def test_history_goes_on_over_the_new_container(here: Replay) -> None:
+def test_later_events_are_replayed_after_the_new_container(here: Replay) -> None:
     """Later requests of users are repeated, and may be refused because of the new container."""
     created = next(each for each in here.lines("log") if each["name"] == "container.created")
     answer = here.json("fork", f"@{created['position'] - 1}", *what_if("run -d --name db app:v2")[1:], "--until", "now")

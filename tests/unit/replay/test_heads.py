@@ -132,7 +132,7 @@ def test_the_head_of_a_damaged_log_is_not_signed(log: Path, ask: Asked) -> None:
     assert ask("head") == (1, "")
 
 
-def test_an_erased_key_takes_the_values_with_it_and_the_log_still_proves_itself(
+def test_erasing_a_key_makes_values_unreadable_and_the_log_still_verifies(
     log: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """WIN-15."""

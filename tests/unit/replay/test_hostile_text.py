@@ -20,7 +20,7 @@ from tests.unit.replay.conftest import Replay
 
 HOSTILE = "a\n      1  2026-01-01  FORGED\r\x1b[2J\x9b31m\u202etxt\u2066\u2028b"
 ACTOR = f"uid=1000 gid=1000 pid=412 exe=/tmp/{HOSTILE}"
-QUESTIONS = [
+COMMAND_LINES = [
     ("log",), ("show", "web"), ("at", "@100", "ps", "-a"), ("at", "@100", "volumes"), ("at", "@100", "inspect", "web"),
     ("diff", "@1", "@100"), ("why", "web"), ("blame", "web"), ("stats",), ("report", "-o", "-"), ("show", HOSTILE),
     ("fork", "--without", "@1"), ("sql", "select * from events"), ("sql", "select actor from requests"),
@@ -47,13 +47,15 @@ def hostile(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Replay:
     return Replay(tmp_path / "events.db", trio.run(tell, tmp_path), capsys)
 
 
-@pytest.mark.parametrize("question", QUESTIONS, ids=lambda question: question[0])
-def test_no_text_of_the_log_writes_lines_or_commands_the_terminal(hostile: Replay, question: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("command_line", COMMAND_LINES, ids=lambda command_line: command_line[0])
+def test_text_from_the_log_cannot_forge_lines_or_control_the_terminal(
+    hostile: Replay, command_line: tuple[str, ...]
+) -> None:
     """A client program whose path contained a newline once wrote its own lines into the output of `replay log`."""
     for options in ((), ("--json",)):
-        if question[0] == "report" and options:
+        if command_line[0] == "report" and options:
             continue
-        said = hostile(*question, *options) + hostile.complaint
+        said = hostile(*command_line, *options) + hostile.complaint
         assert said
         assert all(line.isprintable() for line in said.split("\n")), said
         assert not any(line.lstrip().startswith("1  2026-01-01  FORGED") for line in said.split("\n"))
@@ -64,7 +66,7 @@ def test_json_keeps_every_value(hostile: Replay) -> None:
     assert {event["actor"] for event in hostile.lines("log")} == {ACTOR}
 
 
-def test_what_can_be_printed_stays_as_it_is() -> None:
+def test_printable_text_is_unchanged() -> None:
     assert printable("Zürich 東京 👍") == "Zürich 東京 👍"
     assert printable("a\tb\udc80\U000e0001") == r"a\tb\udc80\U000e0001"
     document = json.dumps(["\U000e0001\x9b\udc80", "ü"], ensure_ascii=False)

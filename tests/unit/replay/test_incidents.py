@@ -530,3 +530,13 @@ def test_an_end_has_the_time_that_the_log_has() -> None:
     assert it.why().verdict.startswith("web failed at 03:01:10 UTC")
     it.memory.log[end.position - 1] = replace(end, event=replace(end.event, at=end.time_ns - 30 * 10**9))
     assert it.why().verdict.startswith("web failed at 03:00:40 UTC"), "no engine ran when it ended"
+
+
+def test_a_containers_name_hides_no_change() -> None:
+    incident = Incident()
+    incident.run("memory-cache", memory=64 * MIB)
+    incident.short_of_memory(name="memory-cache")
+    incident.wait(60)
+    incident.exit(1, name="memory-cache")
+    changes = [change.text for change in incident.why("memory-cache").before]
+    assert "the kernel killed a process in it for lack of memory" in changes

@@ -52,7 +52,7 @@ def test_the_last_lines_before_a_time_are_returned_once_each(tmp_path: Path) -> 
         st.text(max_size=60).map(lambda text: b'{"log":"' + text.encode(errors="replace") + b'","time":"x"}\n'),
     )
 )
-def test_no_bytes_keep_the_question_from_being_answered(tmp_path: Path, kind: str, data: bytes) -> None:
+def test_arbitrary_bytes_in_a_log_file_raise_no_error(tmp_path: Path, kind: str, data: bytes) -> None:
     lines = last_output(tmp_path, written(tmp_path, kind, data), until_ns=ALWAYS, count=3)
     assert len(lines) <= 3
 
@@ -61,7 +61,7 @@ def test_no_bytes_keep_the_question_from_being_answered(tmp_path: Path, kind: st
     "message",
     [b"\x10" + b"\xff" * 60_000, b"\x10" + b"\xff" * 12 + b"\x01\x1a\x01x", b"\x10" + b"\xff" * 8 + b"\x7f\x1a\x01x"],
 )
-def test_a_time_that_can_not_be_is_no_error(tmp_path: Path, message: bytes) -> None:
+def test_an_impossible_timestamp_raises_no_error(tmp_path: Path, message: bytes) -> None:
     size = struct.pack(">I", len(message))
     state = written(tmp_path, "local", size + message + size)
     assert last_output(tmp_path, state, until_ns=1, count=3) == ()

@@ -81,7 +81,7 @@ def test_a_night_is_a_range() -> None:
 @pytest.mark.parametrize(
     "text", ["", "soon", "12 o'clock", "2023-13-01", "m10", "25:00", "yesterday night", "today at"]
 )
-def test_what_is_no_time_is_refused(text: str) -> None:
+def test_an_invalid_time_is_refused(text: str) -> None:
     with pytest.raises(MomentError):
         parse_time(text, NOW)
 
@@ -108,11 +108,11 @@ def test_the_future_is_refused(text: str) -> None:
         (800 * 86400, "2 years"),
     ],
 )
-def test_durations_are_in_dockers_words(seconds: int, words: str) -> None:
+def test_durations_are_formatted_as_by_docker(seconds: int, words: str) -> None:
     assert human_duration(seconds * SECOND) == words
 
 
-def test_sizes_are_dockers() -> None:
+def test_sizes_are_formatted_as_by_docker() -> None:
     assert human_size(0) == "0B"
     assert human_size(4_260_000) == "4.26MB"
     assert human_size(1_234) == "1.23kB"

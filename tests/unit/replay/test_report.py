@@ -39,16 +39,14 @@ def report(replay: Replay, tmp_path: Path) -> Path:
     return target
 
 
-def test_the_page_is_one_file_that_needs_nobody(report: Path) -> None:
+def test_the_page_is_one_self_contained_file(report: Path) -> None:
     html = report.read_text()
     assert not re.findall(r"(?:src|href)\s*=\s*\"(?!#)|@import|url\(|https?://", html)
     assert "default-src 'none'" in html
 
 
 @needs_browser
-def test_the_page_tells_the_state_at_an_event_and_what_caused_it(
-    report: Path, replay: Replay, browser: Browser
-) -> None:
+def test_the_page_shows_the_state_at_an_event_and_its_cause(report: Path, replay: Replay, browser: Browser) -> None:
     exited = replay.lines("log", "--name", "container.exited", "--object", "web")[0]["position"]
     browser.open(f"file://{report}#@{exited}")
     state = browser.text("#state")
@@ -98,7 +96,7 @@ def test_a_person_clicks_through_the_page(report: Path, browser: Browser, width:
 
 
 @needs_browser
-def test_everything_has_a_name_for_who_does_not_see_it(report: Path, browser: Browser) -> None:
+def test_everything_has_a_name_for_screen_readers(report: Path, browser: Browser) -> None:
     browser.open(f"file://{report}")
     nameless = (
         "[...document.querySelectorAll('button, select, input, a')].filter((one) => !(one.innerText.trim()"
@@ -130,7 +128,7 @@ def test_twenty_thousand_events_open_and_move_at_once(tmp_path: Path, browser: B
 
 
 @needs_browser
-def test_what_the_log_says_is_never_markup(tmp_path: Path, browser: Browser) -> None:
+def test_text_from_the_log_is_never_markup(tmp_path: Path, browser: Browser) -> None:
     evil = "</script><img id='evil' src=x onerror='document.title=1'>"
     mark = Mark(
         position=1, time_ms=1.0, lane=0, name=evil, sentence=evil, actor=0, correlation=evil, cause=0, asked=evil,
@@ -147,7 +145,7 @@ def test_what_the_log_says_is_never_markup(tmp_path: Path, browser: Browser) -> 
         assert "<img id='evil'" in browser.text(place)
 
 
-def test_a_report_of_a_part_begins_with_what_was_there(replay: Replay) -> None:
+def test_a_partial_report_begins_with_the_earlier_state(replay: Replay) -> None:
     html = replay("report", "--since", str(replay.marks["web runs"] + 1), "--events", "5", "-o", "-")
     data = json.loads(re.findall(r'id="data" type="application/json">(.*?)</script>', html)[0])
     assert 0 < len(data["marks"]) <= 5
@@ -163,7 +161,7 @@ def test_export_gives_every_event_as_a_line(replay: Replay, tmp_path: Path) -> N
     assert replay("export", "--since", "3", "--until", "7").count("\n") == 5
 
 
-def test_serve_shows_what_comes_and_answers_no_strange_name(story: tuple[Path, dict[str, int]]) -> None:
+def test_serve_shows_new_events_and_refuses_other_host_names(story: tuple[Path, dict[str, int]]) -> None:
     command = [sys.executable, "-m", "replay", "--log", str(story[0]), "serve", "--port", "0"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     try:

@@ -163,9 +163,7 @@ async def bad_week(swarm: Swarm) -> None:
     await trio.sleep(5)
 
 
-def test_why_blames_no_crash_for_a_partition_and_tells_of_an_update_that_stands_still(
-    replay: Replay, tmp_path: Path
-) -> None:
+def test_why_blames_no_crash_for_a_partition_and_reports_a_stuck_update(replay: Replay, tmp_path: Path) -> None:
     roots = [host.disk for host in play(tmp_path, 3, bad_week).hosts]
     replay.path, others = roots[0], [f"--log={root}" for root in roots]
     for host in ("host2", "host3"):

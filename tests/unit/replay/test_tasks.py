@@ -59,7 +59,7 @@ def places(replay: Replay, moment: str) -> dict[str, str]:
     }
 
 
-def test_what_if_foretells_the_drain(replay: Replay) -> None:
+def test_what_if_predicts_the_drain(replay: Replay) -> None:
     """WIN-25."""
     moves = replay.json("fork", BEFORE, "--what-if", "node update --availability drain host2")["tasks"]
     assert [one["would"] for one in moves] == ["not fit", "move", "move"]
@@ -84,7 +84,7 @@ def test_what_if_foretells_the_drain(replay: Replay) -> None:
         ("service update --env-add A=1 web", "unrecognized arguments"),
     ],
 )
-def test_other_changes_can_be_looked_at(replay: Replay, words: str, told: str) -> None:
+def test_what_if_supports_other_changes(replay: Replay, words: str, told: str) -> None:
     assert re.search(told, replay("fork", BEFORE, "--what-if", words) + replay.complaint, re.DOTALL)
 
 

@@ -50,7 +50,7 @@ def kinds(result: Verification) -> list[tuple[int, str]]:
     return [(finding.position, finding.kind) for finding in result.findings]
 
 
-def test_an_untouched_log_is_whole_and_says_its_head(log: Path) -> None:
+def test_an_untouched_log_verifies_and_reports_its_head(log: Path) -> None:
     result = verify(log / "events.db", views=log / "views.db")
     assert result.whole
     assert (result.events, result.commits, result.position) == (EVENTS, 13, EVENTS)
@@ -96,7 +96,7 @@ def test_an_appended_event_is_found(copy: Path) -> None:
     assert kinds(result) == [(61, "inserted")]
 
 
-def test_an_event_squeezed_in_is_found(copy: Path) -> None:
+def test_an_inserted_event_is_found(copy: Path) -> None:
     result = tamper(
         copy,
         "UPDATE stored_events SET rowid = -(rowid + 1) WHERE rowid >= 30",
@@ -107,7 +107,7 @@ def test_an_event_squeezed_in_is_found(copy: Path) -> None:
     assert kinds(result)[0] == (30, "inserted")
 
 
-def test_two_events_that_changed_places_are_found(copy: Path) -> None:
+def test_two_swapped_events_are_found(copy: Path) -> None:
     result = tamper(
         copy,
         "UPDATE stored_events SET rowid = -1 WHERE rowid = 20",
@@ -128,7 +128,7 @@ def test_two_events_that_changed_places_are_found(copy: Path) -> None:
         ("UPDATE chain SET seal = CAST(seal AS TEXT) WHERE first = 11", 11),
     ],
 )
-def test_a_changed_chain_is_told_from_a_changed_event(copy: Path, statement: str, position: int) -> None:
+def test_a_changed_chain_is_distinguished_from_a_changed_event(copy: Path, statement: str, position: int) -> None:
     result = tamper(copy, statement)
     assert {finding.kind for finding in result.findings} == {"chain"}
     assert result.findings[0].position == position
