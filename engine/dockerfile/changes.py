@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.container.signals import parse_signal
-from engine.dockerfile.lint import Choice, Linter
 from engine.dockerfile.ports import exposed_ports
 from engine.dockerfile.syntax import instructions, lines
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
+from engine.dockerfile.syntax.lint import LintConfig, Linter
 from engine.dockerfile.syntax.shell_words import Expansion, Rules, expand
 from engine.errors import Reason, Rejected
 from engine.gocompat.slash_paths import join
@@ -39,8 +39,8 @@ def apply_changes(config: ContainerConfig, changes: Sequence[str]) -> ContainerC
         editor = _Editor(config, Rules(escape=parsed.escape))
         for line in parsed.lines:
             editor.apply(line)
-    except DockerfileSyntaxError as fault:
-        raise Rejected(Reason.INVALID, fault.message) from fault
+    except DockerfileSyntaxError as error:
+        raise Rejected(Reason.INVALID, error.message) from error
     return editor.config
 
 
@@ -51,8 +51,8 @@ class _Editor:
         self.config = config
         self._rules = rules
         self._environment = dict(entry.split("=", 1) for entry in config.env or () if "=" in entry)
-        self._linter = Linter(Choice(skips_all=True))
-        self._has_own_command = False
+        self._linter = Linter(LintConfig(skips_all=True))
+        self._has_new_command = False
         self._characters_left = EXPANDED_MAX
 
     def apply(self, line: lines.Line) -> None:
@@ -75,7 +75,7 @@ class _Editor:
                 return replace(config, labels={**(config.labels or {}), **self._pairs(instruction.pairs)})
             case instructions.Expose():
                 specs = [word for text in instruction.ports for word in self._expand(text).words]
-                ports = exposed_ports(specs, self._linter, instruction.ranges, self._spend)
+                ports = exposed_ports(specs, self._linter, instruction.ranges, self._charge)
                 return replace(config, exposed_ports={**(config.exposed_ports or {}), **{port: {} for port in ports}})
             case instructions.Volume():
                 paths = [self._expand(path).text for path in instruction.paths]
@@ -103,8 +103,8 @@ class _Editor:
         if instruction.is_shell:
             command = (*(config.shell or _SHELL), " ".join(command))
         if instruction.is_entrypoint:
-            return replace(config, entrypoint=command, cmd=config.cmd if self._has_own_command else None)
-        self._has_own_command = True
+            return replace(config, entrypoint=command, cmd=config.cmd if self._has_new_command else None)
+        self._has_new_command = True
         return replace(config, cmd=command, args_escaped=False)
 
     def _pairs(self, pairs: Sequence[instructions.Pair]) -> dict[str, str]:
@@ -112,10 +112,10 @@ class _Editor:
 
     def _expand(self, text: str) -> Expansion:
         expansion = expand(text, self._environment, self._rules)
-        self._spend(len(expansion.text), ())
+        self._charge(len(expansion.text), ())
         return expansion
 
-    def _spend(self, characters: int, ranges: Ranges) -> None:
+    def _charge(self, characters: int, ranges: Ranges) -> None:
         self._characters_left -= characters
         if self._characters_left < 0:
             raise DockerfileSyntaxError(f"the changes expand to more than {EXPANDED_MAX} characters", ranges)

@@ -1,4 +1,4 @@
-"""What Docker's classic builder (`POST /build`) tells of a Dockerfile: its numbered instructions, and warnings.
+"""What Docker's classic builder (`POST /build`) shows of a Dockerfile: its numbered instructions, and warnings.
 
 Source: moby daemon/builder/dockerfile/builder.go, buildargs.go.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from engine.aggregates.values.ids import Digest
-from engine.dockerfile.interface import Listed, Listing
+from engine.dockerfile.interface import ListedInstruction, Listing
 from engine.dockerfile.options import PROXIES
 from engine.dockerfile.stages import Conversion, StageState
 from engine.dockerfile.steps import assemble_all
@@ -20,19 +20,19 @@ _FOR_THE_BUILDER = ("BUILDKIT_", "SOURCE_DATE_EPOCH")
 
 
 class InstructionSyntaxError(DockerfileSyntaxError):
-    """A well-formed instruction that cannot be applied. heading: see `Listed`."""
+    """A well-formed instruction that cannot be applied, with its heading (`Step 2/3 : RUN make`)."""
 
-    def __init__(self, fault: DockerfileSyntaxError, heading: str) -> None:
-        super().__init__(fault.message, *fault.places)
+    def __init__(self, error: DockerfileSyntaxError, heading: str) -> None:
+        super().__init__(error.message, *error.places)
         self.heading = heading
 
 
-def with_heading(fault: DockerfileSyntaxError, conversion: Conversion) -> DockerfileSyntaxError:
+def with_heading(error: DockerfileSyntaxError, conversion: Conversion) -> DockerfileSyntaxError:
     """Return an error of the conversion as that of its instruction, if it has one."""
     for instruction, heading in _headings(conversion):
-        if instruction.ranges in fault.places:
-            return InstructionSyntaxError(fault, heading)
-    return fault
+        if instruction.ranges in error.places:
+            return InstructionSyntaxError(error, heading)
+    return error
 
 
 def listed_graph(conversion: Conversion, target: StageState, file: SourceFile) -> tuple[Graph, Listing]:
@@ -47,9 +47,9 @@ def listed_graph(conversion: Conversion, target: StageState, file: SourceFile) -
     for digest, locations in graph.locations.items():
         for location in locations:
             by_line.setdefault(location.ranges[0].start.line, []).append(digest)
-    triggers = {state.ranges[0].start.line: sum(one.is_trigger for one in state.commands) for state in stages}
+    triggers = {state.ranges[0].start.line: sum(command.is_trigger for command in state.commands) for state in stages}
     instructions = tuple(
-        Listed(
+        ListedInstruction(
             heading=heading,
             vertices=tuple(by_line.get(instruction.line.start, ())),
             is_from=isinstance(instruction, Stage),

@@ -24,7 +24,7 @@ from engine.dockerfile.interface import (
     ResolveImages,
     Unresolved,
 )
-from engine.dockerfile.steps import Graft, Later, Output, Step, assemble, named
+from engine.dockerfile.steps import GraphResult, LazyTree, Output, StepDraft, assemble, named
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.errors import Reason, Rejected
 from engine.gocompat.slash_paths import clean, join
@@ -40,7 +40,11 @@ _TAR_MAGIC = slice(257, 262)
 
 
 class NamedContext(msgspec.Struct, frozen=True, kw_only=True):
-    """`--build-context name=value`. label: the name, with the platform if the option has one."""
+    """`--build-context name=value`.
+
+    Attributes:
+        label: The name, with the platform if the option has one.
+    """
 
     name: str
     label: str
@@ -48,7 +52,12 @@ class NamedContext(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoadedContext(msgspec.Struct, frozen=True, kw_only=True):
-    """image: for contexts that are images; config: its blob."""
+    """The files of a named context.
+
+    Attributes:
+        image: Set if the context is an image.
+        config: That image's configuration blob.
+    """
 
     output: Output | None
     image: ImageDraft | None = None
@@ -56,7 +65,7 @@ class LoadedContext(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Contexts:
-    """Caches the answers, so that no question is repeated."""
+    """The contexts of one build. It caches the answers, so that no question is repeated."""
 
     def __init__(self, request: Request) -> None:
         self._request = request
@@ -73,36 +82,40 @@ class Contexts:
         self, queries: Iterable[ImageQuery]
     ) -> Generator[Question, Any, Mapping[tuple[str, Platform], ResolvedImage | Unresolved]]:
         """Request all images that are not known yet, in one question."""
-        asked = {(one.reference, one.platform): one for one in queries}
-        asked = {key: one for key, one in asked.items() if key not in self._images}
-        if asked:
-            answers = yield ResolveImages(images=tuple(asked.values()))
-            self._images |= zip(asked, answers, strict=True)
+        distinct = {(query.reference, query.platform): query for query in queries}
+        unknown = {key: query for key, query in distinct.items() if key not in self._images}
+        if unknown:
+            answers = yield ResolveImages(images=tuple(unknown.values()))
+            self._images |= zip(unknown, answers, strict=True)
         return self._images
 
     # -- the main context and the Dockerfile ---------------------------------------------------------------------------
 
     def open(self) -> Generator[Question, Any, None]:
-        """Determine the kind of the main context: local files, a git repository, a file behind a URL, or the result of
-        another build."""
-        where = self._options.get(self._options.get("contextkey", "context"), "")
+        """Determine the kind of the main context.
+
+        That is local files, a git repository, a file behind a URL, or the result of another build.
+        """
+        location = self._options.get(self._options.get("contextkey", "context"), "")
         keep_git = self._options.get("build-arg:BUILDKIT_CONTEXT_KEEP_GIT_DIR", "").lower() in ("1", "t", "true")
         times = "commit" if self._options.get("build-arg:SOURCE_DATE_EPOCH") else ""
-        git = parse_git(where)
+        git = parse_git(location)
         if git is not None:
             source = git.source(keep_git=keep_git, times=times)
-            self._main = _source(source, f"[internal] load git source {where}")
+            self._main = _source(source, f"[internal] load git source {location}")
             self._dockerfile = self._main
-        elif where.startswith(("http://", "https://")):
-            yield from self._open_url(where)
+        elif location.startswith(("http://", "https://")):
+            yield from self._open_url(location)
         else:
             inputs = self._request.inputs
-            self._main = Output(Graft(inputs["context"])) if "context" in inputs else None
-            self._dockerfile = Output(Graft(inputs["dockerfile"])) if "dockerfile" in inputs else None
+            self._main = Output(GraphResult(inputs["context"])) if "context" in inputs else None
+            self._dockerfile = Output(GraphResult(inputs["dockerfile"])) if "dockerfile" in inputs else None
         self._is_remote = self._main is not None
         folder = self._options.get("contextsubdir")
         if self._main is not None and folder is not None:
-            self._main = _copied(self._main, Copy(src=join("/", folder), dest="/", mode=NONE, dir_contents=True))
+            self._main = _copy_to_new_tree(
+                self._main, Copy(src=join("/", folder), dest="/", mode=NONE, dir_contents=True)
+            )
         if "dockerfilekey" in self._options:
             self._dockerfile = None
 
@@ -113,7 +126,7 @@ class Contexts:
         files = yield ReadFiles(graph=assemble(fetched), paths=("context",), length=1024)
         start = files.get("context", b"")
         if start.startswith(_ARCHIVES) or start[_TAR_MAGIC] == b"ustar":
-            self._main = _copied(fetched, Copy(src="/context", dest="/", mode=NONE, unpack=True))
+            self._main = _copy_to_new_tree(fetched, Copy(src="/context", dest="/", mode=NONE, unpack=True))
         else:
             self._main = fetched
             self.filename = "context"
@@ -130,12 +143,13 @@ class Contexts:
         )
         graph = assemble(output)
         files = yield ReadFiles(graph=graph, paths=tuple(paths))
-        found = next((files[path] for path in (name, *paths[2:]) if path in files), None)
-        if found is None:
+        data = next((files[path] for path in (name, *paths[2:]) if path in files), None)
+        if data is None:
             raise DockerfileSyntaxError(f"failed to read dockerfile: open {name}: no such file or directory")
         if paths[1] in files:
-            self._ignore, self._ignore_name = files[paths[1]], paths[1]
-        file = SourceFile(filename=name, data=found, definition=to_definition(graph), language="Dockerfile")
+            self._ignore_name = paths[1]
+            self._ignore = files[self._ignore_name]
+        file = SourceFile(filename=name, data=data, definition=to_definition(graph), language="Dockerfile")
         return file, graph.result.digest if graph.result else ""
 
     def ignored(self) -> Generator[Question, Any, tuple[str, ...]]:
@@ -167,7 +181,7 @@ class Contexts:
         if self._main is not None:
             return self._main
         name = "[internal] load build context"
-        return self._local("context", name, follow=_followed(paths), excluded=self._patterns(), is_whole=True)
+        return self._local("context", name, follow=_follow_paths(paths), excluded=self._patterns(), is_incremental=True)
 
     def _local(
         self,
@@ -176,19 +190,19 @@ class Contexts:
         follow: Sequence[str] = (),
         excluded: Sequence[str] = (),
         hint: str = "",
-        is_whole: bool = False,
+        is_incremental: bool = False,
         key: str = "",
     ) -> Output:
-        """Return files of the client. is_whole: a context, of which only changed files are sent again."""
+        """Return files of the client. With `is_incremental`, only changed files are sent again."""
         attributes = {
             "local.session": self._options.get(f"local-sessionid:{source}", self._request.session),
-            "local.followpaths": _listed(follow),
-            "local.excludepatterns": _listed(excluded),
+            "local.followpaths": _json_list(follow),
+            "local.excludepatterns": _json_list(excluded),
             "local.sharedkeyhint": key or (f"{source}-{hint}" if hint else source),
-            "local.differ": "" if is_whole else "none",
+            "local.differ": "" if is_incremental else "none",
         }
-        kept = {name: value for name, value in attributes.items() if value}
-        return _source(Source(identifier=f"local://{source}", attributes=kept), name)
+        non_empty = {name: value for name, value in attributes.items() if value}
+        return _source(Source(identifier=f"local://{source}", attributes=non_empty), name)
 
     # -- contexts by name ----------------------------------------------------------------------------------------------
 
@@ -200,7 +214,7 @@ class Contexts:
             familiar = references.parse(name).familiar.removesuffix(":latest")
         except Rejected as error:
             raise DockerfileSyntaxError(f"invalid context name {name}: {error}") from error
-        for label in (f"{familiar}::{platforms.spelled(platforms.normalized(platform))}", familiar):
+        for label in (f"{familiar}::{platforms.format_platform(platforms.normalized(platform))}", familiar):
             if f"context:{label}" in self._options:
                 return NamedContext(name=familiar, label=label, value=self._options[f"context:{label}"])
         return None
@@ -208,7 +222,10 @@ class Contexts:
     def load(
         self, context: NamedContext, platform: Platform, mode: str, paths: Iterable[str]
     ) -> Generator[Question, Any, LoadedContext]:
-        """paths: those that are read, used when the graph is assembled. Raises DockerfileSyntaxError."""
+        """Return the files of a named context. Raises DockerfileSyntaxError.
+
+        `paths` are the files that are read from it. They are iterated only when the graph is assembled.
+        """
         kind, colon, rest = context.value.partition(":")
         if not colon:
             raise DockerfileSyntaxError(f"invalid context specifier {context.value} for {context.label}")
@@ -236,8 +253,8 @@ class Contexts:
         if name == SCRATCH:
             return LoadedContext(output=None)
         reference = str(_reference(name).with_default_tag())
-        shown = f"[context {context.label}]"
-        query = ImageQuery(reference=reference, platform=platform, mode=mode, name=f"{shown} load metadata for {name}")
+        prefix = f"[context {context.label}]"
+        query = ImageQuery(reference=reference, platform=platform, mode=mode, name=f"{prefix} load metadata for {name}")
         (resolved,) = yield ResolveImages(images=(query,))
         if isinstance(resolved, Unresolved):
             if resolved.converted is None:
@@ -245,9 +262,9 @@ class Contexts:
             kind, _, local_name = resolved.converted.identifier.partition("://")
             if kind == "local":
                 return (yield from self._load_local(context, local_name, paths))
-            return LoadedContext(output=_source(resolved.converted, f"{shown} {name}"))
+            return LoadedContext(output=_source(resolved.converted, f"{prefix} {name}"))
         source = Source(identifier=f"docker-image://{resolved.reference}")
-        return _loaded(resolved, _source(source, f"{shown} {name}", platform))
+        return _image_context(resolved, _source(source, f"{prefix} {name}", platform))
 
     def _load_layout(
         self, context: NamedContext, name: str, platform: Platform
@@ -257,25 +274,25 @@ class Contexts:
         if not at:
             raise DockerfileSyntaxError(f"oci-layout reference {quoted(name)} has no digest")
         reference = str(msgspec.structs.replace(_reference(context.name), digest=digest))
-        shown = f"[context {context.label}]"
+        prefix = f"[context {context.label}]"
         query = ImageQuery(
             reference=reference,
             platform=platform,
             mode="",
-            name=f"{shown} load metadata for {reference}",
+            name=f"{prefix} load metadata for {reference}",
             layout=(self._request.session, store),
         )
         resolved = yield from _resolve(query)
         attributes = {"oci.session": self._request.session, "oci.store": store}
         source = Source(identifier=f"oci-layout://{reference}", attributes=attributes)
-        return _loaded(resolved, _source(source, f"{shown} OCI load from client", platform))
+        return _image_context(resolved, _source(source, f"{prefix} OCI load from client", platform))
 
     def _load_local(
         self, context: NamedContext, source: str, paths: Iterable[str]
     ) -> Generator[Question, Any, LoadedContext]:
-        shown = f"[context {context.label}]"
+        prefix = f"[context {context.label}]"
         hint = f"context:{context.label}-"
-        output = self._local(source, f"{shown} load {IGNORE_FILE}", follow=[IGNORE_FILE], key=hint + IGNORE_FILE)
+        output = self._local(source, f"{prefix} load {IGNORE_FILE}", follow=[IGNORE_FILE], key=hint + IGNORE_FILE)
         files = yield ReadFiles(graph=assemble(output), paths=(IGNORE_FILE,))
         try:
             excluded = ignore.parse_ignore_file(files.get(IGNORE_FILE, b""))
@@ -284,17 +301,19 @@ class Contexts:
         key = hint + self._options.get(f"sharedkey:localdir:{context.label}", "")
 
         def make() -> Output:
-            name = f"{shown} load from client"
-            return self._local(source, name, follow=_followed(paths), excluded=excluded, is_whole=True, key=key)
+            name = f"{prefix} load from client"
+            return self._local(
+                source, name, follow=_follow_paths(paths), excluded=excluded, is_incremental=True, key=key
+            )
 
-        return LoadedContext(output=Output(Later(make)))
+        return LoadedContext(output=Output(LazyTree(make)))
 
     def _load_input(self, context: NamedContext, name: str) -> LoadedContext:
         """Return the result of an earlier build of the client, with its image's configuration."""
         graph = self._request.inputs.get(name)
         if graph is None:
             raise DockerfileSyntaxError(f"invalid input {name} for {context.label}")
-        output = Output(Graft(graph)) if graph.result else None
+        output = Output(GraphResult(graph)) if graph.result else None
         metadata = self._options.get(f"input-metadata:{name}")
         if metadata is None:
             return LoadedContext(output=output)
@@ -314,7 +333,7 @@ def _resolve(query: ImageQuery) -> Generator[Question, Any, ResolvedImage]:
     return resolved
 
 
-def _loaded(resolved: ResolvedImage, output: Output) -> LoadedContext:
+def _image_context(resolved: ResolvedImage, output: Output) -> LoadedContext:
     try:
         return LoadedContext(output=output, image=ImageDraft.parse(resolved.config), config=resolved.config)
     except Rejected as error:
@@ -329,25 +348,25 @@ def _reference(name: str) -> references.Reference:
 
 
 def _source(source: Source, name: str, platform: Platform | None = None) -> Output:
-    return Output(Step(operation=source, metadata=named(name), platform=platform))
+    return Output(StepDraft(operation=source, metadata=named(name), platform=platform))
 
 
-def _copied(output: Output, copy: Copy) -> Output:
+def _copy_to_new_tree(output: Output, copy: Copy) -> Output:
     """Return some files of a tree as a separate tree."""
     copy = msgspec.structs.replace(copy, timestamp=NONE)
     action = FileAction(input=NONE, secondary_input=0, copy=copy)
-    return Output(Step(operation=File(actions=(action,)), sources=(output,)))
+    return Output(StepDraft(operation=File(actions=(action,)), sources=(output,)))
 
 
-def _listed(texts: Sequence[str]) -> str:
+def _json_list(texts: Sequence[str]) -> str:
     """Return a JSON list with Go's escapes for HTML."""
     if not texts:
         return ""
-    listed = json.dumps(list(texts), ensure_ascii=False, separators=(",", ":"))
-    return listed.translate({code: f"\\u{code:04x}" for code in map(ord, "<>&\u2028\u2029")})
+    encoded = json.dumps(list(texts), ensure_ascii=False, separators=(",", ":"))
+    return encoded.translate({code: f"\\u{code:04x}" for code in map(ord, "<>&\u2028\u2029")})
 
 
-def _followed(paths: Iterable[str]) -> tuple[str, ...]:
+def _follow_paths(paths: Iterable[str]) -> tuple[str, ...]:
     """Return paths relative to the context; none if all of it is read."""
     relative = sorted({clean(path.lstrip("/")) for path in paths})
     return () if "." in relative else tuple(relative)

@@ -1,7 +1,7 @@
-"""Applies instructions to their stage, with one function for each: steps for the graph, changes of the image's
-configuration, a line of its history.
+"""Applies instructions to their stage, with one function for each.
 
-RUN is in run.py, ADD and COPY are in transfer.py. Source: BuildKit's frontend/dockerfile/dockerfile2llb/convert.go.
+An instruction adds steps to the graph, changes the image's configuration, and adds a line to its history. RUN is in
+run.py, ADD and COPY are in transfer.py. Source: BuildKit's frontend/dockerfile/dockerfile2llb/convert.go.
 """
 
 from __future__ import annotations
@@ -13,14 +13,15 @@ import msgspec
 
 from engine.aggregates.values.container.config import HealthConfig
 from engine.aggregates.values.container.signals import parse_signal
-from engine.dockerfile import lint, platforms
-from engine.dockerfile.applying import SCAN_ARGUMENTS, Applying
+from engine.dockerfile import platforms
 from engine.dockerfile.image import PATH
+from engine.dockerfile.instruction_context import SCAN_ARGUMENTS, InstructionContext
 from engine.dockerfile.interface import Question
 from engine.dockerfile.ports import exposed_ports
 from engine.dockerfile.run import apply_run
 from engine.dockerfile.stages import Conversion, StageState, declare
-from engine.dockerfile.steps import Output, Step, owner
+from engine.dockerfile.steps import Output, StepDraft, owner
+from engine.dockerfile.syntax import lint
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import (
     Arg,
@@ -57,41 +58,45 @@ _HARMLESS = regexp.compile(r"(?i)(?:_|^)(?:public|file|version)(?:_|$)")
 
 
 def convert(conversion: Conversion, is_all: bool = False) -> Generator[Question, Any, StageState]:
-    """Convert the target and the stages that it needs, or all stages. Return the target. Raises
-    DockerfileSyntaxError."""
+    """Convert the target and the stages that it needs, or all stages, and return the target.
+
+    Raises:
+        DockerfileSyntaxError: An instruction cannot be applied.
+    """
     conversion.make_stages()
     target = conversion.target()
     conversion.connect()
     if conversion.options.is_classic:  # it builds every stage, so users have stages that only run tests
         target.needs |= dict.fromkeys(conversion.before(target), target.ranges)
-    wanted = yield from conversion.resolve(target, is_all)
+    needed = yield from conversion.resolve(target, is_all)
     patterns = yield from conversion.contexts.ignored()
     try:
         ignored = Matcher(patterns)
     except Rejected as error:
         raise DockerfileSyntaxError(str(error)) from error
     for state in conversion.stages:
-        if state in wanted and (is_all or not state.is_ready):
+        if state in needed and (is_all or not state.is_ready):
             _convert_stage(conversion, state, ignored)
     target.paths["/"] = None
     if conversion.options.labels:
         target.image.labels = {**(target.image.labels or {}), **conversion.options.labels}
-    conversion.linter.raise_if_demanded()
+    conversion.linter.raise_if_fatal()
     _set_platform(conversion, target)
     return target
 
 
 def _set_platform(conversion: Conversion, target: StageState) -> None:
     """The image has the requested platform, whatever its base has."""
-    image, wanted = target.image.platform, conversion.target_platform
+    image = target.image.platform
+    requested = conversion.target_platform
     if conversion.options.platforms:
-        is_same = (image.os, image.architecture) == (wanted.os, wanted.architecture)
+        is_same = (image.os, image.architecture) == (requested.os, requested.architecture)
         image = msgspec.structs.replace(
             image,
-            os=wanted.os,
-            architecture=wanted.architecture,
-            variant=wanted.variant or (image.variant if is_same else ""),
-            os_version=wanted.os_version or (image.os_version if is_same else ""),
+            os=requested.os,
+            architecture=requested.architecture,
+            variant=requested.variant or (image.variant if is_same else ""),
+            os_version=requested.os_version or (image.os_version if is_same else ""),
         )
     target.image.platform = platforms.normalized(image)
 
@@ -108,53 +113,56 @@ def _convert_stage(conversion: Conversion, state: StageState, ignored: Matcher) 
     for command in state.commands:
         instruction = command.instruction
         linter = conversion.linter.within(instruction.line.comments)
-        context = Applying(conversion=conversion, state=state, command=command, linter=linter, ignored=ignored)
+        context = InstructionContext(
+            conversion=conversion, state=state, command=command, linter=linter, ignored=ignored
+        )
         try:
             _APPLY[type(instruction)](context, instruction)
-        except DockerfileSyntaxError as fault:
-            raise fault.at(instruction.ranges) from None
+        except DockerfileSyntaxError as error:
+            raise error.at(instruction.ranges) from None
     conversion.context_paths |= state.context_paths
 
 
 # -- variables ---------------------------------------------------------------------------------------------------------
 
 
-def _report_secret(context: Applying, what: str, name: str) -> None:
+def _report_secret(context: InstructionContext, keyword: str, name: str) -> None:
     if _SECRET.search(name) and not _HARMLESS.search(name):
-        context.linter.report(lint.SECRETS_USED_IN_ARG_OR_ENV, context.ranges, what, quoted(name))
+        context.linter.report(lint.SECRETS_USED_IN_ARG_OR_ENV, context.ranges, keyword, quoted(name))
 
 
-def _expanded_pairs(context: Applying, pairs: tuple[Pair, ...]) -> list[tuple[str, str]]:
-    found = [(context.expand(pair.name), context.expand(pair.value)) for pair in pairs]
+def _expanded_pairs(context: InstructionContext, pairs: tuple[Pair, ...]) -> list[tuple[str, str]]:
+    expanded = [(context.expand(pair.name), context.expand(pair.value)) for pair in pairs]
     for pair in pairs:
         if pair.is_legacy:
             context.linter.report(lint.LEGACY_KEY_VALUE_FORMAT, context.ranges, context.keyword)
-    return found
+    return expanded
 
 
-def _arg(context: Applying, instruction: Arg) -> None:
-    conversion, state = context.conversion, context.state
-    words = []
+def _arg(context: InstructionContext, instruction: Arg) -> None:
+    conversion = context.conversion
+    state = context.state
+    entries = []
     for argument in instruction.arguments:
         _report_secret(context, "ARG", argument.name)
-        given = conversion.options.arguments.get(argument.name)
-        is_own = given is not None or argument.value is not None
-        value = given
-        if not is_own:
+        override = conversion.options.arguments.get(argument.name)
+        has_own_value = override is not None or argument.value is not None
+        value = override
+        if not has_own_value:
             value = conversion.globals.get(argument.name)
-        elif given is None:
+        elif override is None:
             value = context.expand(argument.value or "")
         is_hidden = conversion.options.is_classic and argument.name in state.image.environment
         if value is not None and argument.name not in SCAN_ARGUMENTS and not is_hidden:
             state.set_variable(argument.name, value)
-        declare(state, instruction, argument, value, is_own or value is None)
+        declare(state, instruction, argument, value, has_own_value or value is None)
         state.arguments[argument.name] = msgspec.structs.replace(argument, value=value)
-        shown = argument.value if conversion.options.is_classic else value
-        words.append(argument.name if shown is None else f"{argument.name}={shown}")
-    context.record(f"ARG {' '.join(words)}")
+        recorded = argument.value if conversion.options.is_classic else value
+        entries.append(argument.name if recorded is None else f"{argument.name}={recorded}")
+    context.record(f"ARG {' '.join(entries)}")
 
 
-def _env(context: Applying, instruction: Env) -> None:
+def _env(context: InstructionContext, instruction: Env) -> None:
     pairs = _expanded_pairs(context, instruction.pairs)
     for name, value in pairs:
         _report_secret(context, "ENV", name)
@@ -163,7 +171,7 @@ def _env(context: Applying, instruction: Env) -> None:
     context.record(" ".join(("ENV", *(f"{name}={value}" for name, value in pairs))))
 
 
-def _label(context: Applying, instruction: Label) -> None:
+def _label(context: InstructionContext, instruction: Label) -> None:
     pairs = _expanded_pairs(context, instruction.pairs)
     image = context.state.image
     image.labels = image.labels if image.labels is not None else {}
@@ -174,15 +182,15 @@ def _label(context: Applying, instruction: Label) -> None:
 # -- instructions that change only the configuration -------------------------------------------------------------------
 
 
-def _maintainer(context: Applying, instruction: Maintainer) -> None:
+def _maintainer(context: InstructionContext, instruction: Maintainer) -> None:
     context.state.image.author = instruction.name
     context.record(f"MAINTAINER {instruction.name}")
 
 
-def _command(context: Applying, instruction: CommandLine) -> None:
+def _command(context: InstructionContext, instruction: CommandLine) -> None:
     image = context.state.image
-    what = "ENTRYPOINT" if instruction.is_entrypoint else "CMD"
-    context.report_repeated(what)
+    keyword = "ENTRYPOINT" if instruction.is_entrypoint else "CMD"
+    context.report_repeated(keyword)
     command = instruction.command
     if instruction.is_shell:
         if not image.shell:
@@ -195,10 +203,10 @@ def _command(context: Applying, instruction: CommandLine) -> None:
     else:
         image.command = command
         image.args_escaped = True
-    context.record(f"{what} {quoted_all(command)}")
+    context.record(f"{keyword} {quoted_all(command)}")
 
 
-def _healthcheck(context: Applying, instruction: Healthcheck) -> None:
+def _healthcheck(context: InstructionContext, instruction: Healthcheck) -> None:
     context.report_repeated("HEALTHCHECK")
     context.state.image.health = instruction.health
     context.record(f"HEALTHCHECK {_as_go_prints(instruction.health)}")
@@ -207,34 +215,34 @@ def _healthcheck(context: Applying, instruction: Healthcheck) -> None:
 def _as_go_prints(health: HealthConfig) -> str:
     names = ("Interval", "Timeout", "StartPeriod", "StartInterval")
     times = (health.interval, health.timeout, health.start_period, health.start_interval)
-    shown = " ".join(f"{name}:{format_duration(time)}" for name, time in zip(names, times, strict=True))
-    return f"{{Test:[{' '.join(health.test or ())}] {shown} Retries:{health.retries}}}"
+    durations = " ".join(f"{name}:{format_duration(time)}" for name, time in zip(names, times, strict=True))
+    return f"{{Test:[{' '.join(health.test or ())}] {durations} Retries:{health.retries}}}"
 
 
-def _expose(context: Applying, instruction: Expose) -> None:
-    words: list[str] = []
+def _expose(context: InstructionContext, instruction: Expose) -> None:
+    specs: list[str] = []
     for port in instruction.ports:
-        words += context.conversion.expand(port, context.state.environment).words
-    ports = exposed_ports(words, context.linter, context.ranges, context.conversion.spend)
+        specs += context.conversion.expand(port, context.state.environment).words
+    ports = exposed_ports(specs, context.linter, context.ranges, context.conversion.charge)
     context.state.image.ports |= dict.fromkeys(ports)
     context.record(f"EXPOSE [{' '.join(ports)}]")
 
 
-def _user(context: Applying, instruction: User) -> None:
+def _user(context: InstructionContext, instruction: User) -> None:
     context.state.image.user = context.expand(instruction.name)
     context.record(f"USER {context.state.image.user}")
 
 
-def _volume(context: Applying, instruction: Volume) -> None:
+def _volume(context: InstructionContext, instruction: Volume) -> None:
     paths = [context.expand(path) for path in instruction.paths]
     if not all(paths):
         raise DockerfileSyntaxError("VOLUME specified can not be an empty string")
     context.state.image.volumes |= dict.fromkeys(paths)
     # The classic builder's containers mount the volumes, so a later RUN finds the folders.
     later = (
-        each.instruction for each in context.state.commands if each.instruction.line.start > instruction.line.start
+        other.instruction for other in context.state.commands if other.instruction.line.start > instruction.line.start
     )
-    if context.conversion.options.is_classic and any(isinstance(each, Run) for each in later):
+    if context.conversion.options.is_classic and any(isinstance(other, Run) for other in later):
         for path in paths:
             _make_directory(context, path, "", instruction.code)
             context.record(f"VOLUME [{path}]", has_layer=True)
@@ -242,7 +250,7 @@ def _volume(context: Applying, instruction: Volume) -> None:
         context.record(f"VOLUME [{' '.join(paths)}]")
 
 
-def _stop_signal(context: Applying, instruction: StopSignal) -> None:
+def _stop_signal(context: InstructionContext, instruction: StopSignal) -> None:
     name = context.expand(instruction.signal)
     try:
         parse_signal(name)
@@ -252,19 +260,19 @@ def _stop_signal(context: Applying, instruction: StopSignal) -> None:
     context.record(f"STOPSIGNAL {name}")
 
 
-def _shell(context: Applying, instruction: Shell) -> None:
+def _shell(context: InstructionContext, instruction: Shell) -> None:
     context.state.image.shell = instruction.command
     context.record(f"SHELL [{' '.join(instruction.command)}]")
 
 
-def _on_build(context: Applying, instruction: OnBuild) -> None:
+def _on_build(context: InstructionContext, instruction: OnBuild) -> None:
     context.state.image.triggers += (instruction.trigger,)
 
 
 # -- WORKDIR -----------------------------------------------------------------------------------------------------------
 
 
-def _workdir(context: Applying, instruction: Workdir) -> None:
+def _workdir(context: InstructionContext, instruction: Workdir) -> None:
     """A folder other than the root is created, in a separate layer."""
     state = context.state
     path = context.expand(instruction.path)
@@ -278,8 +286,9 @@ def _workdir(context: Applying, instruction: Workdir) -> None:
     context.record(f"WORKDIR {directory}", has_layer=directory != "/")
 
 
-def _make_directory(context: Applying, directory: str, user: str, code: str) -> None:
-    state, epoch = context.state, context.conversion.epoch_s
+def _make_directory(context: InstructionContext, directory: str, user: str, code: str) -> None:
+    state = context.state
+    epoch = context.conversion.epoch_s
     mkdir = MakeDirectory(
         path=join("/", directory),
         mode=0o755,
@@ -288,16 +297,16 @@ def _make_directory(context: Applying, directory: str, user: str, code: str) -> 
         timestamp=NONE if epoch is None else epoch * 1_000_000_000,
     )
     state.output = Output(
-        Step(
+        StepDraft(
             operation=File(actions=(FileAction(input=0, secondary_input=NONE, mkdir=mkdir),)),
             sources=(state.output,),
-            metadata=context.conversion.described(context.name(context.shown(code)), ""),
+            metadata=context.conversion.described(context.name(context.for_display(code)), ""),
             ranges=context.ranges,
         )
     )
 
 
-_APPLY: Mapping[type[Instruction], Callable[[Applying, Any], None]] = {
+_APPLY: Mapping[type[Instruction], Callable[[InstructionContext, Any], None]] = {
     Arg: _arg,
     CommandLine: _command,
     Env: _env,

@@ -1,5 +1,7 @@
-"""SOURCE_DATE_EPOCH: a time, or the name of a source with a time: the main context, a named one, or a stage with a
-single ADD."""
+"""Resolves SOURCE_DATE_EPOCH.
+
+It is a time, or the name of a source with a time: the main context, a named one, or a stage with a single ADD.
+"""
 
 from __future__ import annotations
 
@@ -42,47 +44,49 @@ def _source(conversion: Conversion, text: str) -> Generator[Question, Any, tuple
     for stage in conversion.dockerfile.stages:
         if stage.name and stage.name == text.lower():
             try:
-                source = _added(conversion, stage)
-            except DockerfileSyntaxError as fault:
-                raise fault.at(stage.ranges) from None
+                source = _source_of_add(conversion, stage)
+            except DockerfileSyntaxError as error:
+                raise error.at(stage.ranges) from None
             return source, f"[internal] resolve SOURCE_DATE_EPOCH source stage {stage.name}"
     raise DockerfileSyntaxError(f"invalid SOURCE_DATE_EPOCH: {text}")
 
 
 def _only_source(output: Output | None) -> Source | None:
     """Return the only source of a tree, if it has a time; files of a client have none."""
-    found = [one.operation for one in assemble(output).vertices.values() if isinstance(one.operation, Source)]
-    return found[0] if len(found) == 1 and not found[0].identifier.startswith("local://") else None
+    sources = [
+        vertex.operation for vertex in assemble(output).vertices.values() if isinstance(vertex.operation, Source)
+    ]
+    return sources[0] if len(sources) == 1 and not sources[0].identifier.startswith("local://") else None
 
 
-def _added(conversion: Conversion, stage: Stage) -> Source:
+def _source_of_add(conversion: Conversion, stage: Stage) -> Source:
     """Return the source of the stage's only ADD."""
     if conversion.expand(stage.base, conversion.globals).text != "scratch":
         raise DockerfileSyntaxError("SOURCE_DATE_EPOCH stage must use FROM scratch")
     values = {name: value for name, value in conversion.globals.items() if name != _NAME}
-    added = []
-    for one in stage.instructions:
-        if isinstance(one, Arg):
-            for argument in one.arguments:
-                given = conversion.options.arguments.get(argument.name)
-                if given is None and argument.value is not None:
-                    given = conversion.expand(argument.value, values).text
-                values |= {argument.name: given} if given is not None else {}
-        elif isinstance(one, Transfer) and one.is_add:
-            added.append(one)
+    adds = []
+    for instruction in stage.instructions:
+        if isinstance(instruction, Arg):
+            for argument in instruction.arguments:
+                argument_value = conversion.options.arguments.get(argument.name)
+                if argument_value is None and argument.value is not None:
+                    argument_value = conversion.expand(argument.value, values).text
+                values |= {argument.name: argument_value} if argument_value is not None else {}
+        elif isinstance(instruction, Transfer) and instruction.is_add:
+            adds.append(instruction)
         else:
-            keyword = one.line.keyword
+            keyword = instruction.line.keyword
             raise DockerfileSyntaxError(
                 f"SOURCE_DATE_EPOCH stage does not meet source-only requirements: unsupported {keyword} instruction"
             )
-    if len(added) != 1:
+    if len(adds) != 1:
         raise DockerfileSyntaxError("SOURCE_DATE_EPOCH stage must contain exactly one remote ADD")
-    if added[0].contents or len(added[0].sources) != 1:
+    if adds[0].contents or len(adds[0].sources) != 1:
         raise DockerfileSyntaxError("SOURCE_DATE_EPOCH stage must contain exactly one remote ADD source")
-    address = conversion.expand(added[0].sources[0], values).text
+    address = conversion.expand(adds[0].sources[0], values).text
     git = parse_git(address)
     if git is not None and not git.is_path:
-        return git.source(keep_git=bool(added[0].keep_git), checksum=conversion.expand(added[0].checksum, values).text)
+        return git.source(keep_git=bool(adds[0].keep_git), checksum=conversion.expand(adds[0].checksum, values).text)
     if not address.startswith(("http://", "https://")):
         raise DockerfileSyntaxError("SOURCE_DATE_EPOCH stage source must be a single HTTP(S) or Git ADD")
     return Source(identifier=address, attributes={"http.filename": address.rpartition("/")[2] or "__unnamed__"})

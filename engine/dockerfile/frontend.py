@@ -25,7 +25,6 @@ from engine.dockerfile.interface import (
     UnsupportedError,
     Warn,
 )
-from engine.dockerfile.lint import NO_EMPTY_CONTINUATION, Choice, Linter, parse_choice
 from engine.dockerfile.options import Options, parse_options
 from engine.dockerfile.stages import Conversion, StageState
 from engine.dockerfile.steps import Output, assemble
@@ -33,13 +32,14 @@ from engine.dockerfile.syntax import directives, lines
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.errors import lines as line_ranges
 from engine.dockerfile.syntax.instructions import Dockerfile, read
+from engine.dockerfile.syntax.lint import NO_EMPTY_CONTINUATION, LintConfig, Linter, parse_lint_config
 from engine.dockerfile.validate import validate_base_images, validate_casing, validate_stage_names
 from engine.llb.graph import Excerpt, SourceFile
 from engine.llb.operations import Platform
 
 T = TypeVar("T")
 SIZE_MAX = 16 << 20
-OWN_IMAGES = ("docker/dockerfile", "docker/dockerfile-upstream")
+BUILTIN_IMAGES = ("docker/dockerfile", "docker/dockerfile-upstream")
 _CAPABILITIES = frozenset(
     f"moby.buildkit.frontend.{name}" for name in ("inputs", "subrequests", "contexts", "gitquerystring")
 )
@@ -48,7 +48,9 @@ _CAPABILITIES = frozenset(
 def build(request: Request) -> Frontend:
     """Convert a Dockerfile. Raises DockerfileError, InstructionError, and Rejected for invalid options."""
     capabilities = request.options.get("frontend.caps", "").split(",")
-    _check_capabilities([one for one in capabilities if "+forward" not in one])  # another frontend may have the others
+    _check_capabilities(
+        [capability for capability in capabilities if "+forward" not in capability]
+    )  # another frontend may have the others
     contexts = Contexts(request)
     file = None
     try:
@@ -60,21 +62,21 @@ def build(request: Request) -> Frontend:
             return external
         _check_capabilities(capabilities)
         return (yield from _answer(request, options, contexts, file, vertex))
-    except classic.InstructionSyntaxError as fault:
-        raise InstructionError(fault.message, fault.heading) from fault
-    except DockerfileSyntaxError as fault:
-        raise DockerfileError(fault.message, fault.places, file) from fault
+    except classic.InstructionSyntaxError as error:
+        raise InstructionError(error.message, error.heading) from error
+    except DockerfileSyntaxError as error:
+        raise DockerfileError(error.message, error.places, file) from error
 
 
-def _check_capabilities(wanted: list[str]) -> None:
-    for name in filter(None, (one.partition("+")[0] for one in wanted)):
+def _check_capabilities(requested: list[str]) -> None:
+    for name in filter(None, (capability.partition("+")[0] for capability in requested)):
         if name not in _CAPABILITIES:
             raise UnsupportedError("unsupported frontend capability", "FrontendCap", name)
 
 
-def is_own(image: str) -> bool:
+def is_builtin(image: str) -> bool:
     """Whether this frontend replaces an image. With a digest, the user wants exactly that image."""
-    return image.removeprefix("docker.io/").partition(":")[0] in OWN_IMAGES and "@" not in image
+    return image.removeprefix("docker.io/").partition(":")[0] in BUILTIN_IMAGES and "@" not in image
 
 
 def _external(options: Mapping[str, str], file: SourceFile) -> ExternalFrontend | None:
@@ -84,7 +86,7 @@ def _external(options: Mapping[str, str], file: SourceFile) -> ExternalFrontend 
     if not command and (directive := directives.syntax(file.data)):
         command, position = directive.value, Excerpt(file, directive.ranges)
     image = command.partition(" ")[0]
-    if not image or "cmdline" in options or is_own(image):
+    if not image or "cmdline" in options or is_builtin(image):
         return None
     return ExternalFrontend(image=image, options={**options, "cmdline": command, "source": image}, directive=position)
 
@@ -92,30 +94,32 @@ def _external(options: Mapping[str, str], file: SourceFile) -> ExternalFrontend 
 def _answer(
     request: Request, options: Options, contexts: Contexts, file: SourceFile, vertex: str
 ) -> Generator[Question, Any, Outcome]:
-    wanted = request.options.get("requestid")
-    if wanted is not None:
+    subrequest = request.options.get("requestid")
+    if subrequest is not None:
         options = msgspec.structs.replace(options, platforms=())
-    match wanted:
+    match subrequest:
         case None:
             return (yield from _images(request, options, contexts, file, vertex))
         case outline.DESCRIBE:
             return Outcome(metadata=outline.describe())
         case outline.TARGETS:
-            return Outcome(metadata=outline.targets(_read(file.data, Linter(Choice(skips_all=True))), file))
+            return Outcome(metadata=outline.targets(_read(file.data, Linter(LintConfig(skips_all=True))), file))
         case outline.OUTLINE:
-            linter = Linter(_choice(options, file.data))
-            target, _ = yield from _warning(_converted(request, options, contexts, file.data, linter), linter, vertex)
+            linter = Linter(_lint_config(options, file.data))
+            target, _ = yield from _with_warnings(
+                _convert(request, options, contexts, file.data, linter), linter, vertex
+            )
             return Outcome(metadata=outline.outline(target, file))
         case outline.LINT:
-            linter = Linter(Choice())
-            fault = None
+            linter = Linter(LintConfig())
+            failure = None
             try:
-                linter = Linter(_choice(options, file.data))
-                yield from _converted(request, options, contexts, file.data, linter, is_all=not options.target)
-            except DockerfileSyntaxError as found:
-                fault = found
-            return Outcome(metadata=outline.check(linter.findings, fault, file))
-    raise UnsupportedError("unsupported request", "Subrequest", wanted)
+                linter = Linter(_lint_config(options, file.data))
+                yield from _convert(request, options, contexts, file.data, linter, is_all=not options.target)
+            except DockerfileSyntaxError as error:
+                failure = error
+            return Outcome(metadata=outline.check(linter.findings, failure, file))
+    raise UnsupportedError("unsupported request", "Subrequest", subrequest)
 
 
 def _images(
@@ -124,27 +128,29 @@ def _images(
     """Return a graph for each platform. Warnings are the same for all, so only the first one's are shown."""
     built: list[BuiltImage] = []
     for platform in options.platforms or (None,):
-        linter = Linter(_choice(options, file.data))
-        one = _image(request, options, platform, contexts, file, linter)
-        built.append((yield from (one if built else _warning(one, linter, vertex))))
+        linter = Linter(_lint_config(options, file.data))
+        conversion = _image(request, options, platform, contexts, file, linter)
+        built.append((yield from (conversion if built else _with_warnings(conversion, linter, vertex))))
     return Outcome(images=tuple(built), multi_platform=options.is_multi_platform)
 
 
-def _warning(work: Generator[Question, Any, T], linter: Linter, vertex: str) -> Generator[Question, Any, T]:
+def _with_warnings(conversion: Generator[Question, Any, T], linter: Linter, vertex: str) -> Generator[Question, Any, T]:
     """Run the work, and show the linter's findings, also if it fails."""
-    fault = None
+    failure = None
     try:
-        result = yield from work
-    except DockerfileSyntaxError as found:
-        fault = found
+        result = yield from conversion
+    except DockerfileSyntaxError as error:
+        failure = error
     if linter.findings:
         warnings = (
-            LintWarning(short=one.short, detail=one.rule.description, url=one.rule.url, ranges=one.ranges)
-            for one in linter.findings
+            LintWarning(
+                short=finding.short, detail=finding.rule.description, url=finding.rule.url, ranges=finding.ranges
+            )
+            for finding in linter.findings
         )
         yield Warn(vertex=vertex, warnings=tuple(warnings))
-    if fault is not None:
-        raise fault
+    if failure is not None:
+        raise failure
     return result
 
 
@@ -157,15 +163,15 @@ def _image(
     linter: Linter,
 ) -> Generator[Question, Any, BuiltImage]:
     options = msgspec.structs.replace(options, platforms=(platform,) if platform else ())
-    target, conversion = yield from _converted(request, options, contexts, file.data, linter)
-    shown = platform or platforms.normalized(request.platform)
+    target, conversion = yield from _convert(request, options, contexts, file.data, linter)
+    image_platform = platform or platforms.normalized(request.platform)
     if options.is_classic:
         graph, listing = classic.listed_graph(conversion, target, file)
     else:
         graph, listing = assemble(target.output, file), Listing()
     return BuiltImage(
-        id=platforms.spelled(shown),
-        platform=shown,
+        id=platforms.format_platform(image_platform),
+        platform=image_platform,
         graph=graph,
         listing=listing,
         config=target.image.render(),
@@ -179,18 +185,20 @@ def _scanned(conversion: Conversion, target: StageState) -> Iterator[tuple[str, 
     """Yield what `BUILDKIT_SBOM_SCAN_CONTEXT` and `_STAGE` select. Their values are true, or names of stages."""
 
     def is_selected(stage: StageState, name: str) -> bool:
-        own = stage.arguments.get(name)
-        value = own.value if own is not None and own.value is not None else conversion.globals.get(name, "")
-        return value.lower() in ("1", "t", "true") or stage.shown_name in filter(None, value.split(","))
+        argument = stage.arguments.get(name)
+        value = (
+            argument.value if argument is not None and argument.value is not None else conversion.globals.get(name, "")
+        )
+        return value.lower() in ("1", "t", "true") or stage.display_name in filter(None, value.split(","))
 
     if is_selected(target, "BUILDKIT_SBOM_SCAN_CONTEXT"):
         yield "context", conversion.contexts.main(conversion.context_paths)
     for stage in target.reachable():
         if stage is not target and stage.stage is not None and is_selected(stage, "BUILDKIT_SBOM_SCAN_STAGE"):
-            yield stage.shown_name, stage.output
+            yield stage.display_name, stage.output
 
 
-def _converted(
+def _convert(
     request: Request, options: Options, contexts: Contexts, data: bytes, linter: Linter, is_all: bool = False
 ) -> Generator[Question, Any, tuple[StageState, Conversion]]:
     """Return the target stage, and its conversion."""
@@ -203,8 +211,8 @@ def _converted(
     conversion.epoch_s = yield from resolve_epoch(conversion)
     try:
         target = yield from convert(conversion, is_all)
-    except DockerfileSyntaxError as fault:
-        raise (classic.with_heading(fault, conversion) if options.is_classic else fault) from None
+    except DockerfileSyntaxError as error:
+        raise (classic.with_heading(error, conversion) if options.is_classic else error) from None
     return target, conversion
 
 
@@ -219,12 +227,12 @@ def _read(data: bytes, linter: Linter) -> Dockerfile:
     return read(parsed, linter)
 
 
-def _choice(options: Options, data: bytes) -> Choice:
+def _lint_config(options: Options, data: bytes) -> LintConfig:
     """Return the active rules: from the user, else from the file."""
     if options.checks is not None:
         return options.checks
-    found = directives.directive("check", data)
+    directive = directives.directive("check", data)
     try:
-        return parse_choice(found.value.partition(" ")[0]) if found else Choice()
-    except DockerfileSyntaxError as fault:
-        raise fault.within("failed to parse check options") from None
+        return parse_lint_config(directive.value.partition(" ")[0]) if directive else LintConfig()
+    except DockerfileSyntaxError as error:
+        raise error.within("failed to parse check options") from None

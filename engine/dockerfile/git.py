@@ -23,8 +23,16 @@ _SSH = regexp.compile(r"([a-zA-Z0-9-_]+)@([a-zA-Z0-9-.]+):(.*?)(?:\?(.*?))?(?:#(
 
 
 class GitReference(msgspec.Struct, frozen=True, kw_only=True):
-    """remote: the URL for git. reference: a branch, tag or commit. is_path: written like a local path
-    (`github.com/a/b`), which is only allowed for a build context. submodules, keep_git: None if not given."""
+    """A git repository, with what to check out of it.
+
+    Attributes:
+        remote: The URL for git.
+        reference: A branch, tag or commit.
+        is_path: Written like a local path (`github.com/a/b`), which is only allowed for a build context.
+        keep_git: None if not given.
+        submodules: None if not given.
+        times: `checkout` or `commit`, the source of the files' times; "" for the default.
+    """
 
     remote: str
     scheme: str
@@ -109,8 +117,8 @@ def _with_fragment(reference: GitReference, fragment: str) -> GitReference:
 def _with_query(reference: GitReference, query: str) -> GitReference:
     """`?branch=`, `?tag=`, `?ref=`, `?subdir=`, `?checksum=`, `?keep-git-dir=`, `?submodules=`, `?mtime=`."""
     changes: dict[str, object] = {}
-    given = {name: _single(name, values) for name, values in parse_qs(query, keep_blank_values=True).items()}
-    for name, value in given.items():
+    parameters = {name: _single(name, values) for name, values in parse_qs(query, keep_blank_values=True).items()}
+    for name, value in parameters.items():
         match name:
             case "checksum" | "commit":
                 changes["checksum"] = value
@@ -130,18 +138,18 @@ def _with_query(reference: GitReference, query: str) -> GitReference:
                 pass
             case _:
                 raise DockerfileSyntaxError(f"unexpected query {quoted(name)}")
-    changes["folder"] = _agreed("subdir", reference.folder, given.get("subdir", ""))
-    changes["reference"] = _named_reference(reference.reference, given)
+    changes["folder"] = _consistent_value("subdir", reference.folder, parameters.get("subdir", ""))
+    changes["reference"] = _named_reference(reference.reference, parameters)
     return msgspec.structs.replace(reference, **changes)
 
 
-def _named_reference(name: str, given: Mapping[str, str]) -> str:
-    name = _agreed("ref", name, given.get("ref", ""))
-    if "tag" in given and "branch" in given:
+def _named_reference(name: str, parameters: Mapping[str, str]) -> str:
+    name = _consistent_value("ref", name, parameters.get("ref", ""))
+    if "tag" in parameters and "branch" in parameters:
         raise DockerfileSyntaxError("branch conflicts with tag")
     for kind, prefix in (("tag", "refs/tags/"), ("branch", "refs/heads/")):
-        if kind in given:
-            name = _agreed("ref", name, prefix + given[kind].removeprefix(prefix))
+        if kind in parameters:
+            name = _consistent_value("ref", name, prefix + parameters[kind].removeprefix(prefix))
     return name
 
 
@@ -153,10 +161,10 @@ def _single(name: str, values: list[str]) -> str:
     return values[0]
 
 
-def _agreed(what: str, one: str, other: str) -> str:
-    if one and other and one != other:
-        raise DockerfileSyntaxError(f"{what} conflicts: {quoted(one)} vs {quoted(other)}")
-    return one or other
+def _consistent_value(name: str, first: str, second: str) -> str:
+    if first and second and first != second:
+        raise DockerfileSyntaxError(f"{name} conflicts: {quoted(first)} vs {quoted(second)}")
+    return first or second
 
 
 def _boolean(name: str, value: str) -> bool:

@@ -18,8 +18,7 @@ PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 class ImageDraft:
-    """Mutable, and used by a single stage: the next one uses a `copy`. An image without layers and history is an empty
-    tree (`is_scratch`)."""
+    """The mutable configuration of one stage's image. The next stage uses a `copy`."""
 
     def __init__(self, platform: Platform) -> None:
         self.platform = platform
@@ -79,21 +78,26 @@ class ImageDraft:
 
     @property
     def is_scratch(self) -> bool:
+        """Whether the image is an empty tree: it has no layers, and its history mentions none."""
         return not self.diff_ids and all(step.empty_layer for step in self.history)
 
     def copy(self) -> ImageDraft:
         """Return a separate image without the triggers, which apply only once."""
         other = copy.copy(self)
-        other.ports, other.environment, other.volumes = dict(self.ports), dict(self.environment), dict(self.volumes)
+        other.ports = dict(self.ports)
+        other.environment = dict(self.environment)
+        other.volumes = dict(self.volumes)
         other.labels = dict(self.labels) if self.labels is not None else None
         other.history = list(self.history)
         other.triggers = ()
         return other
 
-    def record(self, words: str, epoch_s: int | None, has_layer: bool = False) -> None:
+    def record(self, created_by: str, epoch_s: int | None, has_layer: bool = False) -> None:
         """Add a step to the history."""
         created = "" if epoch_s is None else datetime.fromtimestamp(epoch_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        self.history.append(HistoryEntry(created=created, created_by=words, comment=COMMENT, empty_layer=not has_layer))
+        self.history.append(
+            HistoryEntry(created=created, created_by=created_by, comment=COMMENT, empty_layer=not has_layer)
+        )
 
     def render(self) -> bytes:
         """Return the configuration as JSON, with the layers of the base image in `rootfs.diff_ids`."""
@@ -105,12 +109,12 @@ class ImageDraft:
             "os.version": platform.os_version,
             "os.features": platform.os_features,
             "variant": platform.variant,
-            "config": _filled(self._config()),
+            "config": _without_empty(self._config()),
             "rootfs": {"type": "layers", "diff_ids": self.diff_ids},
             "history": self.history,
         }
-        kept = ("architecture", "os", "config", "rootfs")
-        return msgspec.json.encode({name: value for name, value in document.items() if value or name in kept})
+        required = ("architecture", "os", "config", "rootfs")
+        return msgspec.json.encode({name: value for name, value in document.items() if value or name in required})
 
     def _config(self) -> Mapping[str, Any]:
         environment = [name if value is None else f"{name}={value}" for name, value in self.environment.items()]
@@ -131,5 +135,5 @@ class ImageDraft:
         }
 
 
-def _filled(document: Mapping[str, Any]) -> Mapping[str, Any]:
+def _without_empty(document: Mapping[str, Any]) -> Mapping[str, Any]:
     return {name: value for name, value in document.items() if value}

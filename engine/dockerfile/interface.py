@@ -26,10 +26,15 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Request(Value, frozen=True):
-    """A build. options: the attributes of BuildKit's frontend `dockerfile.v0` (`filename`, `target`, `build-arg:NAME`).
-    session: of the client whose files are read. platform: the host's. inputs: graphs that the client named, with the
-    image configurations in `options` (`input-metadata:NAME`). is_classic: with the rules of Docker's classic builder
-    (docs/design/build.md)."""
+    """The input of the frontend.
+
+    Attributes:
+        options: The attributes of BuildKit's frontend `dockerfile.v0` (`filename`, `target`, `build-arg:NAME`).
+        session: The session of the client whose files are read.
+        platform: The host's.
+        inputs: Graphs that the client named. Their image configurations are in `options` (`input-metadata:NAME`).
+        is_classic: Use the rules of Docker's classic builder (docs/design/build.md).
+    """
 
     options: Mapping[str, str]
     session: str
@@ -42,8 +47,13 @@ class Request(Value, frozen=True):
 
 
 class ReadFiles(Value, frozen=True):
-    """Solve the graph, and read files of its result. Answer: a mapping from path to bytes, without missing files.
-    length: the maximal number of bytes of each, 0 for all."""
+    """Solve a graph, and read files of its result.
+
+    The answer maps paths to bytes, without missing files.
+
+    Attributes:
+        length: The maximal number of bytes of each file; 0 for all.
+    """
 
     graph: Graph
     paths: tuple[str, ...]
@@ -51,8 +61,13 @@ class ReadFiles(Value, frozen=True):
 
 
 class ImageQuery(Value, frozen=True):
-    """The configuration of an image. mode: `pull` asks the registry also for an image that is here.
-    name: for the progress. layout: the client's OCI layout to search instead of a registry, as (session, store)."""
+    """A question about the configuration of an image.
+
+    Attributes:
+        mode: `pull` asks the registry also for an image that is here.
+        name: For the progress.
+        layout: The client's OCI layout to search instead of a registry, as (session, store).
+    """
 
     reference: str
     platform: Platform
@@ -62,13 +77,18 @@ class ImageQuery(Value, frozen=True):
 
 
 class ResolveImages(Value, frozen=True):
-    """Answer: one ResolvedImage or Unresolved for each query, in order. Resolve them concurrently."""
+    """Resolve images concurrently. The answer has a ResolvedImage or an Unresolved for each query, in order."""
 
     images: tuple[ImageQuery, ...]
 
 
 class ResolvedImage(Value, frozen=True):
-    """config: the configuration blob; digest: the manifest's or index's, "" for an image without one."""
+    """An image that was found.
+
+    Attributes:
+        digest: That of its manifest or index; "" for an image without one.
+        config: The configuration blob.
+    """
 
     reference: str
     digest: str
@@ -76,8 +96,12 @@ class ResolvedImage(Value, frozen=True):
 
 
 class Unresolved(Value, frozen=True):
-    """Why an image could not be resolved, as a message for users. converted: what a policy has made of it, if that is
-    no image."""
+    """An image that was not found.
+
+    Attributes:
+        message: The reason, for users.
+        converted: What a policy has made of it, if that is not an image.
+    """
 
     message: str
     converted: Source | None = None
@@ -98,7 +122,12 @@ class Warn(Value, frozen=True):
 
 
 class LintWarning(Value, frozen=True):
-    """short: the line that users see; detail and url explain the rule."""
+    """A warning about a Dockerfile.
+
+    Attributes:
+        short: The line that users see.
+        detail: Explains the rule, as does `url`.
+    """
 
     short: str
     detail: str = ""
@@ -116,9 +145,14 @@ Asking = Generator[Question, Any, T]
 # -- the outcome -------------------------------------------------------------------------------------------------------
 
 
-class Listed(Value, frozen=True):
-    """An instruction. heading: `Step 2/3 : RUN make`. vertices: those that were created from it. triggers: how many
-    ONBUILD instructions a FROM brings."""
+class ListedInstruction(Value, frozen=True):
+    """An instruction as the classic builder shows it.
+
+    Attributes:
+        heading: Such as `Step 2/3 : RUN make`.
+        vertices: Those that were created from it.
+        triggers: How many ONBUILD instructions a FROM brings.
+    """
 
     heading: str
     vertices: tuple[Digest, ...]
@@ -127,18 +161,28 @@ class Listed(Value, frozen=True):
 
 
 class Listing(Value, frozen=True):
-    """A Dockerfile as the classic builder goes through it. earlier: the results of the stages before the target.
-    unused: build arguments without an ARG."""
+    """A Dockerfile as the classic builder goes through it.
 
-    instructions: tuple[Listed, ...] = ()
+    Attributes:
+        earlier: The results of the stages before the target.
+        unused: Build arguments without an ARG.
+    """
+
+    instructions: tuple[ListedInstruction, ...] = ()
     earlier: tuple[Input, ...] = ()
     unused: tuple[str, ...] = ()
 
 
 class BuiltImage(Value, frozen=True):
-    """The graph of one platform, and the configuration of its image, without `rootfs.diff_ids`, which the exporter
-    adds; config and base_config are JSON. epoch_s: SOURCE_DATE_EPOCH. scanned: stages and the context by
-    name, if the Dockerfile wants them in the SBOM. listing: only for the classic builder."""
+    """The graph of one platform, and the configuration of its image.
+
+    Attributes:
+        config: JSON, without the new `rootfs.diff_ids`, which the exporter adds.
+        base_config: That of the base image.
+        epoch_s: SOURCE_DATE_EPOCH.
+        scanned: Stages and the context by name, if the Dockerfile wants them in the SBOM.
+        listing: Only for the classic builder.
+    """
 
     id: str
     platform: Platform
@@ -151,8 +195,13 @@ class BuiltImage(Value, frozen=True):
 
 
 class Outcome(Value, frozen=True):
-    """Images to solve, in the requested order; or only metadata: the result of `--call` and `--check`. multi_platform:
-    results are named by platform even if there is only one."""
+    """The result of the frontend.
+
+    Attributes:
+        images: The images to solve, in the requested order.
+        multi_platform: Results are named by platform even if there is only one.
+        metadata: The result of `--call` and `--check`, instead of images.
+    """
 
     images: tuple[BuiltImage, ...] = ()
     multi_platform: bool = False
@@ -160,8 +209,12 @@ class Outcome(Value, frozen=True):
 
 
 class ExternalFrontend(Value, frozen=True):
-    """`# syntax=` names an image that is not Docker's Dockerfile frontend: run it with these options. directive: its
-    position; None if the user has named the image."""
+    """Another frontend to run, because `# syntax=` names an image that is not Docker's Dockerfile frontend.
+
+    Attributes:
+        options: The options to run it with.
+        directive: The position of `# syntax=`; None if the user has named the image.
+    """
 
     image: str
     options: Mapping[str, str]
@@ -169,7 +222,11 @@ class ExternalFrontend(Value, frozen=True):
 
 
 class DockerfileError(Rejected):
-    """An error in the Dockerfile. ranges: a group of ranges of `file` for each position, innermost first."""
+    """An error in the Dockerfile.
+
+    Attributes:
+        ranges: A group of ranges of `file` for each position, innermost first.
+    """
 
     def __init__(
         self, message: str, ranges: tuple[tuple[Range, ...], ...] = (), file: SourceFile | None = None
@@ -188,11 +245,14 @@ class InstructionError(Rejected):
 
 
 class UnsupportedError(Rejected):
-    """The frontend lacks a capability or a request, so that the client can try another way. kind: BuildKit's name of
-    the error, `FrontendCap` or `Subrequest`."""
+    """The frontend lacks a capability or a request, so that the client can try another way.
 
-    def __init__(self, words: str, kind: str, name: str) -> None:
-        super().__init__(Reason.NOT_IMPLEMENTED, f"{words} {name}")
+    Attributes:
+        kind: BuildKit's name of the error, `FrontendCap` or `Subrequest`.
+    """
+
+    def __init__(self, message: str, kind: str, name: str) -> None:
+        super().__init__(Reason.NOT_IMPLEMENTED, f"{message} {name}")
         self.kind = kind
         self.name = name
 
@@ -201,8 +261,10 @@ Frontend = Generator[Question, Any, Outcome | ExternalFrontend]
 
 
 def drive(frontend: Frontend, answer: Callable[[Question], Any]) -> Outcome | ExternalFrontend:
-    """Run a frontend with a function that answers immediately: for tests, and as an example for the asynchronous
-    loop."""
+    """Run a frontend with a function that answers immediately.
+
+    This is for tests, and the model for the asynchronous loop.
+    """
     try:
         question = next(frontend)
         while True:

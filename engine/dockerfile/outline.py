@@ -10,11 +10,11 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from engine.dockerfile.lint import Finding
-from engine.dockerfile.stages import Asked, Declared, StageState
+from engine.dockerfile.stages import DeclaredArgument, SecretUse, StageState
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.dockerfile.syntax.excerpt import excerpt
 from engine.dockerfile.syntax.instructions import Dockerfile
+from engine.dockerfile.syntax.lint import Finding
 from engine.llb.graph import SourceFile
 
 OUTLINE, TARGETS, LINT, DESCRIBE = (
@@ -28,9 +28,9 @@ _DESCRIPTIONS = {
 }
 
 
-def _answer(document: Any, text: str, **more: bytes) -> Mapping[str, bytes]:
+def _metadata(document: Any, text: str, **metadata: bytes) -> Mapping[str, bytes]:
     body = json.dumps(document, indent=2, ensure_ascii=False)
-    return {"result.json": _encoded(body), "result.txt": _encoded(text), "version": VERSION, **more}
+    return {"result.json": _encoded(body), "result.txt": _encoded(text), "version": VERSION, **metadata}
 
 
 def _encoded(text: str) -> bytes:
@@ -47,10 +47,14 @@ def _table(rows: Sequence[Sequence[str]], padding: int) -> str:
 
 def _location(ranges: Ranges) -> Mapping[str, Any]:
     """Return protobuf's JSON in Go's own encoding, which omits zeros."""
-    return {"ranges": [{"start": _given(line=one.start.line), "end": _given(line=one.end.line)} for one in ranges]}
+    return {
+        "ranges": [
+            {"start": _omit_empty(line=span.start.line), "end": _omit_empty(line=span.end.line)} for span in ranges
+        ]
+    }
 
 
-def _given(**fields: Any) -> Mapping[str, Any]:
+def _omit_empty(**fields: Any) -> Mapping[str, Any]:
     return {name: value for name, value in fields.items() if value}
 
 
@@ -66,23 +70,25 @@ def describe() -> Mapping[str, bytes]:
             "name": name,
             "version": VERSION.decode(),
             "type": "rpc",
-            "description": words,
+            "description": description,
             "opts": target if name == OUTLINE else None if name == DESCRIBE else [],
             "inputs": None,
             "metadata": results,
             "refs": None,
         }
-        for name, words in _DESCRIPTIONS.items()
+        for name, description in _DESCRIPTIONS.items()
     ]
-    rows = [(name.removeprefix("frontend."), VERSION.decode(), words) for name, words in _DESCRIPTIONS.items()]
-    return _answer(document, _table([("NAME", "VERSION", "DESCRIPTION"), *rows], 1))
+    rows = [
+        (name.removeprefix("frontend."), VERSION.decode(), description) for name, description in _DESCRIPTIONS.items()
+    ]
+    return _metadata(document, _table([("NAME", "VERSION", "DESCRIPTION"), *rows], 1))
 
 
 def targets(dockerfile: Dockerfile, file: SourceFile) -> Mapping[str, bytes]:
     """Return the stages for `--target`."""
     last = dockerfile.stages[-1]
-    listed = [
-        _given(
+    entries = [
+        _omit_empty(
             name=stage.name,
             default=stage is last,
             description=stage.description,
@@ -96,7 +102,7 @@ def targets(dockerfile: Dockerfile, file: SourceFile) -> Mapping[str, bytes]:
     for stage in dockerfile.stages:
         default = ("(default)" if not stage.name else f"{stage.name} (default)") if stage is last else stage.name
         rows.append((default, stage.description))
-    return _answer({"targets": listed, "sources": [_base64(file.data)]}, _table(rows, 1))
+    return _metadata({"targets": entries, "sources": [_base64(file.data)]}, _table(rows, 1))
 
 
 def _base64(data: bytes) -> str:
@@ -108,53 +114,55 @@ def _base64(data: bytes) -> str:
 
 def outline(target: StageState, file: SourceFile) -> Mapping[str, bytes]:
     """Return the arguments, secrets and agents that a target and its dependencies use."""
-    arguments: dict[str, Declared] = {}
-    secrets: dict[str, Asked] = {}
-    agents: dict[str, Asked] = {}
+    arguments: dict[str, DeclaredArgument] = {}
+    secrets: dict[str, SecretUse] = {}
+    agents: dict[str, SecretUse] = {}
     for state in target.reachable():
-        for name in _with_needs(state):
+        for name in _used_arguments(state):
             if name in state.declared:
                 arguments.setdefault(name, state.declared[name])
-        for found, asked in ((secrets, state.secrets), (agents, state.agents)):
-            for name, one in asked.items():
-                found.setdefault(name, one)
+        for all_uses, uses in ((secrets, state.secrets), (agents, state.agents)):
+            for name, use in uses.items():
+                all_uses.setdefault(name, use)
     stage = target.stage
     name, description = (stage.name, stage.description) if stage else ("", "")
-    listed = [
-        _given(
-            name=one.argument.name,
-            description=one.argument.description,
-            value=one.value,
-            location=_location(one.ranges),
+    entries = [
+        _omit_empty(
+            name=declared.argument.name,
+            description=declared.argument.description,
+            value=declared.value,
+            location=_location(declared.ranges),
         )
-        for one in sorted(arguments.values(), key=lambda one: one.ranges[0].start.line if one.ranges else 0)
+        for declared in sorted(
+            arguments.values(), key=lambda declared: declared.ranges[0].start.line if declared.ranges else 0
+        )
     ]
-    document = _given(
+    document = _omit_empty(
         name=name,
         description=description,
-        args=listed,
-        secrets=_asked(secrets),
-        ssh=_asked(agents),
+        args=entries,
+        secrets=_secret_entries(secrets),
+        ssh=_secret_entries(agents),
         sources=[_base64(file.data)],
     )
-    return _answer(document, _outline_text(document))
+    return _metadata(document, _outline_text(document))
 
 
-def _with_needs(state: StageState) -> Iterable[str]:
+def _used_arguments(state: StageState) -> Iterable[str]:
     """Return the used arguments, and those in their defaults."""
-    found: dict[str, None] = {}
+    names: dict[str, None] = {}
     stack = list(reversed(state.used))
     while stack:
         name = stack.pop()
-        if name not in found:
-            found[name] = None
+        if name not in names:
+            names[name] = None
             stack += state.declared[name].needs if name in state.declared else ()
-    return found
+    return names
 
 
-def _asked(asked: Mapping[str, Asked]) -> Sequence[Mapping[str, Any]]:
-    ordered = sorted(asked.items(), key=lambda pair: pair[1].ranges[0].start.line)
-    return [_given(name=name, required=one.is_required, location=_location(one.ranges)) for name, one in ordered]
+def _secret_entries(uses: Mapping[str, SecretUse]) -> Sequence[Mapping[str, Any]]:
+    ordered = sorted(uses.items(), key=lambda pair: pair[1].ranges[0].start.line)
+    return [_omit_empty(name=name, required=use.is_required, location=_location(use.ranges)) for name, use in ordered]
 
 
 def _outline_text(document: Mapping[str, Any]) -> str:
@@ -165,11 +173,11 @@ def _outline_text(document: Mapping[str, Any]) -> str:
             rows.append(("DESCRIPTION:", document["description"]))
         text += _table(rows, 1) + "\n"
     if "args" in document:
-        cells = [(one["name"], one.get("value", ""), one.get("description", "")) for one in document["args"]]
+        cells = [(entry["name"], entry.get("value", ""), entry.get("description", "")) for entry in document["args"]]
         text += _table([("BUILD ARG", "VALUE", "DESCRIPTION"), *cells], 3) + "\n"
     for key, title in (("secrets", "SECRET"), ("ssh", "SSH")):
         if key in document:
-            pairs = [(one["name"], "true" if one.get("required") else "") for one in document[key]]
+            pairs = [(entry["name"], "true" if entry.get("required") else "") for entry in document[key]]
             text += _table([(title, "REQUIRED"), *pairs], 3) + "\n"
     return text
 
@@ -177,34 +185,40 @@ def _outline_text(document: Mapping[str, Any]) -> str:
 # -- lint --------------------------------------------------------------------------------------------------------------
 
 
-def check(findings: Sequence[Finding], fault: DockerfileSyntaxError | None, file: SourceFile) -> Mapping[str, bytes]:
+def check(findings: Sequence[Finding], error: DockerfileSyntaxError | None, file: SourceFile) -> Mapping[str, bytes]:
     """Return the output of `--check`. `result.statuscode` is 1 if there are findings."""
     warnings = [
         {
-            **_given(ruleName=one.rule.name, description=one.rule.description, url=one.rule.url, detail=one.detail),
-            "location": _location(one.ranges),
+            **_omit_empty(
+                ruleName=finding.rule.name,
+                description=finding.rule.description,
+                url=finding.rule.url,
+                detail=finding.detail,
+            ),
+            "location": _location(finding.ranges),
         }
-        for one in findings
+        for finding in findings
     ]
-    source = _given(filename=file.filename, data=_base64(file.data), language=file.language)
+    source = _omit_empty(filename=file.filename, data=_base64(file.data), language=file.language)
     document: dict[str, Any] = {"warnings": warnings or None, "sources": [source]}
-    if fault is not None:
-        merged = _merged(fault.places)
-        document["buildError"] = {"message": fault.message, "location": _location(merged) if fault.places else {}}
+    if error is not None:
+        merged = _merged(error.places)
+        document["buildError"] = {"message": error.message, "location": _location(merged) if error.places else {}}
     lines = file.data.decode(errors="replace").split("\n")
     text = ""
-    for one in sorted(findings, key=lambda one: one.ranges[0].start.line if one.ranges else 0):
-        address = f" - {one.rule.url}" if one.rule.url else ""
-        text += f"\nWARNING: {one.rule.name}{address}\n{one.detail}\n{excerpt(file.filename, lines, one.ranges)}"
-    status = b"1" if findings or fault else b"0"
-    return _answer(document, text, **{"result.statuscode": status})
+    for finding in sorted(findings, key=lambda finding: finding.ranges[0].start.line if finding.ranges else 0):
+        address = f" - {finding.rule.url}" if finding.rule.url else ""
+        text += f"\nWARNING: {finding.rule.name}{address}\n{finding.detail}\n"
+        text += excerpt(file.filename, lines, finding.ranges)
+    status = b"1" if findings or error else b"0"
+    return _metadata(document, text, **{"result.statuscode": status})
 
 
 def _merged(places: Sequence[Ranges]) -> Ranges:
     """Merge equal and consecutive lines to one range."""
     merged: list[Any] = []
-    for one in sorted((one for ranges in places for one in ranges), key=lambda one: one.start.line):
-        if merged and one.start.line <= merged[-1].end.line:
+    for span in sorted((span for ranges in places for span in ranges), key=lambda span: span.start.line):
+        if merged and span.start.line <= merged[-1].end.line:
             continue
-        merged.append(one)
+        merged.append(span)
     return tuple(merged)

@@ -17,8 +17,10 @@ _PART = regexp.compile(r"[A-Za-z0-9_.-]+")
 
 
 def parse(text: str, host: Platform) -> Platform:
-    """Parse `os/architecture[/variant]`, or a part of it; `windows(10.0.20348)/amd64` includes a version. Raises
-    Rejected."""
+    """Parse `os/architecture[/variant]`, or a part of it. Raises Rejected.
+
+    `windows(10.0.20348)/amd64` includes a version.
+    """
     if "*" in text:
         raise _invalid(f"{quoted(text)}: wildcards not yet supported")
     system, *parts = text.split("/", 3)
@@ -36,28 +38,28 @@ def parse(text: str, host: Platform) -> Platform:
             )
     if len(parts) > 2:
         raise _invalid(f"{quoted(text)}: cannot parse platform specifier")
-    found = _wire(values.parse("/".join((match[1], *parts)), _value(host)))
+    platform = _wire(values.parse("/".join((match[1], *parts)), _value(host)))
     features = tuple(sorted(filter(None, match[3].split("+")))) if match[3] else ()
-    return msgspec.structs.replace(found, os_version=unquote(match[2] or ""), os_features=features)
+    return msgspec.structs.replace(platform, os_version=unquote(match[2] or ""), os_features=features)
 
 
-def _invalid(words: str) -> Rejected:
-    return Rejected(Reason.INVALID, f"{words}: invalid argument")
+def _invalid(message: str) -> Rejected:
+    return Rejected(Reason.INVALID, f"{message}: invalid argument")
 
 
 def normalized(platform: Platform) -> Platform:
     """Return the same spelling for equal platforms."""
-    plain = _value(platform).normalized
+    canonical = _value(platform).normalized
     return Platform(
-        os=plain.os,
-        architecture=plain.architecture,
-        variant=plain.variant,
+        os=canonical.os,
+        architecture=canonical.architecture,
+        variant=canonical.variant,
         os_version=platform.os_version,
         os_features=platform.os_features,
     )
 
 
-def spelled(platform: Platform) -> str:
+def format_platform(platform: Platform) -> str:
     """Return `linux/arm/v7`, with an operating system's version if it has one."""
     system = platform.os + (f"({platform.os_version})" if platform.os_version else "")
     return "/".join(part for part in (system, platform.architecture, platform.variant) if part)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Iterable
 
-from engine.dockerfile import lint
-from engine.dockerfile.lint import Linter
+from engine.dockerfile.syntax import lint
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
+from engine.dockerfile.syntax.lint import Linter
 from engine.gocompat import regexp
 from engine.gocompat.text import quoted
 
@@ -16,22 +16,31 @@ _LENGTH = len("65535/tcp")
 
 
 def exposed_ports(
-    words: Iterable[str], linter: Linter, ranges: Ranges, spend: Callable[[int, Ranges], None]
+    specs: Iterable[str], linter: Linter, ranges: Ranges, charge: Callable[[int, Ranges], None]
 ) -> tuple[str, ...]:
-    """`8000-8002/udp` means three ports. spend: gets their length before they are listed. Raises
-    DockerfileSyntaxError."""
-    listed: list[str] = []
-    for word in words:
-        address, host_port, port = _parts(word)
+    """Return each port with its protocol; `8000-8002/udp` means three ports.
+
+    Args:
+        specs: The arguments of EXPOSE, with variables replaced.
+        linter: Gets the warnings.
+        ranges: The instruction's lines.
+        charge: Gets the length of the ports before they are listed, and may refuse it.
+
+    Raises:
+        DockerfileSyntaxError: A port is malformed.
+    """
+    ports: list[str] = []
+    for spec in specs:
+        address, host_port, port = _split_spec(spec)
         number, _, protocol = port.partition("/")
         if not number:
-            raise DockerfileSyntaxError(f"invalid port: {quoted(word)}: no port specified")
+            raise DockerfileSyntaxError(f"invalid port: {quoted(spec)}: no port specified")
         if protocol.lower() not in ("", "tcp", "udp", "sctp"):
-            raise DockerfileSyntaxError(f"invalid port: {quoted(word)}: invalid proto: {protocol}")
+            raise DockerfileSyntaxError(f"invalid port: {quoted(spec)}: invalid proto: {protocol}")
         if protocol != protocol.lower():
-            linter.report(lint.EXPOSE_PROTO_CASING, ranges, word)
+            linter.report(lint.EXPOSE_PROTO_CASING, ranges, spec)
         if address or host_port:
-            linter.report(lint.EXPOSE_INVALID_FORMAT, ranges, word)
+            linter.report(lint.EXPOSE_INVALID_FORMAT, ranges, spec)
         _check_address(address)
         first, last = _range(number, "containerPort")
         if host_port:
@@ -40,14 +49,14 @@ def exposed_ports(
                 raise DockerfileSyntaxError(
                     f"invalid ranges specified for container and host Ports: {number} and {host_port}"
                 )
-        spend((last + 1 - first) * _LENGTH, ranges)
-        listed += [f"{one}/{protocol.lower() or 'tcp'}" for one in range(first, last + 1)]
-    return tuple(listed)
+        charge((last + 1 - first) * _LENGTH, ranges)
+        ports += [f"{port_number}/{protocol.lower() or 'tcp'}" for port_number in range(first, last + 1)]
+    return tuple(ports)
 
 
-def _parts(word: str) -> tuple[str, str, str]:
+def _split_spec(spec: str) -> tuple[str, str, str]:
     """Return (address, host's port, container's port)."""
-    *rest, port = word.split(":")
+    *rest, port = spec.split(":")
     host_port = rest.pop() if rest else ""
     return ":".join(rest), host_port, port
 
@@ -61,9 +70,11 @@ def _check_address(address: str) -> None:
         raise DockerfileSyntaxError(f"invalid IP address: {address}") from None
 
 
-def _range(text: str, what: str) -> tuple[int, int]:
+def _range(text: str, field: str) -> tuple[int, int]:
     first, dash, last = text.partition("-")
-    numbers = [int(one) if regexp.fullmatch("[0-9]{1,9}", one) else -1 for one in (first, last if dash else first)]
+    numbers = [
+        int(bound) if regexp.fullmatch("[0-9]{1,9}", bound) else -1 for bound in (first, last if dash else first)
+    ]
     if not 0 <= numbers[0] <= numbers[1] <= PORT_MAX:
-        raise DockerfileSyntaxError(f"invalid {what}: {text}")
+        raise DockerfileSyntaxError(f"invalid {field}: {text}")
     return numbers[0], numbers[1]

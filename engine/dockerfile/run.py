@@ -7,13 +7,13 @@ from typing import Any
 
 import msgspec
 
-from engine.dockerfile.applying import Applying
-from engine.dockerfile.mounts import MountOptions, parse_mount
-from engine.dockerfile.stages import Asked, StageState, read_everything
-from engine.dockerfile.steps import Output, Step, named
+from engine.dockerfile.instruction_context import InstructionContext
+from engine.dockerfile.stages import SecretUse, StageState, read_everything
+from engine.dockerfile.steps import Output, StepDraft, named
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import Run
 from engine.dockerfile.syntax.lines import Heredoc, parse_heredoc
+from engine.dockerfile.syntax.mounts import MountOptions, parse_mount
 from engine.dockerfile.syntax.shell_words import Rules, expand
 from engine.gocompat.slash_paths import clean, join
 from engine.gocompat.text import SPACES, quoted
@@ -58,8 +58,10 @@ class _Mounts:
         self.trees.append((mount, tree))
 
     def sorted(self) -> tuple[tuple[Mount, ...], tuple[Output | None, ...]]:
-        """Return the mounts by their path, parents first, and the trees to which they refer; then secrets and
-        agents."""
+        """Return the mounts, and the trees to which they refer.
+
+        Mounts of trees are sorted by path, so parents come first. Secrets and agents follow.
+        """
         trees = sorted(self.trees, key=lambda pair: pair[0].dest)
         numbered = [
             msgspec.structs.replace(mount, input=number if tree is not None else NONE)
@@ -68,11 +70,12 @@ class _Mounts:
         return (*numbered, *self.secrets, *self.agents), tuple(tree for _, tree in trees)
 
 
-def apply_run(context: Applying, instruction: Run) -> None:
-    state, options = context.state, context.conversion.options
+def apply_run(context: InstructionContext, instruction: Run) -> None:
+    state = context.state
+    options = context.conversion.options
     read_everything(state)
     mounts = _Mounts(state.output)
-    command, shown = _command(context, instruction, mounts)
+    command, title = _command(context, instruction, mounts)
     for text, source in zip(instruction.mounts, context.command.sources, strict=True):
         _add_mount(context, parse_mount(text, context.expand), source, mounts)
     if options.shm_size > 0:
@@ -81,8 +84,8 @@ def apply_run(context: Applying, instruction: Run) -> None:
     environment = dict(state.environment)
     if mounts.agents:
         environment.setdefault("SSH_AUTH_SOCK", mounts.agents[0].dest)
-    context.conversion.spend(sum(len(value) for value in environment.values()), context.ranges)
-    placed, trees = mounts.sorted()
+    context.conversion.charge(sum(len(value) for value in environment.values()), context.ranges)
+    sorted_mounts, trees = mounts.sorted()
     process = Process(
         args=command,
         env=tuple(f"{name}={value}" for name, value in environment.items()),
@@ -97,57 +100,62 @@ def apply_run(context: Applying, instruction: Run) -> None:
     )
     operation = Exec(
         process=process,
-        mounts=placed,
+        mounts=sorted_mounts,
         network=_NETWORKS.get(instruction.network, options.network),
         security=Security.INSECURE if instruction.security == "insecure" else Security.SANDBOX,
         secret_env=tuple(mounts.variables),
-        devices=tuple(Device(name=one.name, optional=not one.is_required) for one in instruction.devices),
+        devices=tuple(Device(name=device.name, optional=not device.is_required) for device in instruction.devices),
     )
-    metadata = context.conversion.described(_name(context, shown, mounts.variables), instruction.code)
+    metadata = context.conversion.described(_name(context, title, mounts.variables), instruction.code)
     metadata = msgspec.structs.replace(metadata, ignore_cache=state.is_uncached, resources=options.resources)
-    step = Step(operation=operation, sources=trees, platform=state.platform, metadata=metadata, ranges=context.ranges)
+    step = StepDraft(
+        operation=operation, sources=trees, platform=state.platform, metadata=metadata, ranges=context.ranges
+    )
     state.output = Output(step)
-    context.record(f"RUN {_recorded(context, command)} # buildkit", has_layer=True)
+    context.record(f"RUN {_history_text(context, command)} # buildkit", has_layer=True)
 
 
-def _name(context: Applying, text: str, secrets: list[SecretVariable]) -> str:
+def _name(context: InstructionContext, text: str, secrets: list[SecretVariable]) -> str:
     """Variables are shown with their values, and secrets as stars; quotes are kept."""
-    shown = {**context.state.environment, **{one.name: "****" for one in secrets}}
+    environment = {**context.state.environment, **{secret.name: "****" for secret in secrets}}
     rules = Rules(escape=context.conversion.dockerfile.escape, raw_quotes=True, keep_unset=True)
     with suppress(DockerfileSyntaxError):  # the shell may support a syntax that this parser does not
-        text = expand(text, shown, rules).text
-    context.conversion.spend(len(text), context.ranges)
+        text = expand(text, environment, rules).text
+    context.conversion.charge(len(text), context.ranges)
     return context.name(text)
 
 
-def _recorded(context: Applying, command: tuple[str, ...]) -> str:
+def _history_text(context: InstructionContext, command: tuple[str, ...]) -> str:
     """`|1 version=2 /bin/sh -c make`: the arguments belong to the command."""
     state = context.state
-    given = [f"{name}={state.environment.get(name, one.value or '')}" for name, one in state.arguments.items()]
-    return " ".join((*((f"|{len(given)}", *given) if given else ()), *command))
+    arguments = [
+        f"{name}={state.environment.get(name, argument.value or '')}" for name, argument in state.arguments.items()
+    ]
+    return " ".join((*((f"|{len(arguments)}", *arguments) if arguments else ()), *command))
 
 
 # -- the command -------------------------------------------------------------------------------------------------------
 
 
-def _command(context: Applying, instruction: Run, mounts: _Mounts) -> tuple[tuple[str, ...], str]:
+def _command(context: InstructionContext, instruction: Run, mounts: _Mounts) -> tuple[tuple[str, ...], str]:
     """Return the arguments, and the text to show."""
-    command, shown = instruction.command, instruction.code
+    command = instruction.command
+    title = instruction.code
     if not instruction.files:
-        return (context.with_shell(" ".join(command)) if instruction.is_shell else command), shown
+        return (context.with_shell(" ".join(command)) if instruction.is_shell else command), title
     first = instruction.files[0]
     try:
         "".join(file.content for file in instruction.files).encode()
     except UnicodeEncodeError:
         raise DockerfileSyntaxError("string field contains invalid UTF-8") from None
     if _is_heredoc(command[0]):
-        shown += f" ({_summary(first.content)})"
+        title += f" ({_summary(first.content)})"
         if first.text.startswith("#!") and context.state.image.platform.os != "windows":
             mounts.add(_script_mount(), _script(first))
-            return context.with_shell(f"{_SCRIPTS}{first.name}"), shown
-        return context.with_shell(first.text), shown
+            return context.with_shell(f"{_SCRIPTS}{first.name}"), title
+        return context.with_shell(first.text), title
     heredocs = "".join(f"\n{file.content}{file.name}" for file in instruction.files)
-    return context.with_shell(command[0] + heredocs), shown
+    return context.with_shell(command[0] + heredocs), title
 
 
 def _is_heredoc(text: str) -> bool:
@@ -158,8 +166,8 @@ def _is_heredoc(text: str) -> bool:
 
 
 def _summary(content: str) -> str:
-    first, *more = content.strip(SPACES).replace("\r\n", "\n").split("\n")
-    return first + ("..." if more else "")
+    first, *other_lines = content.strip(SPACES).replace("\r\n", "\n").split("\n")
+    return first + ("..." if other_lines else "")
 
 
 def _script_mount() -> Mount:
@@ -170,13 +178,13 @@ def _script(heredoc: Heredoc) -> Output:
     """A heredoc that begins with `#!` becomes a separate file."""
     mkfile = MakeFile(path=join("/", heredoc.name), mode=0o755, data=heredoc.text.encode(), timestamp=NONE)
     action = FileAction(input=NONE, secondary_input=NONE, mkfile=mkfile)
-    return Output(Step(operation=File(actions=(action,)), metadata=named("[internal] preparing inline document")))
+    return Output(StepDraft(operation=File(actions=(action,)), metadata=named("[internal] preparing inline document")))
 
 
 # -- mounts ------------------------------------------------------------------------------------------------------------
 
 
-def _add_mount(context: Applying, mount: MountOptions, source: StageState, mounts: _Mounts) -> None:
+def _add_mount(context: InstructionContext, mount: MountOptions, source: StageState, mounts: _Mounts) -> None:
     if mount.type == "secret":
         _add_secret(context, mount, mounts)
     elif mount.type == "ssh":
@@ -185,7 +193,7 @@ def _add_mount(context: Applying, mount: MountOptions, source: StageState, mount
         _add_tree(context, mount, source, mounts)
 
 
-def _add_tree(context: Applying, mount: MountOptions, source: StageState, mounts: _Mounts) -> None:
+def _add_tree(context: InstructionContext, mount: MountOptions, source: StageState, mounts: _Mounts) -> None:
     """bind, cache, tmpfs."""
     state = context.state
     tree: Output | None = context.conversion.main_context
@@ -199,19 +207,19 @@ def _add_tree(context: Applying, mount: MountOptions, source: StageState, mounts
     target = mount.target if clean(mount.target).startswith("/") else join("/", state.directory, mount.target)
     if target == "/":
         raise DockerfileSyntaxError(f"invalid mount target {quoted(target)}")
-    more: dict[str, Any] = {}
+    type_fields: dict[str, Any] = {}
     if mount.type == "tmpfs":
-        tree, more = None, {"type": MountType.TMPFS, "tmpfs": TmpfsOptions(size=mount.size)}
+        tree, type_fields = None, {"type": MountType.TMPFS, "tmpfs": TmpfsOptions(size=mount.size)}
     if mount.type == "cache":
         name = mount.id or clean(mount.target)
         cache = CacheOptions(id=f"{context.conversion.options.cache_namespace}/{name}", sharing=_SHARING[mount.sharing])
-        more = {"type": MountType.CACHE, "cache": cache}
+        type_fields = {"type": MountType.CACHE, "cache": cache}
     selector = join("/", mount.source)
     if selector == "/":
         selector = ""
         if (mount.uid, mount.gid, mount.mode) != (None, None, None):
             tree, selector = _with_permissions(mount, tree), "/cache"
-    mounts.add(Mount(dest=target, selector=selector, output=NONE, readonly=mount.is_readonly, **more), tree)
+    mounts.add(Mount(dest=target, selector=selector, output=NONE, readonly=mount.is_readonly, **type_fields), tree)
     paths = source.paths if mount.stage or mount.type == "cache" else state.context_paths
     paths[join("/", mount.source)] = None
 
@@ -223,7 +231,7 @@ def _with_permissions(mount: MountOptions, tree: Output | None) -> Output:
     mkdir = MakeDirectory(path="/cache", mode=mode, owner=owner, timestamp=NONE)
     action = FileAction(input=0, secondary_input=NONE, mkdir=mkdir)
     metadata = named("[internal] setting cache mount permissions")
-    return Output(Step(operation=File(actions=(action,)), sources=(tree,), metadata=metadata))
+    return Output(StepDraft(operation=File(actions=(action,)), sources=(tree,), metadata=metadata))
 
 
 def _file_options(mount: MountOptions, name: str, mode: int) -> SecretOptions:
@@ -237,10 +245,10 @@ def _file_options(mount: MountOptions, name: str, mode: int) -> SecretOptions:
     )
 
 
-def _add_secret(context: Applying, mount: MountOptions, mounts: _Mounts) -> None:
+def _add_secret(context: InstructionContext, mount: MountOptions, mounts: _Mounts) -> None:
     """Add the secret as a file, as a variable, or both."""
     name = mount.source or mount.id or mount.target.rpartition("/")[2]
-    _ask(context.state.secrets, name, mount, context)
+    _record_use(context.state.secrets, name, mount, context)
     if mount.env is not None:
         mounts.variables.append(SecretVariable(id=name, name=mount.env, optional=not mount.is_required))
         if not mount.target:
@@ -250,14 +258,14 @@ def _add_secret(context: Applying, mount: MountOptions, mounts: _Mounts) -> None
     mounts.secrets.append(Mount(dest=target, input=NONE, type=MountType.SECRET, secret=options))
 
 
-def _add_agent(context: Applying, mount: MountOptions, mounts: _Mounts) -> None:
+def _add_agent(context: InstructionContext, mount: MountOptions, mounts: _Mounts) -> None:
     if mount.source:
         raise DockerfileSyntaxError("ssh does not support source")
-    _ask(context.state.agents, mount.id or "default", mount, context)
+    _record_use(context.state.agents, mount.id or "default", mount, context)
     target = mount.target or f"/run/buildkit/ssh_agent.{len(mounts.agents)}"
     options = _file_options(mount, mount.id, 0o600)
     mounts.agents.append(Mount(dest=target, input=NONE, type=MountType.SSH, ssh=options))
 
 
-def _ask(asked: dict[str, Asked], name: str, mount: MountOptions, context: Applying) -> None:
-    asked.setdefault(name, Asked(is_required=mount.is_required, ranges=context.ranges))
+def _record_use(uses: dict[str, SecretUse], name: str, mount: MountOptions, context: InstructionContext) -> None:
+    uses.setdefault(name, SecretUse(is_required=mount.is_required, ranges=context.ranges))

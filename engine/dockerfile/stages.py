@@ -13,13 +13,13 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.values.image import reference as references
-from engine.dockerfile import lint, platforms
+from engine.dockerfile import platforms
 from engine.dockerfile.contexts import SCRATCH, Contexts, NamedContext
 from engine.dockerfile.image import ImageDraft
 from engine.dockerfile.interface import ImageQuery, Question, Unresolved
-from engine.dockerfile.lint import Choice, Linter
 from engine.dockerfile.options import Options
-from engine.dockerfile.steps import Later, Output, Step, named
+from engine.dockerfile.steps import LazyTree, Output, StepDraft, named
+from engine.dockerfile.syntax import lint
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
 from engine.dockerfile.syntax.instructions import (
     Arg,
@@ -34,6 +34,7 @@ from engine.dockerfile.syntax.instructions import (
     parse_instruction,
 )
 from engine.dockerfile.syntax.lines import parse
+from engine.dockerfile.syntax.lint import LintConfig, Linter
 from engine.dockerfile.syntax.shell_words import Expansion, Rules, expand
 from engine.errors import Rejected
 from engine.gocompat import regexp
@@ -46,8 +47,8 @@ _EVERYTHING = "/"
 TEXT_MAX = 64 << 20
 
 
-class Declared(msgspec.Struct, frozen=True, kw_only=True):
-    """An ARG for `--call=outline`. needs: the arguments in its default."""
+class DeclaredArgument(msgspec.Struct, frozen=True, kw_only=True):
+    """An ARG, for `--call=outline`. `needs` are the arguments in its default."""
 
     argument: Argument
     value: str = ""
@@ -55,7 +56,7 @@ class Declared(msgspec.Struct, frozen=True, kw_only=True):
     ranges: Ranges = ()
 
 
-class Asked(msgspec.Struct, frozen=True, kw_only=True):
+class SecretUse(msgspec.Struct, frozen=True, kw_only=True):
     """A secret or an ssh agent that a RUN requests."""
 
     is_required: bool
@@ -63,7 +64,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True):
-    """An instruction with the stages that it reads. is_trigger: it came from an ONBUILD."""
+    """An instruction with the stages that it reads. `is_trigger` is set if it came from an ONBUILD."""
 
     instruction: Instruction
     sources: tuple[StageState, ...] = ()
@@ -77,7 +78,7 @@ class StageState:
         self.stage = stage
         self.base_name = base_name
         self.ranges = ranges
-        self.shown_name = stage.name if stage else ""
+        self.display_name = stage.name if stage else ""
         self.base: StageState | None = None
         self.context: NamedContext | None = None
         self.needs: dict[StageState, Ranges] = {}
@@ -101,10 +102,10 @@ class StageState:
         # for names and the outline
         self.index = 0
         self.total = 0
-        self.declared: dict[str, Declared] = {}
+        self.declared: dict[str, DeclaredArgument] = {}
         self.used: dict[str, None] = {}
-        self.secrets: dict[str, Asked] = {}
-        self.agents: dict[str, Asked] = {}
+        self.secrets: dict[str, SecretUse] = {}
+        self.agents: dict[str, SecretUse] = {}
 
     @property
     def name(self) -> str:
@@ -115,9 +116,12 @@ class StageState:
         below = self.base
         if below is None:
             return
-        self.output, self.platform, self.base_config = below.output, below.platform, below.base_config
+        self.output = below.output
+        self.platform = below.platform
+        self.base_config = below.base_config
         self.image = below.image.copy()
-        self.environment, self.directory = dict(below.environment), below.directory
+        self.environment = dict(below.environment)
+        self.directory = below.directory
         self.paths = below.paths
         self.has_directory = below.has_directory
         self.arguments = {**self.arguments, **below.arguments}
@@ -129,14 +133,14 @@ class StageState:
 
     def reachable(self) -> dict[StageState, None]:
         """Return this stage and all that it needs."""
-        found: dict[StageState, None] = {}
+        stages: dict[StageState, None] = {}
         stack = [self]
         while stack:
-            one = stack.pop()
-            if one not in found:
-                found[one] = None
-                stack += [*reversed(one.needs), *((one.base,) if one.base else ())]
-        return found
+            stage = stack.pop()
+            if stage not in stages:
+                stages[stage] = None
+                stack += [*reversed(stage.needs), *((stage.base,) if stage.base else ())]
+        return stages
 
 
 class Conversion:
@@ -155,31 +159,31 @@ class Conversion:
         self.stages: list[StageState] = []
         self.by_name: dict[str, StageState] = {}
         self.globals: dict[str, str] = {}
-        self.declared: dict[str, Declared] = {}
+        self.declared: dict[str, DeclaredArgument] = {}
         self.context_paths: dict[str, None] = {}
         self.epoch_s: int | None = None
-        self.main_context = Output(Later(lambda: contexts.main(self.context_paths)))
-        self._left = TEXT_MAX
+        self.main_context = Output(LazyTree(lambda: contexts.main(self.context_paths)))
+        self._characters_left = TEXT_MAX
 
     def expand(self, text: str, environment: Mapping[str, str]) -> Expansion:
         return expand(text, environment, self.rules)
 
-    def spend(self, characters: int, ranges: Ranges) -> None:
+    def charge(self, characters: int, ranges: Ranges) -> None:
         """Limit what a small file can create: history, names and environments repeat the contents of variables."""
-        self._left -= characters
-        if self._left < 0:
+        self._characters_left -= characters
+        if self._characters_left < 0:
             raise DockerfileSyntaxError(
                 f"names, history and environments are longer than {TEXT_MAX} characters", ranges
             )
 
     # -- arguments before the first stage ------------------------------------------------------------------------------
 
-    def given_arguments(self) -> dict[str, str]:
+    def builtin_arguments(self) -> dict[str, str]:
         """Return the arguments that every Dockerfile has."""
         values: dict[str, str] = {}
         for kind, platform in (("BUILD", self.host), ("TARGET", self.target_platform)):
             values |= {
-                f"{kind}PLATFORM": platforms.spelled(platform),
+                f"{kind}PLATFORM": platforms.format_platform(platform),
                 f"{kind}OS": platform.os,
                 f"{kind}OSVERSION": platform.os_version,
                 f"{kind}ARCH": platform.architecture,
@@ -188,27 +192,30 @@ class Conversion:
         values["TARGETSTAGE"] = self.options.target or self.dockerfile.stages[-1].name or "default"
         return {name: self.options.arguments.get(name, value) for name, value in values.items()}
 
-    def read_globals(self, given: Mapping[str, str]) -> tuple[dict[str, str], dict[str, Declared]]:
+    def read_globals(self, overrides: Mapping[str, str]) -> tuple[dict[str, str], dict[str, DeclaredArgument]]:
         """Return the values of global ARGs, with those of the user. Raises DockerfileSyntaxError."""
-        values = self.given_arguments()
-        declared: dict[str, Declared] = {}
+        values = self.builtin_arguments()
+        declared: dict[str, DeclaredArgument] = {}
         for instruction in self.dockerfile.arguments:
             for argument in instruction.arguments:
-                name, value = argument.name, given.get(argument.name)
+                name = argument.name
+                value = overrides.get(name)
                 needs: tuple[str, ...] = ()
                 if value is None and argument.value is not None:
                     try:
                         expansion = self.expand(argument.value, values)
-                    except DockerfileSyntaxError as fault:
-                        raise fault.at(instruction.ranges) from None
+                    except DockerfileSyntaxError as error:
+                        raise error.at(instruction.ranges) from None
                     value = expansion.text
-                    needs = tuple(one for one in expansion.matched if one != name)
+                    needs = tuple(variable for variable in expansion.matched if variable != name)
                     if name in expansion.matched and name in declared:
                         needs += declared[name].needs
                 if value is not None:
                     values.pop(name, None)
                     values[name] = value
-                declared[name] = Declared(argument=argument, value=value or "", needs=needs, ranges=instruction.ranges)
+                declared[name] = DeclaredArgument(
+                    argument=argument, value=value or "", needs=needs, ranges=instruction.ranges
+                )
         return values, declared
 
     def set_argument(self, name: str, value: str) -> None:
@@ -231,13 +238,15 @@ class Conversion:
         below = self.by_name.get(state.base_name)
         if below is not None:
             state.base = below
-            state.declared, state.used = dict(below.declared), dict(below.used)
-            state.secrets, state.agents = dict(below.secrets), dict(below.agents)
+            state.declared = dict(below.declared)
+            state.used = dict(below.used)
+            state.secrets = dict(below.secrets)
+            state.agents = dict(below.agents)
         if state.name:
             self.by_name[state.name.lower()] = state
 
     def names(self) -> list[str]:
-        return [state.shown_name for state in self.stages if state.shown_name]
+        return [state.display_name for state in self.stages if state.display_name]
 
     def make_stages(self) -> None:
         for number, stage in enumerate(self.dockerfile.stages):
@@ -252,10 +261,10 @@ class Conversion:
                     self.add(state)
                     state.base = None
                     continue
-            state.shown_name = stage.name or f"stage-{number}"
+            state.display_name = stage.name or f"stage-{number}"
             self.add(state)
             state.used |= dict.fromkeys((*used.matched, *platform_used))
-            counted = sum(isinstance(one, Transfer | Run | Workdir) for one in stage.instructions)
+            counted = sum(isinstance(instruction, Transfer | Run | Workdir) for instruction in stage.instructions)
             state.total = counted + (state.base_name != SCRATCH and state.base is None)
             state.is_uncached = self.options.is_uncached(stage.name)
 
@@ -269,46 +278,48 @@ class Conversion:
         """Replace global arguments; unknown ones are reported."""
         try:
             expansion = self.expand(text, self.globals)
-        except DockerfileSyntaxError as fault:
-            self._report_undeclared(fault.unmatched, stage, linter)
-            raise (fault.within(context) if context else fault).at(stage.ranges) from None
+        except DockerfileSyntaxError as error:
+            self._report_undeclared(error.unmatched, stage, linter)
+            raise (error.within(context) if context else error).at(stage.ranges) from None
         self._report_undeclared(expansion.unmatched, stage, linter)
         return expansion
 
     def _report_undeclared(self, names: Sequence[str], stage: Stage, linter: Linter) -> None:
-        known = [*self.globals, *self.declared]
+        declared = [*self.globals, *self.declared]
         for name in names:
-            if name not in known:
-                linter.report(lint.UNDEFINED_ARG_IN_FROM, stage.ranges, name, suggestion(name, known))
+            if name not in declared:
+                linter.report(lint.UNDEFINED_ARG_IN_FROM, stage.ranges, name, suggestion(name, declared))
 
     def _platform(self, stage: Stage, linter: Linter) -> tuple[Platform | None, tuple[str, ...]]:
         """Return `FROM --platform`, and the arguments in it."""
         if not stage.platform:
             return None, ()
-        found = self._expanded(stage.platform, stage, linter, "failed to process arguments for platform ")
+        expansion = self._expanded(stage.platform, stage, linter, "failed to process arguments for platform ")
         target = self.globals.get("TARGETPLATFORM")
-        if found.matched == ("TARGETPLATFORM",) and not found.unmatched and found.text == target:
+        if expansion.matched == ("TARGETPLATFORM",) and not expansion.unmatched and expansion.text == target:
             linter.report(lint.REDUNDANT_TARGET_PLATFORM, stage.ranges, stage.platform)
-        hint = next(filter(None, (nearest(name, self.globals) for name in found.unmatched)), "")
+        hint = next(filter(None, (nearest(name, self.globals) for name in expansion.unmatched)), "")
         hint = f" (did you mean {hint}?)" if hint else ""
-        if not found.text:
+        if not expansion.text:
             raise DockerfileSyntaxError(f"empty platform value from expression {stage.platform}{hint}", stage.ranges)
         try:
-            platform = platforms.parse(found.text, self.host)
+            platform = platforms.parse(expansion.text, self.host)
         except Rejected as error:
-            words = f"failed to parse platform {stage.platform}: {error}{hint}"
-            raise DockerfileSyntaxError(words, stage.ranges, stage.ranges) from error
-        if not (found.matched or found.unmatched or platform.os in stage.name or platform.architecture in stage.name):
-            linter.report(lint.FROM_PLATFORM_FLAG_CONST_DISALLOWED, stage.ranges, quoted(found.text))
-        return platform, found.matched
+            message = f"failed to parse platform {stage.platform}: {error}{hint}"
+            raise DockerfileSyntaxError(message, stage.ranges, stage.ranges) from error
+        if not (
+            expansion.matched or expansion.unmatched or platform.os in stage.name or platform.architecture in stage.name
+        ):
+            linter.report(lint.FROM_PLATFORM_FLAG_CONST_DISALLOWED, stage.ranges, quoted(expansion.text))
+        return platform, expansion.matched
 
     def target(self) -> StageState:
         if not self.options.target:
             return self.stages[-1]
         state = self.by_name.get(self.options.target.lower())
         if state is None:
-            words = f"target stage {quoted(self.options.target)} could not be found"
-            raise DockerfileSyntaxError(words + suggestion(self.options.target, self.names()))
+            message = f"target stage {quoted(self.options.target)} could not be found"
+            raise DockerfileSyntaxError(message + suggestion(self.options.target, self.names()))
         return state
 
     def before(self, state: StageState) -> list[StageState]:
@@ -321,9 +332,9 @@ class Conversion:
         for state in list(self.stages):
             for instruction in state.stage.instructions if state.stage else ():
                 state.commands.append(self._command(state, instruction))
-        self._refuse_circles()
+        self._refuse_cycles()
         if len(self.stages) == 1:
-            self.stages[0].shown_name = ""
+            self.stages[0].display_name = ""
 
     def _command(self, state: StageState, instruction: Instruction, is_trigger: bool = False) -> Command:
         names: Sequence[str] = ()
@@ -346,14 +357,14 @@ class Conversion:
             if not 0 <= int(name) < len(self.stages):
                 raise DockerfileSyntaxError(f"invalid stage index {int(name)}")
             return self.stages[int(name)]
-        known = self.by_name.get(name.lower())
-        if known is not None:
-            return known
+        stage = self.by_name.get(name.lower())
+        if stage is not None:
+            return stage
         image = StageState(name, instruction.ranges)
         self.add(image)
         return image
 
-    def _refuse_circles(self) -> None:
+    def _refuse_cycles(self) -> None:
         """Search depth-first; a stage that occurs again on its own path closes a cycle."""
         done: set[StageState] = set()
         for start in self.stages:
@@ -371,8 +382,8 @@ class Conversion:
                     continue
                 other, ranges = following
                 if other in path:
-                    words = f"circular dependency detected on stage: {start.shown_name}"
-                    raise DockerfileSyntaxError(words, *places, ranges)
+                    message = f"circular dependency detected on stage: {start.display_name}"
+                    raise DockerfileSyntaxError(message, *places, ranges)
                 if other not in done:
                     path[other] = iter(other.needs.items())
                     places.append(ranges)
@@ -382,20 +393,22 @@ class Conversion:
     def resolve(self, target: StageState, is_all: bool) -> Generator[Question, Any, dict[StageState, None]]:
         """Request base images until their ONBUILD triggers need nothing new. Return the stages to convert."""
         while True:
-            wanted = dict.fromkeys(self.stages) if is_all else target.reachable()
-            yield from self._resolve_bases(wanted)
+            needed = dict.fromkeys(self.stages) if is_all else target.reachable()
+            yield from self._resolve_bases(needed)
             has_more = False
             for state in target.reachable():
                 triggers: tuple[str, ...] = () if state.base else state.image.triggers
                 if state.base is not None and not state.has_triggers:
                     triggers = tuple(
-                        one.instruction.trigger for one in state.base.commands if isinstance(one.instruction, OnBuild)
+                        command.instruction.trigger
+                        for command in state.base.commands
+                        if isinstance(command.instruction, OnBuild)
                     )
                     state.has_triggers = True
                 state.image.triggers = ()
                 has_more = self._add_triggers(state, triggers) or has_more
             if not has_more:
-                return wanted
+                return needed
 
     def _add_triggers(self, state: StageState, triggers: Sequence[str]) -> bool:
         """Return whether one of them reads another stage."""
@@ -403,19 +416,19 @@ class Conversion:
         for trigger in triggers:
             try:
                 commands.append(self._command(state, _inner_instruction(trigger, state.ranges), is_trigger=True))
-            except DockerfileSyntaxError as fault:
-                raise DockerfileSyntaxError(fault.message, state.ranges) from None
+            except DockerfileSyntaxError as error:
+                raise DockerfileSyntaxError(error.message, state.ranges) from None
         state.commands[:0] = commands
         state.total += len(commands)
         return any(command.sources for command in commands)
 
-    def _resolve_bases(self, wanted: Mapping[StageState, None]) -> Generator[Question, Any, None]:
+    def _resolve_bases(self, needed: Mapping[StageState, None]) -> Generator[Question, Any, None]:
         """Request all images in one question, so that they are looked up concurrently."""
         queries: dict[StageState, ImageQuery] = {}
         for state in self.stages:
             if state.base is not None or state.is_ready or state.is_resolved:
                 continue
-            state.is_resolved = state in wanted
+            state.is_resolved = state in needed
             if state.base_name == SCRATCH and state.context is None:
                 state.image = ImageDraft.empty(self.target_platform)
                 if self.options.is_classic:
@@ -423,9 +436,9 @@ class Conversion:
                 state.platform = self.target_platform
             else:
                 try:
-                    query = yield from self._query(state, state in wanted)
-                except DockerfileSyntaxError as fault:
-                    raise fault.at(state.ranges) from None
+                    query = yield from self._query(state, state in needed)
+                except DockerfileSyntaxError as error:
+                    raise error.at(state.ranges) from None
                 if query is not None:
                     queries[state] = query
             state.is_ready = state.is_ready or state.stage is None
@@ -433,16 +446,16 @@ class Conversion:
         for state, query in queries.items():
             try:
                 self._use_image(state, query, answers[query.reference, query.platform])
-            except DockerfileSyntaxError as fault:
-                raise fault.at(state.ranges) from None
+            except DockerfileSyntaxError as error:
+                raise error.at(state.ranges) from None
 
-    def _query(self, state: StageState, is_wanted: bool) -> Generator[Question, Any, ImageQuery | None]:
+    def _query(self, state: StageState, is_needed: bool) -> Generator[Question, Any, ImageQuery | None]:
         """Return the question about a stage's base image; None if a context replaces it, or if it is not needed."""
         try:
             reference = references.parse(state.base_name).with_default_tag()
         except Rejected as error:
             raise DockerfileSyntaxError(f"failed to parse stage name {quoted(state.base_name)}: {error}") from error
-        if not is_wanted:
+        if not is_needed:
             return None
         platform = state.platform or self.target_platform
         context = state.context or self.contexts.find(str(reference), platform)
@@ -460,19 +473,21 @@ class Conversion:
                 self.take_image(state)
             state.platform = platform
             return None
-        shown = f"{platforms.spelled(platform)} " if self.options.is_multi_platform else ""
+        prefix = f"{platforms.format_platform(platform)} " if self.options.is_multi_platform else ""
         return ImageQuery(
             reference=str(reference),
             platform=platform,
             mode=self.options.resolve_mode,
-            name=f"[{shown}internal] load metadata for {reference}",
+            name=f"[{prefix}internal] load metadata for {reference}",
         )
 
     def _use_image(self, state: StageState, query: ImageQuery, answer: Any) -> None:
-        given = state.base_name
+        base_name = state.base_name
         if isinstance(answer, Unresolved):
             common = [f"{name}{end}" for name in _COMMON_IMAGES for end in ("", ":latest")]
-            raise DockerfileSyntaxError(f"{given}: {answer.message}" + suggestion(given, [*self.names(), *common]))
+            raise DockerfileSyntaxError(
+                f"{base_name}: {answer.message}" + suggestion(base_name, [*self.names(), *common])
+            )
         try:
             state.image = ImageDraft.parse(answer.config)
             reference = references.parse(answer.reference)
@@ -487,7 +502,7 @@ class Conversion:
         mode = {"image.resolvemode": query.mode} if query.mode != "default" else {}
         code = state.stage.code if state.stage else ""
         state.output = Output(
-            Step(
+            StepDraft(
                 operation=Source(identifier=f"docker-image://{reference}", attributes=mode),
                 platform=query.platform,
                 metadata=self.described(self.numbered(state, f"FROM {reference}", {}), code),
@@ -496,8 +511,11 @@ class Conversion:
         )
         actual = state.image.platform
         if (actual.os, actual.architecture) != (query.platform.os, query.platform.architecture):
-            shown = [quoted(platforms.spelled(platforms.normalized(one))) for one in (actual, query.platform)]
-            self.linter.report(lint.INVALID_BASE_IMAGE_PLATFORM, state.ranges, given, *shown)
+            quoted_platforms = [
+                quoted(platforms.format_platform(platforms.normalized(platform)))
+                for platform in (actual, query.platform)
+            ]
+            self.linter.report(lint.INVALID_BASE_IMAGE_PLATFORM, state.ranges, base_name, *quoted_platforms)
 
     def take_image(self, state: StageState) -> None:
         """Apply the initial environment and working directory."""
@@ -514,30 +532,32 @@ class Conversion:
         """Return `[stage 2/5] text`, and increase the count."""
         if not state.total:
             return text
-        shown = ""
+        prefix = ""
         if self.options.is_multi_platform and state.platform is not None:
-            shown = f"{platforms.spelled(state.platform)}{self._crossed(state.platform, environment)} "
-        if state.shown_name:
-            shown += f"{state.shown_name} "
+            prefix = f"{platforms.format_platform(state.platform)}{self._cross_suffix(state.platform, environment)} "
+        if state.display_name:
+            prefix += f"{state.display_name} "
         state.index += 1
         width = int(1 + math.log10(state.total))
-        return f"[{shown}{state.index:{width}d}/{state.total}] {'ONBUILD ' if is_trigger else ''}{text}"
+        return f"[{prefix}{state.index:{width}d}/{state.total}] {'ONBUILD ' if is_trigger else ''}{text}"
 
-    def _crossed(self, base: Platform, environment: Mapping[str, str]) -> str:
+    def _cross_suffix(self, base: Platform, environment: Mapping[str, str]) -> str:
         """Return `->arm64` for a stage that compiles for another platform."""
-        found = [environment.get(name) for name in ("TARGETPLATFORM", "TARGETOS", "TARGETARCH", "TARGETVARIANT")]
-        if found == [None] * 4:
+        variables = [environment.get(name) for name in ("TARGETPLATFORM", "TARGETOS", "TARGETARCH", "TARGETVARIANT")]
+        if variables == [None] * 4:
             return ""
         try:
-            target = platforms.parse(found[0], self.host) if found[0] else None
+            target = platforms.parse(variables[0], self.host) if variables[0] else None
         except Rejected:
             target = None
         target = platforms.normalized(
             target
-            or Platform(os=found[1] or base.os, architecture=found[2] or base.architecture, variant=found[3] or "")
+            or Platform(
+                os=variables[1] or base.os, architecture=variables[2] or base.architecture, variant=variables[3] or ""
+            )
         )
         if target.os != base.os:
-            return f"->{platforms.spelled(target)}"
+            return f"->{platforms.format_platform(target)}"
         if target.architecture != base.architecture:
             return f"->{target.architecture}" + (f"/{target.variant}" if target.variant else "")
         return ""
@@ -549,7 +569,7 @@ def _inner_instruction(trigger: str, ranges: Ranges) -> Instruction:
     if len(lines) != 1:
         raise DockerfileSyntaxError("onbuild trigger should be a single expression")
     line = msgspec.structs.replace(lines[0], start=ranges[0].start.line, end=ranges[-1].end.line, comments=())
-    instruction = parse_instruction(line, Linter(Choice(skips_all=True)))
+    instruction = parse_instruction(line, Linter(LintConfig(skips_all=True)))
     if isinstance(instruction, Stage):
         raise DockerfileSyntaxError("*instructions.Stage is not a command type")
     return instruction
@@ -560,8 +580,13 @@ def read_everything(state: StageState) -> None:
     state.paths[_EVERYTHING] = None
 
 
-def declare(state: StageState, instruction: Arg, argument: Argument, value: str | None, is_own: bool) -> None:
-    """Add an ARG to the outline. is_own: it does not only repeat one from before the first stage."""
-    if is_own:
-        state.declared[argument.name] = Declared(argument=argument, value=value or "", ranges=instruction.ranges)
+def declare(state: StageState, instruction: Arg, argument: Argument, value: str | None, has_own_value: bool) -> None:
+    """Add an ARG to the outline.
+
+    Without a value of its own, it only repeats one from before the first stage.
+    """
+    if has_own_value:
+        state.declared[argument.name] = DeclaredArgument(
+            argument=argument, value=value or "", ranges=instruction.ranges
+        )
     state.used[argument.name] = None

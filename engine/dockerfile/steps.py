@@ -1,7 +1,7 @@
 """The graph during its construction: steps that refer to each other are converted to vertices at the end.
 
 A vertex's digest covers those of its inputs, so a vertex can only be created when all its inputs are final. The build
-context is final only after the last COPY, when all requested files are known. `Later` represents it until then.
+context is final only after the last COPY, when all requested files are known. `LazyTree` represents it until then.
 """
 
 from __future__ import annotations
@@ -33,8 +33,14 @@ from engine.llb.operations import (
 GRAPH_BYTES_MAX = 256 << 20
 
 
-class Step(msgspec.Struct, frozen=True, eq=False, kw_only=True):
-    """An operation whose indexes refer to `sources`; None among them is an empty tree. ranges: its lines."""
+class StepDraft(msgspec.Struct, frozen=True, eq=False, kw_only=True):
+    """A step whose vertex does not exist yet.
+
+    Attributes:
+        operation: Its indexes refer to `sources`.
+        sources: None among them is an empty tree.
+        ranges: Its lines in the Dockerfile.
+    """
 
     operation: Operation
     sources: tuple[Output | None, ...] = ()
@@ -43,13 +49,13 @@ class Step(msgspec.Struct, frozen=True, eq=False, kw_only=True):
     ranges: Ranges = ()
 
 
-class Later(msgspec.Struct, frozen=True, eq=False):
+class LazyTree(msgspec.Struct, frozen=True, eq=False):
     """A tree that is known after the whole Dockerfile was read."""
 
     make: Callable[[], Output | None]
 
 
-class Graft(msgspec.Struct, frozen=True, eq=False):
+class GraphResult(msgspec.Struct, frozen=True, eq=False):
     """The result of an existing graph."""
 
     graph: Graph
@@ -58,13 +64,13 @@ class Graft(msgspec.Struct, frozen=True, eq=False):
 class Output(msgspec.Struct, frozen=True, eq=False):
     """One result of a step."""
 
-    step: Step | Later | Graft
+    step: StepDraft | LazyTree | GraphResult
     index: int = 0
 
 
-def named(name: str, **more: str) -> Metadata:
+def named(name: str, **description: str) -> Metadata:
     """Return a step's name for users."""
-    return Metadata(description={CUSTOM_NAME: name, **more})
+    return Metadata(description={CUSTOM_NAME: name, **description})
 
 
 def owner(text: str) -> Owner | None:
@@ -112,69 +118,74 @@ class _Assembly:
         self.metadata: dict[Digest, Metadata] = {}
         self.locations: dict[Digest, tuple[Location, ...]] = {}
         self._digests: dict[int, Digest] = {}
-        self._made: dict[int, Output | None] = {}
+        self._resolved: dict[int, Output | None] = {}
         self._size = 0
 
     def input_of(self, root: Output | None) -> Input | None:
         """Convert depth-first without recursion, because a Dockerfile may have thousands of successive steps."""
-        stack = [self._settled(root)]
+        stack = [self._resolve(root)]
         while stack:
             output = stack.pop()
-            if output is None or isinstance(output.step, Graft) or id(output.step) in self._digests:
+            if output is None or isinstance(output.step, GraphResult) or id(output.step) in self._digests:
                 continue
-            assert isinstance(output.step, Step)
-            missing = [source for source in map(self._settled, output.step.sources) if not self._is_known(source)]
+            assert isinstance(output.step, StepDraft)
+            missing = [source for source in map(self._resolve, output.step.sources) if not self._is_converted(source)]
             if missing:
                 stack += (output, *reversed(missing))
             else:
                 self._add(output.step)
         return self._input(root)
 
-    def _settled(self, output: Output | None) -> Output | None:
-        """Return the tree of a `Later`, which is computed once."""
-        while output is not None and isinstance(output.step, Later):
-            if id(output.step) not in self._made:
-                self._made[id(output.step)] = output.step.make()
-            output = self._made[id(output.step)]
+    def _resolve(self, output: Output | None) -> Output | None:
+        """Return the tree of a `LazyTree`, which is computed once."""
+        while output is not None and isinstance(output.step, LazyTree):
+            if id(output.step) not in self._resolved:
+                self._resolved[id(output.step)] = output.step.make()
+            output = self._resolved[id(output.step)]
         return output
 
-    def _is_known(self, output: Output | None) -> bool:
-        return output is None or isinstance(output.step, Graft) or id(output.step) in self._digests
+    def _is_converted(self, output: Output | None) -> bool:
+        return output is None or isinstance(output.step, GraphResult) or id(output.step) in self._digests
 
     def _input(self, output: Output | None) -> Input | None:
-        output = self._settled(output)
+        output = self._resolve(output)
         if output is None:
             return None
-        if isinstance(output.step, Graft):
+        if isinstance(output.step, GraphResult):
             graph = output.step.graph
             self.vertices |= graph.vertices
             self.metadata |= graph.metadata
             return graph.result
         return Input(digest=self._digests[id(output.step)], index=output.index)
 
-    def _add(self, step: Step) -> None:
+    def _add(self, step: StepDraft) -> None:
         _check_size(step)
-        given = [self._input(source) for source in step.sources]
-        inputs = list(dict.fromkeys((one.digest, one.index) for one in given if one is not None))
-        numbers = [NONE if one is None else inputs.index((one.digest, one.index)) for one in given]
+        source_inputs = [self._input(source) for source in step.sources]
+        inputs = list(dict.fromkeys((edge.digest, edge.index) for edge in source_inputs if edge is not None))
+        numbers = [NONE if edge is None else inputs.index((edge.digest, edge.index)) for edge in source_inputs]
         operation = _renumbered(step.operation, numbers, len(inputs))
         try:
-            made = vertex(operation, [Input(digest=digest, index=index) for digest, index in inputs], step.platform)
+            new_vertex = vertex(
+                operation, [Input(digest=digest, index=index) for digest, index in inputs], step.platform
+            )
         except UnicodeEncodeError:
             raise DockerfileSyntaxError("string field contains invalid UTF-8", step.ranges) from None
         except ValueError as error:
             raise DockerfileSyntaxError(f"invalid value in the instruction: {error}", step.ranges) from None
-        self._size += len(made.encoded)
+        self._size += len(new_vertex.encoded)
         if self._size > GRAPH_BYTES_MAX:
             raise DockerfileSyntaxError(f"the build graph is larger than {GRAPH_BYTES_MAX} bytes", step.ranges)
-        self._digests[id(step)] = made.digest
-        self.vertices[made.digest] = made
-        self.metadata[made.digest] = step.metadata
+        self._digests[id(step)] = new_vertex.digest
+        self.vertices[new_vertex.digest] = new_vertex
+        self.metadata[new_vertex.digest] = step.metadata
         if step.ranges:
-            self.locations[made.digest] = (*self.locations.get(made.digest, ()), Location(ranges=step.ranges))
+            self.locations[new_vertex.digest] = (
+                *self.locations.get(new_vertex.digest, ()),
+                Location(ranges=step.ranges),
+            )
 
 
-def _check_size(step: Step) -> None:
+def _check_size(step: StepDraft) -> None:
     """Raise DockerfileSyntaxError for a step that `from_definition` would refuse when a client sends the graph back."""
     match step.operation:
         case Exec(mounts=mounts) if len(mounts) > MOUNTS_MAX:
@@ -189,11 +200,11 @@ def _renumbered(operation: Operation, numbers: Sequence[int], inputs: int) -> Op
     """Replace the indexes of sources by those of inputs, each of which occurs once."""
     if isinstance(operation, Exec):
         mounts = (
-            replace(one, input=one.input if one.input == NONE else numbers[one.input]) for one in operation.mounts
+            replace(item, input=item.input if item.input == NONE else numbers[item.input]) for item in operation.mounts
         )
         return replace(operation, mounts=tuple(mounts))
     if isinstance(operation, File):
-        return replace(operation, actions=tuple(_action(one, numbers, inputs) for one in operation.actions))
+        return replace(operation, actions=tuple(_action(item, numbers, inputs) for item in operation.actions))
     return operation
 
 
@@ -204,8 +215,8 @@ def _action(action: FileAction, numbers: Sequence[int], inputs: int) -> FileActi
         return numbers[index] if index < len(numbers) else index - len(numbers) + inputs
 
     changes: dict[str, object] = {"input": number(action.input), "secondary_input": number(action.secondary_input)}
-    for kind, made in _owned(action):
-        changes[kind] = replace(made, owner=_looked_up_in(made.owner, numbers[0] if numbers else NONE))
+    for kind, change in _owned(action):
+        changes[kind] = replace(change, owner=_looked_up_in(change.owner, numbers[0] if numbers else NONE))
     return replace(action, **changes)
 
 
@@ -215,14 +226,14 @@ def _owned(action: FileAction) -> Iterator[tuple[str, Copy | MakeFile | MakeDire
         "mkfile": action.mkfile,
         "mkdir": action.mkdir,
     }
-    return ((kind, made) for kind, made in kinds.items() if made is not None and made.owner is not None)
+    return ((kind, change) for kind, change in kinds.items() if change is not None and change.owner is not None)
 
 
-def _looked_up_in(given: Owner | None, index: int) -> Owner | None:
-    if given is None:
+def _looked_up_in(file_owner: Owner | None, index: int) -> Owner | None:
+    if file_owner is None:
         return None
 
-    def where(user: User | None) -> User | None:
+    def with_input(user: User | None) -> User | None:
         return replace(user, by_name=replace(user.by_name, input=index)) if user and user.by_name else user
 
-    return Owner(user=where(given.user), group=where(given.group))
+    return Owner(user=with_input(file_owner.user), group=with_input(file_owner.group))

@@ -7,10 +7,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from engine.dockerfile import lint
-from engine.dockerfile.applying import Applying
 from engine.dockerfile.git import GitReference, parse_git
-from engine.dockerfile.steps import Output, Step, named, owner
+from engine.dockerfile.instruction_context import InstructionContext
+from engine.dockerfile.steps import Output, StepDraft, named, owner
+from engine.dockerfile.syntax import lint
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import Transfer
 from engine.dockerfile.syntax.lines import Heredoc
@@ -29,13 +29,13 @@ _DIGEST_LENGTHS = {"sha256": 64, "sha384": 96, "sha512": 128}
 _Piece = tuple[Output | None, Copy]
 
 
-def apply_transfer(context: Applying, instruction: Transfer) -> None:
+def apply_transfer(context: InstructionContext, instruction: Transfer) -> None:
     state = context.state
     instruction = _expanded(context, instruction)
     tree = _tree(context, instruction)
     common = _common(context, instruction)
     _check_checksum(instruction)
-    name = context.name(context.shown(instruction.code))
+    name = context.name(context.for_display(instruction.code))
     pieces = [
         piece for source in instruction.sources for piece in _pieces(context, instruction, source, common, name, tree)
     ]
@@ -44,16 +44,20 @@ def apply_transfer(context: Applying, instruction: Transfer) -> None:
         state.output = _linked(context, pieces, name, instruction)
     else:
         state.output = Output(_copying(context, pieces, state.output, name))
-    words = [instruction.line.keyword.upper()]
-    words += ["--parents"] if instruction.has_parents else []
-    words += [f"--chown={instruction.owner}"] if instruction.owner else []
-    words += [f"--chmod={instruction.mode}"] if instruction.mode else []
-    words += [*instruction.sources, *(f"<<{one.name}" for one in instruction.contents), instruction.destination]
-    context.record(f"{' '.join(words)} # buildkit", has_layer=True)
+    history = [instruction.line.keyword.upper()]
+    history += ["--parents"] if instruction.has_parents else []
+    history += [f"--chown={instruction.owner}"] if instruction.owner else []
+    history += [f"--chmod={instruction.mode}"] if instruction.mode else []
+    history += [
+        *instruction.sources,
+        *(f"<<{document.name}" for document in instruction.contents),
+        instruction.destination,
+    ]
+    context.record(f"{' '.join(history)} # buildkit", has_layer=True)
     _remember_paths(context, instruction)
 
 
-def _expanded(context: Applying, instruction: Transfer) -> Transfer:
+def _expanded(context: InstructionContext, instruction: Transfer) -> Transfer:
     """Replace variables everywhere; in heredocs quotes are kept."""
 
     def document(heredoc: Heredoc) -> Heredoc:
@@ -73,7 +77,7 @@ def _expanded(context: Applying, instruction: Transfer) -> Transfer:
     )
 
 
-def _tree(context: Applying, instruction: Transfer) -> Output | None:
+def _tree(context: InstructionContext, instruction: Transfer) -> Output | None:
     """Return the tree from which files are copied."""
     if not context.command.sources:
         return context.conversion.main_context
@@ -81,12 +85,12 @@ def _tree(context: Applying, instruction: Transfer) -> Output | None:
     if not source.is_ready:
         raise DockerfileSyntaxError(
             f"cannot copy from stage {quoted(instruction.stage)}, it needs to be defined before current stage "
-            f"{quoted(context.state.shown_name)}"
+            f"{quoted(context.state.display_name)}"
         )
     return source.output
 
 
-def _remember_paths(context: Applying, instruction: Transfer) -> None:
+def _remember_paths(context: InstructionContext, instruction: Transfer) -> None:
     """Only these files are requested."""
     paths = context.command.sources[0].paths if context.command.sources else context.state.context_paths
     for source in instruction.sources:
@@ -97,7 +101,7 @@ def _remember_paths(context: Applying, instruction: Transfer) -> None:
 # -- the common part of COPY and ADD -----------------------------------------------------------------------------------
 
 
-def _common(context: Applying, instruction: Transfer) -> Copy:
+def _common(context: InstructionContext, instruction: Transfer) -> Copy:
     destination = _destination(context.state.directory, instruction.destination)
     mode, symbolic = _mode(instruction.mode)
     return Copy(
@@ -142,11 +146,11 @@ def _check_checksum(instruction: Transfer) -> None:
         return
     if len(instruction.sources) != 1:
         raise DockerfileSyntaxError("checksum can't be specified for multiple sources")
-    if not _is_address(instruction.sources[0]) and _as_git(instruction.sources[0]) is None:
+    if not _is_url(instruction.sources[0]) and _as_git(instruction.sources[0]) is None:
         raise DockerfileSyntaxError("checksum requires HTTP(S) or Git sources")
 
 
-def _is_address(source: str) -> bool:
+def _is_url(source: str) -> bool:
     return source.startswith(("http://", "https://"))
 
 
@@ -159,14 +163,14 @@ def _as_git(source: str) -> GitReference | None:
 
 
 def _pieces(
-    context: Applying, instruction: Transfer, source: str, common: Copy, name: str, tree: Output | None
+    context: InstructionContext, instruction: Transfer, source: str, common: Copy, name: str, tree: Output | None
 ) -> Iterator[_Piece]:
     git = _as_git(source)
     if git is not None:
         if not instruction.is_add:
             raise DockerfileSyntaxError("source can't be a git ref for COPY")
         yield _repository(instruction, git, common, name)
-    elif _is_address(source):
+    elif _is_url(source):
         if not instruction.is_add:
             raise DockerfileSyntaxError("source can't be a URL for COPY")
         yield _download(instruction, source, common, name)
@@ -181,7 +185,7 @@ def _repository(instruction: Transfer, git: GitReference, common: Copy, name: st
     if instruction.checksum and git.checksum and instruction.checksum != git.checksum:
         raise DockerfileSyntaxError(f"checksum mismatch {quoted(instruction.checksum)} != {quoted(git.checksum)}")
     source = git.source(keep_git=bool(instruction.keep_git), checksum=instruction.checksum)
-    return Output(Step(operation=source, metadata=named(name))), msgspec.structs.replace(common, src="/")
+    return Output(StepDraft(operation=source, metadata=named(name))), msgspec.structs.replace(common, src="/")
 
 
 def _download(instruction: Transfer, source: str, common: Copy, name: str) -> _Piece:
@@ -194,7 +198,7 @@ def _download(instruction: Transfer, source: str, common: Copy, name: str) -> _P
     if instruction.checksum:
         _check_digest(instruction.checksum)
         attributes["http.checksum"] = instruction.checksum
-    fetched = Step(operation=Source(identifier=source, attributes=attributes), metadata=named(name))
+    fetched = StepDraft(operation=Source(identifier=source, attributes=attributes), metadata=named(name))
     copy = msgspec.structs.replace(common, src=join("/", last), unpack=instruction.unpack or False)
     return Output(fetched), copy
 
@@ -248,13 +252,15 @@ def _document(heredoc: Heredoc, common: Copy) -> _Piece:
     data = heredoc.content.encode(errors="surrogateescape")
     mkfile = MakeFile(path=path, mode=0o644, data=data, timestamp=NONE)
     action = FileAction(input=NONE, secondary_input=NONE, mkfile=mkfile)
-    made = Step(operation=File(actions=(action,)), metadata=named("[internal] preparing inline document"))
-    return Output(made), msgspec.structs.replace(common, src=path)
+    step = StepDraft(operation=File(actions=(action,)), metadata=named("[internal] preparing inline document"))
+    return Output(step), msgspec.structs.replace(common, src=path)
 
 
-def _report_ignored(context: Applying, instruction: Transfer, source: str) -> None:
-    """Report a file that .dockerignore excludes, because it will be missing. Exceptions in that file are not
-    supported."""
+def _report_ignored(context: InstructionContext, instruction: Transfer, source: str) -> None:
+    """Report a file that .dockerignore excludes, because it will be missing.
+
+    Nothing is reported if .dockerignore has exceptions.
+    """
     matcher = context.ignored
     if context.command.sources or matcher.has_exceptions or not matcher.patterns:
         return
@@ -262,14 +268,14 @@ def _report_ignored(context: Applying, instruction: Transfer, source: str) -> No
     if not matcher.is_known_to_cover(path):
         return
     if path not in (".", "/") or any(pattern.text in ("*", "**", "**/*") for pattern in matcher.patterns):
-        what = "Add" if instruction.is_add else "Copy"
-        context.linter.report(lint.COPY_IGNORED_FILE, context.ranges, what, quoted(path))
+        verb = "Add" if instruction.is_add else "Copy"
+        context.linter.report(lint.COPY_IGNORED_FILE, context.ranges, verb, quoted(path))
 
 
 # -- the step ----------------------------------------------------------------------------------------------------------
 
 
-def _copying(context: Applying, pieces: list[_Piece], base: Output | None, name: str) -> Step:
+def _copying(context: InstructionContext, pieces: list[_Piece], base: Output | None, name: str) -> StepDraft:
     """Return one step that makes all copies, each based on the result of the previous one."""
     sources: list[Output | None] = [base]
     actions: list[FileAction] = []
@@ -284,28 +290,28 @@ def _copying(context: Applying, pieces: list[_Piece], base: Output | None, name:
         index = NONE if tree is None else numbers[id(tree)]
         actions.append(FileAction(input=before, secondary_input=index, output=0 if is_last else NONE, copy=copy))
     metadata = msgspec.structs.replace(context.conversion.described(name, ""), ignore_cache=context.state.is_uncached)
-    return Step(
+    return StepDraft(
         operation=File(actions=tuple(actions)), sources=tuple(sources), metadata=metadata, ranges=context.ranges
     )
 
 
-def _linked(context: Applying, pieces: list[_Piece], name: str, instruction: Transfer) -> Output:
+def _linked(context: InstructionContext, pieces: list[_Piece], name: str, instruction: Transfer) -> Output:
     """`--link`: a separate tree on top of the stage's, which stays valid if the layers below change."""
     state = context.state
-    group = f"{state.shown_name}:{state.index}:{instruction.ranges[0].start.line}"
+    group = f"{state.display_name}:{state.index}:{instruction.ranges[0].start.line}"
     copied = _copying(context, pieces, None, name)
     grouped = msgspec.structs.replace(copied.metadata, progress_group=ProgressGroup(id=group, name=name, weak=True))
     copied = msgspec.structs.replace(copied, metadata=grouped)
     if state.output is None:
         return Output(copied)
     state.index -= 1
-    shown = context.name(f"LINK {context.shown(instruction.code)}")
+    link_name = context.name(f"LINK {context.for_display(instruction.code)}")
     metadata = msgspec.structs.replace(
-        context.conversion.described(shown, ""),
+        context.conversion.described(link_name, ""),
         ignore_cache=state.is_uncached,
         progress_group=ProgressGroup(id=group, name=name),
     )
     merge = Merge(inputs=(Reference(input=0), Reference(input=1)))
     return Output(
-        Step(operation=merge, sources=(state.output, Output(copied)), metadata=metadata, ranges=context.ranges)
+        StepDraft(operation=merge, sources=(state.output, Output(copied)), metadata=metadata, ranges=context.ranges)
     )

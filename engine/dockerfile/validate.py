@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from engine.aggregates.values.image import reference as references
-from engine.dockerfile import lint
-from engine.dockerfile.lint import Linter
 from engine.dockerfile.stages import Conversion
+from engine.dockerfile.syntax import lint
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.dockerfile.syntax.instructions import Dockerfile
+from engine.dockerfile.syntax.lint import Linter
 from engine.errors import Rejected
 from engine.gocompat.text import quoted
 
@@ -26,14 +26,14 @@ def validate_stage_names(dockerfile: Dockerfile, linter: Linter) -> None:
 
 def validate_casing(dockerfile: Dockerfile, linter: Linter) -> None:
     """Keywords should be written like the majority of them; if both spellings are equally frequent, in capitals."""
-    every = [one for stage in dockerfile.stages for one in (stage, *stage.instructions)]
-    lower = sum(one.line.keyword == one.line.keyword.lower() for one in every)
-    upper = sum(one.line.keyword == one.line.keyword.upper() for one in every)
-    for one in every:
-        keyword = one.line.keyword
-        wanted, words = (keyword.lower(), "lowercase") if lower > upper else (keyword.upper(), "uppercase")
-        if keyword != wanted:
-            linter.report(lint.CONSISTENT_INSTRUCTION_CASING, one.ranges, keyword, words)
+    instructions = [instruction for stage in dockerfile.stages for instruction in (stage, *stage.instructions)]
+    lower = sum(instruction.line.keyword == instruction.line.keyword.lower() for instruction in instructions)
+    upper = sum(instruction.line.keyword == instruction.line.keyword.upper() for instruction in instructions)
+    for instruction in instructions:
+        keyword = instruction.line.keyword
+        expected, casing = (keyword.lower(), "lowercase") if lower > upper else (keyword.upper(), "uppercase")
+        if keyword != expected:
+            linter.report(lint.CONSISTENT_INSTRUCTION_CASING, instruction.ranges, keyword, casing)
 
 
 def validate_base_images(conversion: Conversion) -> None:

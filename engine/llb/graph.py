@@ -52,14 +52,14 @@ CUSTOM_NAME = "llb.customname"
 
 
 class Position(msgspec.Struct, frozen=True):
-    """line from 1, character from 0."""
+    """A place in a file. Lines count from 1, characters from 0."""
 
     line: int = 0
     character: int = 0
 
 
 class Range(msgspec.Struct, frozen=True):
-    """Both ends are included."""
+    """A span of a file. Both ends are included."""
 
     start: Position = Position()
     end: Position = Position()
@@ -73,11 +73,13 @@ class Location(msgspec.Struct, frozen=True):
 
 
 class Locations(msgspec.Struct, frozen=True):
+    """All places from which one vertex was created."""
+
     locations: tuple[Location, ...] = ()
 
 
 class SourceFile(msgspec.Struct, frozen=True):
-    """A file from which vertices were created. definition: the graph from which it was read."""
+    """A file from which vertices were created. `definition` is the graph from which it was read."""
 
     filename: str = ""
     data: bytes = b""
@@ -93,7 +95,7 @@ class Excerpt(msgspec.Struct, frozen=True):
 
 
 class ProgressGroup(msgspec.Struct, frozen=True):
-    """Vertices that are shown as one. weak: the group is only shown if one of its members has output."""
+    """Vertices that are shown as one. A `weak` group is only shown if one of its members has output."""
 
     id: str = ""
     name: str = ""
@@ -101,7 +103,7 @@ class ProgressGroup(msgspec.Struct, frozen=True):
 
 
 class Resources(msgspec.Struct, frozen=True):
-    """Limits of a process. memory in bytes, period and quota in microseconds; 0 means no limit."""
+    """The limits of a process; 0 means none. Memory is in bytes, period and quota in microseconds."""
 
     memory: int = 0
     memory_swap: int = 0
@@ -117,8 +119,13 @@ class ExportCache(msgspec.Struct, frozen=True):
 
 
 class Metadata(msgspec.Struct, frozen=True):
-    """ignore_cache: run it even if its key is known (`--no-cache`). description: `llb.customname` is the name for
-    users. capabilities: what the solver must support."""
+    """The data of a vertex that does not enter its digest.
+
+    Attributes:
+        ignore_cache: Run it even if its key is known (`--no-cache`).
+        description: `llb.customname` is the name for users.
+        capabilities: What the solver must support.
+    """
 
     ignore_cache: bool = False
     description: Mapping[str, str] = {}
@@ -143,7 +150,7 @@ class _Definition(msgspec.Struct, frozen=True):
 
 
 class Vertex(msgspec.Struct, frozen=True, kw_only=True):
-    """One operation with its inputs. encoded: the bytes from which its digest is computed, kept as received."""
+    """One operation with its inputs. `encoded` are the bytes of its digest, kept as received."""
 
     digest: Digest
     operation: Operation
@@ -153,7 +160,13 @@ class Vertex(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Graph(msgspec.Struct, frozen=True, kw_only=True):
-    """vertices: inputs before the vertices that use them. metadata, locations: by digest, if there are any."""
+    """A build graph.
+
+    Attributes:
+        vertices: By digest; inputs come before the vertices that use them.
+        result: None for an empty tree.
+        metadata: Only for the vertices that have any, like `locations`.
+    """
 
     vertices: Mapping[Digest, Vertex] = {}
     result: Input | None = None
@@ -163,9 +176,9 @@ class Graph(msgspec.Struct, frozen=True, kw_only=True):
 
     def name(self, digest: Digest) -> str:
         """Return a vertex's name for users."""
-        described = self.metadata.get(digest)
-        given = described.description.get(CUSTOM_NAME) if described else None
-        return given or _plain_name(self, self.vertices[digest])
+        metadata = self.metadata.get(digest)
+        custom_name = metadata.description.get(CUSTOM_NAME) if metadata else None
+        return custom_name or _default_name(self, self.vertices[digest])
 
 
 def digest_of(encoded: bytes) -> Digest:
@@ -185,8 +198,8 @@ def encode_op(op: Op) -> bytes:
 
 def vertex(operation: Operation, inputs: Sequence[Input] = (), platform: Platform | None = None) -> Vertex:
     """Create a vertex, with the same bytes and digest as in BuildKit."""
-    given: dict[str, Any] = {type(operation).__name__.lower(): operation}
-    op = Op(**given, inputs=tuple(inputs), platform=platform, constraints=WorkerConstraints())
+    fields: dict[str, Any] = {type(operation).__name__.lower(): operation}
+    op = Op(**fields, inputs=tuple(inputs), platform=platform, constraints=WorkerConstraints())
     encoded = encode_op(op)
     return Vertex(digest=digest_of(encoded), operation=operation, inputs=op.inputs, platform=platform, encoded=encoded)
 
@@ -213,12 +226,12 @@ def with_sources(graph: Graph, sources: Mapping[Digest, Source]) -> Graph:
 
 def to_definition(graph: Graph) -> bytes:
     """Return BuildKit's `Definition`."""
-    operations = [one.encoded for one in graph.vertices.values()]
+    operations = [node.encoded for node in graph.vertices.values()]
     if graph.result is not None:
         operations.append(encode_op(Op(inputs=(graph.result,))))
     locations = {str(digest): Locations(locations=places) for digest, places in graph.locations.items()}
     source = _SourceMap(locations=locations, files=graph.files) if locations or graph.files else None
-    metadata = {str(digest): one for digest, one in graph.metadata.items()}
+    metadata = {str(digest): entry for digest, entry in graph.metadata.items()}
     definition = _Definition(operations=tuple(operations), metadata=metadata, source=source)
     return encode(to_message(definition, llb_pb2.Definition))
 
@@ -227,10 +240,10 @@ def from_definition(definition: bytes) -> Graph:
     """Read and check a client's `Definition`. One without operations is an empty tree. Raises Rejected(INVALID)."""
     try:
         budget = Budget()
-        read = to_value(decode(definition, llb_pb2.Definition), _Definition, budget)
+        decoded = to_value(decode(definition, llb_pb2.Definition), _Definition, budget)
         ops = {
             digest_of(encoded): (to_value(decode(encoded, llb_pb2.Op), Op, budget), encoded)
-            for encoded in read.operations
+            for encoded in decoded.operations
         }
     except ValueError as error:
         raise _invalid(f"failed to parse llb proto op: {error}") from error
@@ -240,23 +253,27 @@ def from_definition(definition: bytes) -> Graph:
         raise _invalid(f"invalid LLB with more than {VERTICES_MAX} vertexes")
     if len(ops) < 2:
         raise _invalid(f"invalid LLB with {len(ops)} vertexes")
-    last = ops.pop(digest_of(read.operations[-1]))[0]
+    last = ops.pop(digest_of(decoded.operations[-1]))[0]
     if not last.inputs:
         raise _invalid("invalid LLB with no inputs on last vertex")
-    vertices = {digest: _checked(digest, *ops[digest]) for digest in _in_order(ops, Digest(last.inputs[0].digest))}
-    source = read.source or _SourceMap()
+    vertices = {
+        digest: _validated_vertex(digest, *ops[digest]) for digest in _in_order(ops, Digest(last.inputs[0].digest))
+    }
+    source = decoded.source or _SourceMap()
     return Graph(
         vertices=vertices,
         result=last.inputs[0],
-        metadata={Digest(digest): one for digest, one in read.metadata.items() if digest in vertices},
-        locations={Digest(digest): one.locations for digest, one in source.locations.items() if digest in vertices},
+        metadata={Digest(digest): entry for digest, entry in decoded.metadata.items() if digest in vertices},
+        locations={Digest(digest): entry.locations for digest, entry in source.locations.items() if digest in vertices},
         files=source.files,
     )
 
 
 def _in_order(ops: Mapping[Digest, tuple[Op, bytes]], root: Digest) -> Iterator[Digest]:
-    """Yield the vertices that the root needs, inputs first. There are no cycles, because vertices contain the digests
-    of their inputs."""
+    """Yield the vertices that the root needs, inputs first.
+
+    There are no cycles, because vertices contain the digests of their inputs.
+    """
     done: set[Digest] = set()
     stack = [(root, False)]
     while stack:
@@ -270,43 +287,43 @@ def _in_order(ops: Mapping[Digest, tuple[Op, bytes]], root: Digest) -> Iterator[
             yield digest
             continue
         stack.append((digest, True))
-        stack.extend((Digest(one.digest), False) for one in reversed(ops[digest][0].inputs))
+        stack.extend((Digest(edge.digest), False) for edge in reversed(ops[digest][0].inputs))
 
 
 # -- checks ------------------------------------------------------------------------------------------------------------
 
 
-def _checked(digest: Digest, op: Op, encoded: bytes) -> Vertex:
+def _validated_vertex(digest: Digest, op: Op, encoded: bytes) -> Vertex:
     operation = op.operation
     if operation is None:
         raise _invalid("invalid nil op")
     if len(op.inputs) > MOUNTS_MAX:
         raise _invalid(f"invalid op with more than {MOUNTS_MAX} inputs")
-    for number, one in enumerate(op.inputs):
-        if one.index < 0:
-            raise _invalid(f"invalid input {number} output index {one.index}")
-    for index in _referred(operation, len(op.inputs)):
+    for number, edge in enumerate(op.inputs):
+        if edge.index < 0:
+            raise _invalid(f"invalid input {number} output index {edge.index}")
+    for index in _used_inputs(operation, len(op.inputs)):
         if not NONE <= index < len(op.inputs):
             raise _invalid(f"invalid input index {index} of {type(operation).__name__.lower()} op")
     return Vertex(digest=digest, operation=operation, inputs=op.inputs, platform=op.platform, encoded=encoded)
 
 
-def _referred(operation: Operation, inputs: int) -> Iterator[int]:
+def _used_inputs(operation: Operation, inputs: int) -> Iterator[int]:
     """Yield the indexes of inputs that an operation uses. Raises Rejected for an incomplete operation."""
     match operation:
         case Exec():
             _check_exec(operation)
             yield from (mount.input for mount in operation.mounts)
         case File():
-            yield from _referred_by_actions(operation.actions, inputs)
+            yield from _inputs_of_actions(operation.actions, inputs)
         case Merge():
-            yield from (one.input for one in operation.inputs)
+            yield from (reference.input for reference in operation.inputs)
         case Diff():
             if operation.lower is None or operation.upper is None:
                 raise _invalid("invalid diff op with nil lower or upper input")
             yield from (operation.lower.input, operation.upper.input)
         case Build():
-            yield from (operation.builder, *(one.input for one in operation.inputs.values()))
+            yield from (operation.builder, *(reference.input for reference in operation.inputs.values()))
         case Passthrough():
             if not operation.id or not 0 < len(operation.outputs) <= MOUNTS_MAX:
                 raise _invalid(f"invalid passthrough op: it needs an id and 1 to {MOUNTS_MAX} outputs")
@@ -346,7 +363,7 @@ def _check_outputs(numbers: Sequence[int]) -> None:
             raise _invalid(f"invalid output index {number}")
 
 
-def _referred_by_actions(actions: Sequence[FileAction], inputs: int) -> Iterator[int]:
+def _inputs_of_actions(actions: Sequence[FileAction], inputs: int) -> Iterator[int]:
     """Indexes from `inputs` on are results of earlier actions, which are checked here."""
     if not actions:
         raise _invalid("invalid file op with no actions")
@@ -364,9 +381,9 @@ def _referred_by_actions(actions: Sequence[FileAction], inputs: int) -> Iterator
 # -- names -------------------------------------------------------------------------------------------------------------
 
 
-def _plain_name(graph: Graph, one: Vertex) -> str:
+def _default_name(graph: Graph, node: Vertex) -> str:
     """Return the name of a vertex without a given name."""
-    operation = one.operation
+    operation = node.operation
     match operation:
         case Source():
             name = operation.identifier
@@ -375,9 +392,9 @@ def _plain_name(graph: Graph, one: Vertex) -> str:
         case File():
             name = ", ".join(_action_name(action) for action in operation.actions)
         case Merge():
-            name = f"merge ({', '.join(_input_name(graph, one, index) for index in range(len(one.inputs)))})"
+            name = f"merge ({', '.join(_input_name(graph, node, index) for index in range(len(node.inputs)))})"
         case Diff(lower=lower, upper=upper):
-            sides = [_input_name(graph, one, side.input if side else NONE) for side in (lower, upper)]
+            sides = [_input_name(graph, node, side.input if side else NONE) for side in (lower, upper)]
             name = " -> ".join(side if side == "scratch" else f"({side})" for side in sides)
             name = f"diff {name}"
         case Build():
@@ -387,11 +404,11 @@ def _plain_name(graph: Graph, one: Vertex) -> str:
     return name[:NAME_LENGTH_MAX]
 
 
-def _input_name(graph: Graph, one: Vertex, index: int) -> str:
+def _input_name(graph: Graph, node: Vertex, index: int) -> str:
     """Return an input's given name, or its kind: with the names of its own inputs, names would grow without limit."""
     if index == NONE:
         return "scratch"
-    digest = Digest(one.inputs[index].digest)
+    digest = Digest(node.inputs[index].digest)
     other = graph.vertices[digest]
     return type(other.operation).__name__.lower() if isinstance(other.operation, Merge | Diff) else graph.name(digest)
 
@@ -408,5 +425,5 @@ def _action_name(action: FileAction) -> str:
     return f"symlink {action.symlink.new_path} -> {action.symlink.old_path}" if action.symlink else ""
 
 
-def _invalid(words: str) -> Rejected:
-    return Rejected(Reason.INVALID, words)
+def _invalid(message: str) -> Rejected:
+    return Rejected(Reason.INVALID, message)

@@ -47,7 +47,13 @@ def parse_ignore_file(data: bytes) -> tuple[str, ...]:
 
 
 class Pattern(msgspec.Struct, frozen=True, kw_only=True):
-    """text: without its `!`, which is is_exception. instructions: of its regular expression, 0 if it needs none."""
+    """One pattern.
+
+    Attributes:
+        text: Without a leading `!`.
+        is_exception: It had a leading `!`.
+        instructions: The size of its regular expression; 0 if it needs none.
+    """
 
     text: str
     is_exception: bool
@@ -84,13 +90,20 @@ class Matcher:
         paths = [path, *("/".join(parts[:count]) for count in range(1, len(parts)))]
         is_covered = False
         for pattern in self.patterns:
-            if pattern.is_exception == is_covered and any(pattern.matches(one) for one in paths):
+            if pattern.is_exception == is_covered and any(pattern.matches(candidate) for candidate in paths):
                 is_covered = not pattern.is_exception
         return is_covered
 
     def walk(self, path: str, above: Sequence[bool] = ()) -> tuple[bool, tuple[bool, ...]]:
-        """Like `covers`, for a walk from the root: above is the second return value for the parent folder, so that each
-        path is checked once."""
+        """Like `covers`, for a walk from the root in which each path is checked once.
+
+        Args:
+            path: Relative, without a slash at its end.
+            above: The second return value for the parent folder.
+
+        Returns:
+            Whether the path is covered, and which patterns match it or a folder above it.
+        """
         is_covered = False
         matched = []
         for index, pattern in enumerate(self.patterns):
@@ -139,12 +152,12 @@ def _pattern(text: str) -> Pattern:
 
 def _comparison(text: str) -> Callable[[str], bool] | None:
     """Return a test without a regular expression, if one is sufficient. `**/a` is so frequent that it has its own."""
-    if not any(one in text for one in "*?[]\\"):
+    if not any(special in text for special in "*?[]\\"):
         return text.__eq__
-    if text.startswith("**") and not any(one in text[2:] for one in "*?[]\\"):
+    if text.startswith("**") and not any(special in text[2:] for special in "*?[]\\"):
         end = text[2:]
         return lambda path: path.endswith(end) or (end[:1] == "/" and path == end[1:])
-    if text.endswith("**") and not any(one in text[:-2] for one in "*?[]\\"):
+    if text.endswith("**") and not any(special in text[:-2] for special in "*?[]\\"):
         start = text[:-2]
         return lambda path: path.startswith(start)
     return None
@@ -152,37 +165,37 @@ def _comparison(text: str) -> Callable[[str], bool] | None:
 
 def _expression(text: str) -> str:
     """Return the pattern as a regular expression."""
-    out = ["^"]
+    pieces = ["^"]
     position = 0
     while position < len(text):
-        one = text[position]
+        character = text[position]
         position += 1
         if text.startswith("**", position - 1):
             position += 1 + text.startswith("/", position + 1)
-            out.append("(.*/)?" if position < len(text) else ".*")
-        elif one == "*":
-            out.append("[^/]*")
-        elif one == "?":
-            out.append("[^/]")
-        elif one == "\\":
-            out.append("\\" + text[position : position + 1])
+            pieces.append("(.*/)?" if position < len(text) else ".*")
+        elif character == "*":
+            pieces.append("[^/]*")
+        elif character == "?":
+            pieces.append("[^/]")
+        elif character == "\\":
+            pieces.append("\\" + text[position : position + 1])
             position += 1
         else:
-            out.append("\\" + one if one in _ESCAPED else one)
-    return "".join((*out, "$"))
+            pieces.append("\\" + character if character in _ESCAPED else character)
+    return "".join((*pieces, "$"))
 
 
 def _check(text: str) -> None:
     """Refuse patterns that are malformed in Go's filepath.Match: unclosed sets, and an escape character at the end."""
     position = 0
     while position < len(text):
-        one = text[position]
+        character = text[position]
         position += 1
-        if one == "\\":
+        if character == "\\":
             if position == len(text):
                 raise _malformed()
             position += 1
-        elif one == "[":
+        elif character == "[":
             position = _check_set(text, position + text.startswith("^", position))
 
 

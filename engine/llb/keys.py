@@ -43,7 +43,7 @@ Key = NewType("Key", str)
 COMMAND = "its command"
 _VARIABLES_MAX = 100
 _CONTENT_CACHE_OFF = 2
-_SAME_TREE = frozenset(
+_FETCH_ONLY_ATTRIBUTES = frozenset(
     {"git.authheadersecret", "git.authtokensecret", "git.fullurl", "git.knownsshhosts", "git.mountsshsock"}
     | {"http.authheadersecret", "http.checksum", "image.resolvemode", "image.recordtype", "oci.session", "oci.store"}
     | {"image.checksum"}
@@ -71,15 +71,17 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True):
-    """readings: one for each input of the vertex."""
+    """A digest of a step's operation, and what it reads of each input of its vertex."""
 
     operation: str
     readings: tuple[Reading, ...]
 
 
 class Ingredients(msgspec.Struct, frozen=True, kw_only=True):
-    """A recipe with the digests of what was read, in order. The log contains it, so that two of them can be
-    compared."""
+    """A recipe with the digests of what was read, in order.
+
+    The log contains it, so that two of them can be compared.
+    """
 
     operation: str
     inputs: tuple[str, ...] = ()
@@ -90,22 +92,26 @@ class Ingredients(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def identity(key: Key, output: int, run: str = "") -> str:
-    """Return the name of a result. run: a number that is never used again, for a step that ran although its key was
-    known (`--no-cache`)."""
+    """Return the name of a result.
+
+    `run` is a value that is never used again, for a step that ran although its key was known (`--no-cache`).
+    """
     return _digest(key, str(output), run)
 
 
 def source_ingredients(vertex: Vertex, pinned: str) -> Ingredients:
-    """Return the ingredients of a source. pinned: its current content: the manifest's digest, a commit, the digest of
-    the files."""
+    """Return the ingredients of a source.
+
+    `pinned` is its current content: the manifest's digest, a commit, or the digest of the files.
+    """
     source = vertex.operation
     assert isinstance(source, Source)
     if source.identifier.startswith("local://"):
         return Ingredients(operation="local", inputs=(pinned,))
-    kept = {name: value for name, value in source.attributes.items() if name not in _SAME_TREE}
+    attributes = {name: value for name, value in source.attributes.items() if name not in _FETCH_ONLY_ATTRIBUTES}
     kind = source.identifier.partition("://")[0]
     folder = source.identifier.rpartition("#")[2].partition(":")[2] if kind == "git" else ""
-    operation = Source(identifier=f"{kind}:{folder}", attributes=kept)
+    operation = Source(identifier=f"{kind}:{folder}", attributes=attributes)
     return Ingredients(operation=_encoded(operation, vertex.platform), inputs=(pinned,))
 
 
@@ -118,7 +124,7 @@ def recipe(vertex: Vertex) -> Recipe:
     if isinstance(operation, Exec):
         operation = _exec(operation, marks)
     elif isinstance(operation, File):
-        operation = File(actions=tuple(_action(one, marks) for one in operation.actions))
+        operation = File(actions=tuple(_action(action, marks) for action in operation.actions))
     for index, selections in selected.items():
         readings[index] = Reading(selections=selections)
     return Recipe(operation=_encoded(operation, vertex.platform), readings=tuple(readings))
@@ -134,12 +140,14 @@ def selections_by_input(vertex: Vertex) -> Mapping[int, tuple[Selection, ...]]:
 
 
 def settings(vertex: Vertex) -> dict[str, str]:
-    """Return a checksum for each variable (`$NAME`) and setting of a process, to tell later which one has changed. It
-    has 16 bits: too few to confirm a guess of a secret value."""
+    """Return a checksum for each variable (`$NAME`) and setting of a process, to tell later which one has changed.
+
+    A checksum has 16 bits: too few to confirm a guess of a secret value.
+    """
     if not isinstance(vertex.operation, Exec) or vertex.operation.process is None:
         return {}
     process = vertex.operation.process
-    variables = (one.partition("=") for one in process.env[-_VARIABLES_MAX:])
+    variables = (variable.partition("=") for variable in process.env[-_VARIABLES_MAX:])
     values = {f"${name[:100]}": value for name, _, value in variables}
     values |= {"its user": process.user, "its directory": process.cwd, "its platform": str(vertex.platform)}
     values[COMMAND] = str(process.args)
@@ -147,10 +155,12 @@ def settings(vertex: Vertex) -> dict[str, str]:
 
 
 def _marks(selected: Mapping[int, tuple[Selection, ...]]) -> _Marks:
-    """Return what stands for each selection in the operation. Its path does not count, but the key must say which of an
-    input's digests goes to which place."""
+    """Return what stands for each selection in the operation.
+
+    Its path does not count, but the key must say which of an input's digests goes to which place.
+    """
     return {
-        index: {one: f"{number}/" if len(selections) > 1 else "" for number, one in enumerate(selections)}
+        index: {selection: f"{number}/" if len(selections) > 1 else "" for number, selection in enumerate(selections)}
         for index, selections in selected.items()
     }
 
@@ -161,8 +171,8 @@ def _digest(*parts: str) -> str:
 
 
 def _encoded(operation: Operation, platform: Platform | None) -> str:
-    given: dict[str, Any] = {type(operation).__name__.lower(): operation}
-    return "sha256:" + hashlib.sha256(encode_op(Op(**given, platform=platform))).hexdigest()
+    fields: dict[str, Any] = {type(operation).__name__.lower(): operation}
+    return "sha256:" + hashlib.sha256(encode_op(Op(**fields, platform=platform))).hexdigest()
 
 
 # -- a process ---------------------------------------------------------------------------------------------------------
@@ -171,19 +181,19 @@ def _encoded(operation: Operation, platform: Platform | None) -> str:
 def _read_by_mounts(mounts: Sequence[Mount]) -> Mapping[int, tuple[Selection, ...]]:
     """Return inputs that are only used by mounts without an output, with the visible paths."""
     paths: dict[int, set[str]] = {}
-    whole = set()
+    read_entirely = set()
     for mount in mounts:
         if mount.input == NONE:
             continue
-        is_shown = mount.output == NONE and mount.type == MountType.BIND and mount.dest != "/"
-        if is_shown and mount.content_cache != _CONTENT_CACHE_OFF:
+        is_only_read = mount.output == NONE and mount.type == MountType.BIND and mount.dest != "/"
+        if is_only_read and mount.content_cache != _CONTENT_CACHE_OFF:
             paths.setdefault(mount.input, set()).add(mount.selector or "/")
         else:
-            whole.add(mount.input)
+            read_entirely.add(mount.input)
     return {
-        index: tuple(Selection(path=path, follow_symlink=True) for path in sorted(found))
-        for index, found in paths.items()
-        if index not in whole
+        index: tuple(Selection(path=path, follow_symlink=True) for path in sorted(mounted))
+        for index, mounted in paths.items()
+        if index not in read_entirely
     }
 
 
@@ -191,7 +201,7 @@ def _exec(operation: Exec, selected: _Marks) -> Exec:
     """Return the operation without host addresses, proxies, the cgroup, and the folder of a cache mount."""
     process = operation.process
     assert process is not None
-    hosts = tuple(HostAddress(host=one.host) for one in process.extra_hosts)
+    hosts = tuple(HostAddress(host=entry.host) for entry in process.extra_hosts)
     process = replace(process, proxy_env=None, extra_hosts=hosts, cgroup_parent="", remove_mount_stubs=False)
     mounts = []
     for mount in operation.mounts:
@@ -209,19 +219,18 @@ def _exec(operation: Exec, selected: _Marks) -> Exec:
 
 
 def _read_by_actions(actions: Sequence[FileAction], inputs: int) -> Mapping[int, tuple[Selection, ...]]:
-    """Return inputs from which files are only copied, with these files, and the files in which names of owners are
-    looked up."""
+    """Return the selected files of those inputs that are only copied from, or used to look up owners."""
     selections: dict[int, set[Selection]] = {}
-    whole = {action.input for action in actions}
+    read_entirely = {action.input for action in actions}
     for action in actions:
         if action.copy is not None and 0 <= action.secondary_input < inputs:
-            selections.setdefault(action.secondary_input, set()).update(_copied(action.copy))
-        for index, path in _looked_up(action):
+            selections.setdefault(action.secondary_input, set()).update(_copy_selections(action.copy))
+        for index, path in _account_files(action):
             selections.setdefault(index, set()).add(Selection(path=path, follow_symlink=True))
-    return {index: tuple(sorted(found)) for index, found in selections.items() if index not in whole}
+    return {index: tuple(sorted(files)) for index, files in selections.items() if index not in read_entirely}
 
 
-def _copied(copy: Copy) -> Iterator[Selection]:
+def _copy_selections(copy: Copy) -> Iterator[Selection]:
     yield Selection(
         path=copy.src,
         wildcard=copy.wildcard,
@@ -233,9 +242,9 @@ def _copied(copy: Copy) -> Iterator[Selection]:
         yield Selection(path=path, follow_symlink=copy.follow_symlink)
 
 
-def _looked_up(action: FileAction) -> Iterator[tuple[int, str]]:
-    made = action.copy or action.mkfile or action.mkdir or action.symlink
-    owner: Owner | None = made.owner if made else None
+def _account_files(action: FileAction) -> Iterator[tuple[int, str]]:
+    change = action.copy or action.mkfile or action.mkdir or action.symlink
+    owner: Owner | None = change.owner if change else None
     for user, path in ((owner.user, "/etc/passwd"), (owner.group, "/etc/group")) if owner else ():
         if user is not None and user.by_name is not None and user.by_name.input != NONE:
             yield user.by_name.input, path
@@ -245,5 +254,5 @@ def _action(action: FileAction, selected: _Marks) -> FileAction:
     """Only a file's name counts, not its path in the source."""
     if action.copy is None or action.secondary_input not in selected:
         return action
-    mark = selected[action.secondary_input][next(_copied(action.copy))]
+    mark = selected[action.secondary_input][next(_copy_selections(action.copy))]
     return replace(action, copy=replace(action.copy, src=mark + action.copy.src.rpartition("/")[2], required=()))

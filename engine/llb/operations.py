@@ -35,17 +35,23 @@ class Input(msgspec.Struct, frozen=True):
 
 
 class Network(enum.IntEnum):
-    OWN = 0
+    """The network of a process: its own namespace, the host's, or none."""
+
+    SANDBOX = 0
     HOST = 1
     NONE = 2
 
 
 class Security(enum.IntEnum):
+    """Whether a process is confined."""
+
     SANDBOX = 0
     INSECURE = 1
 
 
 class MountType(enum.IntEnum):
+    """The kind of a mount."""
+
     BIND = 0
     SECRET = 1
     SSH = 2
@@ -54,17 +60,21 @@ class MountType(enum.IntEnum):
 
 
 class Sharing(enum.IntEnum):
+    """How concurrent steps use one cache mount."""
+
     SHARED = 0
     PRIVATE = 1
     LOCKED = 2
 
 
 class TmpfsOptions(msgspec.Struct, frozen=True):
+    """A tmpfs, with its size in bytes; 0 for the default."""
+
     size: int = 0
 
 
 class CacheOptions(msgspec.Struct, frozen=True):
-    """id: names the directory that is kept between builds."""
+    """A cache mount. `id` names the directory that is kept between builds."""
 
     id: str = ""
     sharing: int = Sharing.SHARED
@@ -81,8 +91,14 @@ class SecretOptions(msgspec.Struct, frozen=True):
 
 
 class Mount(msgspec.Struct, frozen=True):
-    """input: the input with the tree, NONE for an empty one; output: the number of the result, NONE for none; selector:
-    the path within the input; content_cache: 0 default, 1 on, 2 off."""
+    """A mount of a process.
+
+    Attributes:
+        input: The input with the tree; NONE for an empty one.
+        selector: The path within the input.
+        output: The number of the result; NONE for none.
+        content_cache: Whether the contents of the files enter the key: 0 default, 1 on, 2 off.
+    """
 
     input: int = 0
     selector: str = ""
@@ -109,18 +125,26 @@ class ProxyEnv(msgspec.Struct, frozen=True):
 
 
 class HostAddress(msgspec.Struct, frozen=True):
+    """An entry for /etc/hosts."""
+
     host: str = ""
     ip: str = ""
 
 
 class Ulimit(msgspec.Struct, frozen=True):
+    """A resource limit, named as by `--ulimit`."""
+
     name: str = ""
     soft: int = 0
     hard: int = 0
 
 
 class Process(msgspec.Struct, frozen=True):
-    """The process. remove_mount_stubs: afterwards remove mount points that the engine created, including parents."""
+    """The process of an `Exec`.
+
+    Attributes:
+        remove_mount_stubs: Afterwards remove the mount points that the engine created, including their parents.
+    """
 
     args: tuple[str, ...] = ()
     env: tuple[str, ...] = ()
@@ -155,7 +179,7 @@ class Exec(msgspec.Struct, frozen=True):
 
     process: Process | None = None
     mounts: tuple[Mount, ...] = ()
-    network: int = Network.OWN
+    network: int = Network.SANDBOX
     security: int = Security.SANDBOX
     secret_env: tuple[SecretVariable, ...] = ()
     devices: tuple[Device, ...] = ()
@@ -165,7 +189,7 @@ class Exec(msgspec.Struct, frozen=True):
 
 
 class NamedUser(msgspec.Struct, frozen=True):
-    """input: whose /etc/passwd or /etc/group contains the name."""
+    """A name that is looked up in /etc/passwd or /etc/group of an input."""
 
     name: str = ""
     input: int = 0
@@ -179,15 +203,20 @@ class User(msgspec.Struct, frozen=True):
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """A user without a group gets its own group, or the group with the same number."""
+    """The owner of files. A user without a group gets its own group, or the group with the same number."""
 
     user: User | None = None
     group: User | None = None
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """mode_text: symbolic (`u+x`), instead of mode; unpack: archives among the sources are unpacked; required: paths
-    that must exist."""
+    """Copy files from the secondary input.
+
+    Attributes:
+        unpack: Archives among the sources are unpacked.
+        mode_text: A symbolic mode (`u+x`), instead of `mode`.
+        required: Paths that must exist.
+    """
 
     src: str = ""
     dest: str = ""
@@ -208,6 +237,8 @@ class Copy(msgspec.Struct, frozen=True):
 
 
 class MakeFile(msgspec.Struct, frozen=True):
+    """Create a file."""
+
     path: str = ""
     mode: int = 0
     data: bytes = b""
@@ -216,6 +247,8 @@ class MakeFile(msgspec.Struct, frozen=True):
 
 
 class MakeDirectory(msgspec.Struct, frozen=True):
+    """Create a directory."""
+
     path: str = ""
     mode: int = 0
     parents: bool = False
@@ -224,12 +257,16 @@ class MakeDirectory(msgspec.Struct, frozen=True):
 
 
 class Remove(msgspec.Struct, frozen=True):
+    """Remove files."""
+
     path: str = ""
     allow_missing: bool = False
     wildcard: bool = False
 
 
 class Symlink(msgspec.Struct, frozen=True):
+    """Create a symbolic link at `new_path`."""
+
     old_path: str = ""
     new_path: str = ""
     owner: Owner | None = None
@@ -237,7 +274,7 @@ class Symlink(msgspec.Struct, frozen=True):
 
 
 class Stat(msgspec.Struct, frozen=True):
-    """The attributes of a file. mode: Go's file mode."""
+    """The attributes of a file, with Go's file mode."""
 
     path: str = ""
     mode: int = 0
@@ -252,8 +289,13 @@ class Stat(msgspec.Struct, frozen=True):
 
 
 class FileAction(msgspec.Struct, frozen=True):
-    """One change to a tree. input and secondary_input: first the inputs of the vertex, then the results of earlier
-    actions; output: the number of the vertex's result, NONE for none. One of the five kinds is set."""
+    """One change to a tree. Exactly one of the five kinds is set.
+
+    Attributes:
+        input: The tree to change. Indexes count first the inputs of the vertex, then the results of earlier actions.
+        secondary_input: The tree to copy from, counted in the same way.
+        output: The number of the vertex's result; NONE for none.
+    """
 
     input: int = 0
     secondary_input: int = 0
@@ -275,7 +317,7 @@ class File(msgspec.Struct, frozen=True):
 
 
 class Source(msgspec.Struct, frozen=True):
-    """identifier: `docker-image://`, `local://`, `git://`, `http(s)://`, `oci-layout://`."""
+    """Files from outside the graph, by a `docker-image`, `local`, `git`, `http(s)` or `oci-layout` URL."""
 
     identifier: str = ""
     attributes: Mapping[str, str] = {}

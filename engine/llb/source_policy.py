@@ -37,7 +37,7 @@ class Constraint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Selector(msgspec.Struct, frozen=True, kw_only=True):
-    """The sources to which a rule applies. kind: how `identifier` is matched."""
+    """The sources to which a rule applies. `kind` says how `identifier` is matched."""
 
     identifier: str = ""
     kind: int = WILDCARD
@@ -45,7 +45,7 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PolicyRule(msgspec.Struct, frozen=True, kw_only=True):
-    """What happens to the selected sources. update: for CONVERT, the new identifier and attributes."""
+    """What happens to the selected sources. For CONVERT, `update` has the new identifier and attributes."""
 
     action: int = ALLOW
     selector: Selector = Selector()
@@ -100,7 +100,7 @@ def checked(source: Source, *policies: Policy) -> Source:
         expressions = _Expressions([rule for rules in policies for rule in rules])
         for _ in range(CONVERSIONS_MAX):
             source = _canonical(source)
-            conversions = (_applied(source, rules, expressions) for rules in policies)
+            conversions = (_apply_rules(source, rules, expressions) for rules in policies)
             converted = next((conversion for conversion in conversions if conversion != source), None)
             if converted is None:
                 return source
@@ -137,17 +137,17 @@ class _Expressions:
         return self._patterns[expression].search(text)
 
 
-def _applied(source: Source, rules: Sequence[PolicyRule], expressions: _Expressions) -> Source:
+def _apply_rules(source: Source, rules: Sequence[PolicyRule], expressions: _Expressions) -> Source:
     is_denied = False
     for rule in rules:
         if max(map(len, (source.identifier, rule.selector.identifier, rule.update.identifier))) > LENGTH_MAX:
             raise Rejected(Reason.INVALID, f"source policy: an identifier is longer than {LENGTH_MAX} characters")
-        if not all(_holds(constraint, source, expressions) for constraint in rule.selector.constraints):
+        if not all(_satisfies(constraint, source, expressions) for constraint in rule.selector.constraints):
             continue
         match = _match(rule.selector, source.identifier, expressions)
         if match is not None and rule.action != CONVERT:
             is_denied = rule.action != ALLOW
-        elif match is not None and (converted := _converted(source, rule.update, match)) != source:
+        elif match is not None and (converted := _convert(source, rule.update, match)) != source:
             return converted
     if is_denied:
         raise Rejected(Reason.FORBIDDEN, f'source "{source.identifier}" denied by policy: source denied by policy')
@@ -155,14 +155,14 @@ def _applied(source: Source, rules: Sequence[PolicyRule], expressions: _Expressi
 
 
 class _Match(NamedTuple):
-    """groups: what wildcards or an expression's groups have matched. before, after: the text around the match."""
+    """What the wildcards or the groups of an expression have matched, and the text around the match."""
 
     groups: tuple[str, ...] = ()
     before: str = ""
     after: str = ""
 
 
-def _converted(source: Source, update: Source, match: _Match) -> Source:
+def _convert(source: Source, update: Source, match: _Match) -> Source:
     """`${1}` stands for what the first `*` or group has matched."""
     groups = dict(enumerate(match.groups, 1))
     matched = regexp.sub(r"\$\{?([0-9]{1,3})\}?", lambda number: groups.get(int(number[1]), ""), update.identifier)
@@ -170,7 +170,7 @@ def _converted(source: Source, update: Source, match: _Match) -> Source:
     return Source(identifier=identifier, attributes={**source.attributes, **update.attributes})
 
 
-def _holds(constraint: Constraint, source: Source, expressions: _Expressions) -> bool:
+def _satisfies(constraint: Constraint, source: Source, expressions: _Expressions) -> bool:
     value = source.attributes.get(constraint.key, "")
     if constraint.condition == MATCHES:
         return expressions.search(constraint.value, value) is not None

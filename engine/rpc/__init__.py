@@ -1,1 +1,1 @@
-"""Remote procedure calls: protobuf messages, and the generated classes for them."""
+"""Remote procedure calls: HTTP/2, gRPC, ttrpc, and their protobuf messages."""

@@ -15,7 +15,7 @@ _PLAIN_DATA = b"\0\0"
 
 
 class Joiner:
-    """preface_bytes: what comes before the first frame."""
+    """Splits received bytes into frames, after a preface of `preface_bytes`."""
 
     def __init__(self, preface_bytes: int) -> None:
         self._preface_bytes = preface_bytes
@@ -27,13 +27,23 @@ class Joiner:
         return len(self._rest)
 
     def frames(self, data: bytes, joined_max: int, size_max: int) -> Iterator[bytes]:
-        """Yield the complete frames; the rest waits for the next call. joined_max: bytes of a joined frame. Raises
-        ValueError for a frame of more than `size_max` bytes."""
-        data, position = self._rest + data, min(self._preface_bytes, len(data))
+        """Yield the complete frames; the rest waits for the next call.
+
+        Args:
+            data: The received bytes.
+            joined_max: The maximal payload of a joined frame, in bytes.
+            size_max: The maximal payload of a received frame, in bytes.
+
+        Raises:
+            ValueError: A frame is larger than `size_max`.
+        """
+        position = min(self._preface_bytes, len(data))
+        data = self._rest + data
         self._preface_bytes -= position
         if position:
             yield data[:position]
-        view, end = memoryview(data), len(data)
+        view = memoryview(data)
+        end = len(data)
         parts: list[memoryview] = []
         kind, total = b"", 0
         while (start := position + _HEAD_BYTES) <= end:
@@ -46,7 +56,9 @@ class Joiner:
             if parts and (head != kind or total + size > joined_max or not head.startswith(_PLAIN_DATA)):
                 yield b"".join((total.to_bytes(3), kind, *parts))
                 parts, total = [], 0
-            kind, total, position = head, total + size, start + size
+            kind = head
+            total += size
+            position = start + size
             parts.append(view[start:position])
         self._rest = data[position:]
         if parts:

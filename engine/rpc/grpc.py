@@ -19,14 +19,14 @@ MESSAGE_BYTES_MAX = 16 << 20
 """As in BuildKit, on both sides."""
 HEAD_BYTES = 5
 _HEAD = (("content-type", "application/grpc"),)
-_PLAIN = " !#$&'()*+,/:;<=>?@[]{}\"`|^\\"
+_UNQUOTED = " !#$&'()*+,/:;<=>?@[]{}\"`|^\\"
 
 OK, CANCELLED, UNKNOWN, INVALID, DEADLINE, NOT_FOUND, EXISTS, DENIED, EXHAUSTED, PRECONDITION = range(10)
 ABORTED, OUT_OF_RANGE, UNIMPLEMENTED, INTERNAL, UNAVAILABLE, DATA_LOSS, UNAUTHENTICATED = range(10, 17)
 
 
 class Status(Exception):  # noqa: N818 - the protocol's word
-    """A call failed. details: `google.rpc.Status`, encoded."""
+    """A call has failed. `details` is an encoded `google.rpc.Status`."""
 
     def __init__(self, code: int, message: str = "", details: bytes = b"") -> None:
         super().__init__(message)
@@ -40,8 +40,11 @@ def framed(message: bytes) -> bytes:
 
 
 class Messages:
-    """The messages of a stream. One read may return many small messages, or a part of a large one. bytes_max: the
-    maximal length of a message."""
+    """The messages of a stream. One read may return many small messages, or a part of a large one.
+
+    Attributes:
+        bytes_max: The maximal length of a message.
+    """
 
     def __init__(self, stream: Stream) -> None:
         self.bytes_max = MESSAGE_BYTES_MAX
@@ -49,13 +52,17 @@ class Messages:
         self._buffer = bytearray()
 
     async def batch(self) -> list[bytes]:
-        """Return all complete messages that have arrived, at least one; an empty list at the end. Raises Status or
-        StreamClosedError."""
+        """Return all complete messages that have arrived, at least one; an empty list at the end.
+
+        Raises:
+            Status: A message is compressed or too large.
+            StreamClosedError: The stream has ended early.
+        """
         while True:
-            found = self._split()
+            messages = self._split()
             self._hold(len(self._buffer))
-            if found:
-                return found
+            if messages:
+                return messages
             data = await self._stream.receive()
             if not data:
                 if self._buffer:
@@ -68,7 +75,9 @@ class Messages:
             raise Status(EXHAUSTED, "the connection has too many large messages at once")
 
     def _split(self) -> list[bytes]:
-        buffer, position, found = self._buffer, 0, []
+        buffer = self._buffer
+        position = 0
+        messages = []
         while len(buffer) - position >= HEAD_BYTES:
             size = int.from_bytes(buffer[position + 1 : position + HEAD_BYTES], "big")
             if buffer[position]:
@@ -78,10 +87,10 @@ class Messages:
             end = position + HEAD_BYTES + size
             if end > len(buffer):
                 break
-            found.append(bytes(buffer[position + HEAD_BYTES : end]))
+            messages.append(bytes(buffer[position + HEAD_BYTES : end]))
             position = end
         del buffer[:position]
-        return found
+        return messages
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         while batch := await self.batch():
@@ -90,13 +99,13 @@ class Messages:
 
     async def one(self) -> bytes:
         """Return the only message; an empty one if there is none. It counts as kept in memory until the call ends."""
-        found = await self.batch()
-        self._hold(sum(map(len, found)))
-        return found[0] if found else b""
+        messages = await self.batch()
+        self._hold(sum(map(len, messages)))
+        return messages[0] if messages else b""
 
 
 class Call:
-    """One call on the server's side. metadata: the first value of each field."""
+    """One call on the server's side. `metadata` has the first value of each field."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -124,7 +133,7 @@ class Call:
     def end(self, status: Status) -> None:
         trailers = [("grpc-status", str(status.code))]
         if status.message:
-            trailers.append(("grpc-message", quote(status.message, safe=_PLAIN, errors="replace")))
+            trailers.append(("grpc-message", quote(status.message, safe=_UNQUOTED, errors="replace")))
         if status.details:
             trailers.append(("grpc-status-details-bin", base64.b64encode(status.details).rstrip(b"=").decode()))
         head = () if self.begun else ((":status", "200"), *_HEAD)
@@ -136,7 +145,7 @@ Method = Callable[[Call], Awaitable[bytes | None]]
 
 
 def server(methods: Mapping[str, Method], translate: Callable[[Exception], Status]) -> Serve:
-    """Return a handler for the streams of a connection. translate: converts other exceptions to a status."""
+    """Return a handler for the streams of a connection. `translate` converts other exceptions to a status."""
 
     async def serve(stream: Stream) -> None:
         call = Call(stream)
@@ -145,14 +154,14 @@ def server(methods: Mapping[str, Method], translate: Callable[[Exception], Statu
             method = methods.get(call.method)
             if method is None:
                 raise Status(UNIMPLEMENTED, f"unknown method {call.method}")  # noqa: TRY301 - answered as any other
-            answer = await method(call)
-            if answer is not None:
-                await call.send(answer)
-        except Status as said:
-            status = said
-        except StreamClosedError as gone:
+            response = await method(call)
+            if response is not None:
+                await call.send(response)
+        except Status as failure:
+            status = failure
+        except StreamClosedError as closed:
             # Another connection has ended. If it was this one, sending the status fails.
-            status = Status(UNAVAILABLE, str(gone))
+            status = Status(UNAVAILABLE, str(closed))
         except Exception as error:
             status = translate(error)
         with suppress(StreamClosedError):  # the client has left
@@ -167,7 +176,9 @@ class Caller:
     """The client's side of a connection."""
 
     def __init__(self, connection: Connection, scheme: str = "http", authority: str = "localhost") -> None:
-        self.connection, self._scheme, self._authority = connection, scheme, authority
+        self.connection = connection
+        self._scheme = scheme
+        self._authority = authority
 
     def open(self, method: str, metadata: Headers = ()) -> Stream:
         """Start a call and let the caller send its messages. Raises StreamClosedError."""
@@ -179,11 +190,11 @@ class Caller:
         stream = self.open(method, metadata)
         try:
             await stream.send(framed(request), end=True)
-            answer = await Messages(stream).one()
+            response = await Messages(stream).one()
             await finish(stream)
         finally:
             stream.reset()
-        return answer
+        return response
 
 
 async def finish(stream: Stream) -> None:
@@ -195,15 +206,15 @@ async def finish(stream: Stream) -> None:
 
 def raise_status(stream: Stream) -> None:
     """Raise the status of a call that has ended, if it failed."""
-    said = dict(stream.trailers or stream.headers)
-    details = said.get("grpc-status-details-bin", "")
+    trailers = dict(stream.trailers or stream.headers)
+    details = trailers.get("grpc-status-details-bin", "")
     try:
-        code = int(said.get("grpc-status", "2"))
+        code = int(trailers.get("grpc-status", "2"))
         decoded = base64.b64decode(details + "=" * (-len(details) % 4))
     except ValueError as error:
         raise Status(UNKNOWN, f"malformed grpc-status: {error}") from error
     if code:
-        raise Status(code, unquote(said.get("grpc-message", "")), decoded)
+        raise Status(code, unquote(trailers.get("grpc-message", "")), decoded)
 
 
 def strings(values: Sequence[str], name: str) -> Headers:

@@ -27,16 +27,19 @@ from engine.rpc.frame_joining import Joiner
 STREAM_WINDOW_BYTES = 4 << 20
 CONNECTION_WINDOW_BYTES = 64 << 20
 UNREAD_BYTES_MAX = 64 << 20
-"""Of all streams of a connection. If more is unread, the connection's window is returned only after reading."""
+"""The limit for all streams of a connection. If more is unread, the connection's window is returned only after
+reading."""
 HELD_BYTES_MAX = 64 << 20
-"""Of all streams of a connection: what was read, but is kept in memory until more has arrived or the call has ended."""
+"""The limit for all streams of a connection on what was read, but is kept in memory until more has arrived or the call
+has ended."""
 READ_BYTES = 256 << 10
 FRAME_BYTES_MAX = 256 << 10
-"""Of what is received: files come in fewer frames than with the default of 16 KiB."""
+"""The limit for received frames: files come in fewer frames than with the default of 16 KiB."""
 STREAMS_MAX = 1000
 HEADERS_BYTES_MAX = 1 << 20
 HEADER_BLOCK_BYTES_MAX = 128 << 10
-"""Of compressed headers, with all their frames. They are decoded in one step, at a few megabytes a second."""
+"""The limit for compressed headers, with all their frames. They are decoded in one step, at a few megabytes a
+second."""
 _HEADER_FRAME_TYPES, _END_HEADERS, _REPLY_BYTES = (0x1, 0x5, 0x9), 0x4, 32
 UNANSWERED_MAX = 100_000
 """Frames that a peer may send while it reads nothing. Replies to them wait in memory (CVE-2019-9512)."""
@@ -58,15 +61,19 @@ class ByteStream(Protocol):
 
 
 class StreamClosedError(Exception):
-    """The connection or the stream ended early. code: of a stream's reset, None if the connection has ended."""
+    """The connection or the stream ended early.
 
-    def __init__(self, words: str, code: int | None = None) -> None:
-        super().__init__(words)
+    Attributes:
+        code: The error code of a stream's reset; None if the connection has ended.
+    """
+
+    def __init__(self, message: str, code: int | None = None) -> None:
+        super().__init__(message)
         self.code = code
 
 
 class Stream:
-    """One request and its response. headers: the first ones. trailers: the last ones."""
+    """One request and its response, with the `headers` and `trailers` that the other side has sent."""
 
     def __init__(self, connection: Connection, stream_id: int) -> None:
         self._connection = connection
@@ -74,12 +81,12 @@ class Stream:
         self.headers: Headers = ()
         self.trailers: Headers = ()
         self._chunks: deque[bytes] = deque()
-        self._taken = 0
+        self._consumed = 0
         self.unread = 0
         """Bytes that `receive` has not returned."""
         self.held = 0
         self.is_accepted = False
-        """Whether a service has taken the stream over. From then on, only the connection's limits apply to it."""
+        """Whether a handler has taken the stream over. From then on, only the connection's limits apply to it."""
         self._changed = Notifier()
         self.ended = False
         """Whether the other side has ended the stream."""
@@ -96,15 +103,18 @@ class Stream:
         data = self._chunks.popleft() if len(self._chunks) == 1 else b"".join(self._chunks)
         self._chunks.clear()
         self._connection.count_read(self)
-        self._taken += len(data)
-        if self._taken > STREAM_WINDOW_BYTES // 4 and not self.ended:
-            self._connection.give_back(self._taken, self.id)
-            self._taken = 0
+        self._consumed += len(data)
+        if self._consumed > STREAM_WINDOW_BYTES // 4 and not self.ended:
+            self._connection.extend_window(self._consumed, self.id)
+            self._consumed = 0
         return data
 
     def hold(self, size: int) -> bool:
-        """Set how many of the received bytes the reader keeps in memory. Returns False if all streams of the connection
-        together keep too many."""
+        """Set how many of the received bytes the reader keeps in memory.
+
+        Returns:
+            False if all streams of the connection together keep too many.
+        """
         return self._connection.count_held(self, size)
 
     async def head(self) -> Headers:
@@ -114,31 +124,31 @@ class Stream:
         return self.headers
 
     def send_headers(self, headers: Headers, *, end: bool = False) -> None:
-        """Raises StreamClosedError."""
-        self._connection.act(lambda frames: frames.send_headers(self.id, headers, end_stream=end))
+        """Queue headers or trailers. Raises StreamClosedError."""
+        self._connection.queue_frames(lambda frames: frames.send_headers(self.id, headers, end_stream=end))
 
     async def send(self, data: bytes, *, end: bool = False) -> None:
-        """Waits until the other side can receive more. Raises StreamClosedError."""
+        """Send data, and wait until the other side can receive more. Raises StreamClosedError."""
         view = memoryview(data)
         while True:
-            room = self._connection.room(self.id)
-            if view and room <= 0:
+            sendable = self._connection.sendable_bytes(self.id)
+            if view and sendable <= 0:
                 await self._wait()
                 continue
-            part, view = bytes(view[:room]), view[room:]
+            chunk, view = bytes(view[:sendable]), view[sendable:]
             is_last = end and not view
-            self._connection.act(partial(self._send_frame, part, is_last))
+            self._connection.queue_frames(partial(self._send_frame, chunk, is_last))
             if not view:
                 break
         await self._connection.drained()
 
-    def _send_frame(self, part: bytes, is_last: bool, frames: h2.connection.H2Connection) -> None:
-        frames.send_data(self.id, part, end_stream=is_last)
+    def _send_frame(self, chunk: bytes, is_last: bool, frames: h2.connection.H2Connection) -> None:
+        frames.send_data(self.id, chunk, end_stream=is_last)
 
     def reset(self, code: int = int(h2.errors.ErrorCodes.CANCEL)) -> None:
         """End the stream early. Does nothing if it has ended."""
         with suppress(StreamClosedError):
-            self._connection.act(lambda frames: frames.reset_stream(self.id, code))
+            self._connection.queue_frames(lambda frames: frames.reset_stream(self.id, code))
         self._connection.forget(self.id)
 
     async def _wait(self) -> None:
@@ -164,8 +174,12 @@ Serve = Callable[[Stream], Awaitable[None]]
 
 
 class Connection:
-    """Call `run` as long as the connection lasts. serve: for a server, handles each stream; None for a client. early:
-    data from the other side that was read already."""
+    """An HTTP/2 connection. Call `run` as long as it lasts.
+
+    Args:
+        serve: For a server, handles each stream; None for a client.
+        early: Data from the other side that was read already.
+    """
 
     def __init__(self, transport: ByteStream, serve: Serve | None = None, early: bytes = b"") -> None:
         self._transport = transport
@@ -198,8 +212,10 @@ class Connection:
         return self._joiner.waiting_bytes + self._header_block_bytes + _REPLY_BYTES * self._unanswered
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Read and write until the other side closes the connection. Streams that are still being served are then
-        cancelled."""
+        """Read and write until the other side closes the connection.
+
+        Streams that are still being served are then cancelled.
+        """
         async with trio.open_nursery() as nursery:
             try:
                 self._begin()
@@ -223,7 +239,7 @@ class Connection:
 
     # -- called by streams ---------------------------------------------------------------------------------------------
 
-    def act(self, action: Callable[[h2.connection.H2Connection], None]) -> None:
+    def queue_frames(self, action: Callable[[h2.connection.H2Connection], None]) -> None:
         """Queue frames. Raises StreamClosedError if the stream or the connection has ended."""
         if self.closed:
             raise StreamClosedError("the connection is closed")
@@ -233,7 +249,7 @@ class Connection:
             raise StreamClosedError(f"the stream is over: {error}") from error
         self._has_frames.set()
 
-    def room(self, stream_id: int) -> int:
+    def sendable_bytes(self, stream_id: int) -> int:
         """Return how many bytes can be sent now in one frame."""
         try:
             window = self._frames.local_flow_control_window(stream_id)
@@ -246,9 +262,9 @@ class Connection:
         while self._has_frames.is_set() and not self.closed:
             await self._frames_taken.next.wait()
 
-    def give_back(self, size: int, stream_id: int) -> None:
+    def extend_window(self, size: int, stream_id: int) -> None:
         with suppress(StreamClosedError, KeyError):
-            self.act(lambda frames: frames.increment_flow_control_window(size, stream_id))
+            self.queue_frames(lambda frames: frames.increment_flow_control_window(size, stream_id))
 
     def count_read(self, stream: Stream) -> None:
         """All data of a stream was read, or never will be."""
@@ -260,7 +276,7 @@ class Connection:
         if self._withheld >= STREAM_WINDOW_BYTES and self._unread <= UNREAD_BYTES_MAX:
             size, self._withheld = self._withheld, 0
             with suppress(StreamClosedError):
-                self.act(lambda frames: frames.increment_flow_control_window(size))
+                self.queue_frames(lambda frames: frames.increment_flow_control_window(size))
 
     def count_held(self, stream: Stream, size: int) -> bool:
         if stream.id in self._streams:
@@ -293,7 +309,8 @@ class Connection:
         try:
             while True:
                 await self._has_frames.wait()
-                data, self._unanswered = self._frames.data_to_send(), 0
+                data = self._frames.data_to_send()
+                self._unanswered = 0
                 self._has_frames = trio.Event()
                 self._frames_taken.notify()
                 if data:  # inside another connection it would be an empty message, which ends BuildKit's sessions.
@@ -329,7 +346,10 @@ class Connection:
             streak = streak + 1 if trio.current_time() - since < _STREAK_GAP_S else 0
 
     def _limit_header_block(self, frame: bytes) -> None:
-        """Raises ValueError. The library would collect 64 frames of any size (RFC 9113, 4.3)."""
+        """Raise ValueError for too large a header block. The library would collect 64 frames of any size.
+
+        See RFC 9113, 4.3.
+        """
         if len(frame) < 5 or frame[3] not in _HEADER_FRAME_TYPES:
             return
         self._header_block_bytes += len(frame)
@@ -348,27 +368,27 @@ class Connection:
             self._withheld += event.flow_controlled_length
             self._return_window()
         if isinstance(event, h2.events.WindowUpdated | h2.events.RemoteSettingsChanged):
-            for each in list(self._streams.values()):
-                each.wake()
+            for waiting in list(self._streams.values()):
+                waiting.wake()
             return
-        found = self._streams.get(getattr(event, "stream_id", None) or 0)
-        if found is None:
+        target = self._streams.get(getattr(event, "stream_id", None) or 0)
+        if target is None:
             return
         match event:
             case h2.events.DataReceived():
-                found.append(event.data)
+                target.append(event.data)
                 self._unread += len(event.data)
             case h2.events.ResponseReceived():
-                found.headers = _texts(event.headers)
+                target.headers = _texts(event.headers)
             case h2.events.TrailersReceived():
-                found.trailers = _texts(event.headers)
+                target.trailers = _texts(event.headers)
             case h2.events.StreamEnded():
-                found.ended = True
+                target.ended = True
             case h2.events.StreamReset():
-                found.reset_code = int(event.error_code)
-                self.forget(found.id)
-                found.scope.cancel()
-        found.wake()
+                target.reset_code = int(event.error_code)
+                self.forget(target.id)
+                target.scope.cancel()
+        target.wake()
 
     async def _serve_one(self, stream: Stream) -> None:
         assert self._serve is not None, "clients are sent no requests"

@@ -34,7 +34,7 @@ class Budget:
         self._left = elements
 
     def take(self, elements: int = 1) -> None:
-        """Raises ValueError if too few are left."""
+        """Take elements from the budget. Raises ValueError if too few are left."""
         self._left -= elements
         if self._left < 0:
             raise ValueError("the message has too many elements")
@@ -96,18 +96,18 @@ def timestamp(time_ns: int) -> Timestamp | None:
 
 
 def _fields(message: Message, budget: Budget) -> dict[str, Any]:
-    def plain(element: object) -> object:
+    def convert(element: object) -> object:
         budget.take()
         return _fields(element, budget) if isinstance(element, Message) else element
 
     fields: dict[str, Any] = {}
     for field, content in message.ListFields():
         if isinstance(content, Mapping):
-            fields[field.name] = {key: plain(content[key]) for key in sorted(content)}
+            fields[field.name] = {key: convert(content[key]) for key in sorted(content)}
         elif isinstance(content, Message | str | bytes | int):
-            fields[field.name] = plain(content)
+            fields[field.name] = convert(content)
         else:
-            fields[field.name] = [plain(element) for element in content]
+            fields[field.name] = [convert(element) for element in content]
     return fields
 
 

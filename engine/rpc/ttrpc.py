@@ -29,7 +29,7 @@ _BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError, trio.EndOfChannel
 
 
 def read(body: bytes, kind: type[M]) -> M:
-    """Raises DriverError."""
+    """Decode a message. Raises DriverError."""
     try:
         return decode(body, kind, ELEMENTS_MAX)
     except ValueError as error:
@@ -51,15 +51,17 @@ class Frames:
     def feed(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
         """Yield channel, stream and body of each complete frame. Raises DriverError."""
         self._chunks += data
-        for (channel, _), chunk in _taken(self._chunks, CHUNK, length_at=1):
+        for (channel, _), chunk in _split_frames(self._chunks, CHUNK, length_at=1):
             if channel not in self._channels:
                 raise DriverError("ttrpc", f"there is no channel {channel}")
             self._channels[channel] += chunk
-            for (_, stream, _), body in _taken(self._channels[channel], FRAME, length_at=0):
+            for (_, stream, _), body in _split_frames(self._channels[channel], FRAME, length_at=0):
                 yield channel, stream, body
 
 
-def _taken(buffer: bytearray, header: struct.Struct, *, length_at: int) -> Iterator[tuple[tuple[int, ...], bytes]]:
+def _split_frames(
+    buffer: bytearray, header: struct.Struct, *, length_at: int
+) -> Iterator[tuple[tuple[int, ...], bytes]]:
     while len(buffer) >= header.size:
         fields = header.unpack_from(buffer)
         if fields[length_at] > LENGTH_MAX:
@@ -72,7 +74,7 @@ def _taken(buffer: bytearray, header: struct.Struct, *, length_at: int) -> Itera
 
 
 class Connection:
-    """Calls are answered only while `receive` runs."""
+    """One socket with calls in both directions. Calls are answered only while `receive` runs."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream
@@ -81,8 +83,14 @@ class Connection:
         self._waiting: dict[int, trio.MemorySendChannel[bytes]] = {}
 
     async def receive(self, handle: Callable[[Request], str]) -> None:
-        """Serve until the connection ends. handle: returns an error, or "" for an empty response. Raises
-        DriverError."""
+        """Serve until the connection ends.
+
+        Args:
+            handle: Takes a request of the plugin, and returns an error message, or "" for an empty response.
+
+        Raises:
+            DriverError: The plugin has broken the protocol.
+        """
         frames = Frames()
         try:
             async for data in self._stream:
@@ -101,7 +109,7 @@ class Connection:
             await trio.aclose_forcefully(self._stream)
 
     async def call(self, service: str, method: str, request: Message, kind: type[M]) -> M:
-        """Raises DriverError."""
+        """Call a method, and return its response. Raises DriverError."""
         number = next(self._numbers)
         data = framed(OUTGOING, number, REQUEST, Request(service=service, method=method, payload=encode(request)))
         if len(data) > LENGTH_MAX:

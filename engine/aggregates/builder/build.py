@@ -18,21 +18,25 @@ from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.ids import ImageID
 
 Tree = tuple[str, ...]
-"""The parts of a file tree, lowest first: ChainIDs of layers, and ids of what steps wrote
+"""The snapshots of a file tree, lowest first: ChainIDs of layers, and ids of what steps wrote
 (interfaces/build_trees.py)."""
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
     """A step that has a result.
 
-    key: identifies everything that the result depends on. operation, inputs: the parts of the key; an input's part
-    covers only what the step read of it.
-    files: the paths that the step read, "" for an input that was used as a whole.
-    parts: what the step wrote itself; the first has the id of its process. outputs: a tree for each result.
-    duration_ns: 0 if the result was found in the cache. run: set for a step that was executed although its key was
-    known (`--no-cache`), so that results based on the old one are not used for the new one.
-    made_at: set for a result from an imported cache: when its builder made it, ns.
-    settings: see engine/llb/keys.py, `settings`.
+    Attributes:
+        key: Identifies everything that the result depends on.
+        operation: The digest of the operation, which is one ingredient of the key.
+        inputs: The other ingredients. That of an input covers only what the step read of it.
+        files: The paths that the step read of each input; "" for one that was used as a whole.
+        parts: The snapshots that the step wrote itself. The first has the id of its process.
+        outputs: A tree for each result.
+        duration_ns: 0 if the result was found in the cache.
+        run: Set for a step that was executed although its key was known (`--no-cache`), so that results based on the
+            old one are not used for the new one.
+        made_at: For a result from an imported cache, when its builder made it, as a Unix time in ns.
+        settings: See `settings` in engine/llb/keys.py.
     """
 
     key: str
@@ -49,8 +53,13 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChangedFiles(msgspec.Struct, frozen=True, kw_only=True):
-    """The files of a client's folder that changed since they were last sent. folder: identifies the folder. names: the
-    first changed files. count: the number of all."""
+    """The files of a client's folder that changed since they were last sent.
+
+    Attributes:
+        folder: Identifies the folder.
+        count: The number of changed files.
+        names: The first of them.
+    """
 
     folder: str
     count: int
@@ -67,9 +76,14 @@ class BuildCommand(Command, frozen=True, kw_only=True):
 
 
 class BeginBuild(BuildCommand, frozen=True, kw_only=True):
-    """frontend: the frontend that makes the graph, "" if the client sent a graph. options: the frontend's options,
-    without values that may be secret. names: the names for the image. reference: the client's own name for the
-    build."""
+    """Start a build.
+
+    Attributes:
+        frontend: The frontend that makes the graph; "" if the client sent a graph.
+        options: The frontend's options, without values that may be secret.
+        names: The names for the image.
+        reference: The client's own name for the build.
+    """
 
     BEGINS: ClassVar[bool] = True
     frontend: str = ""
@@ -79,7 +93,7 @@ class BeginBuild(BuildCommand, frozen=True, kw_only=True):
 
 
 class BeginStep(BuildCommand, frozen=True, kw_only=True):
-    """part: where the step writes; its process has the same id."""
+    """Start a step. `part` is the id of the snapshot that it writes, and of its process."""
 
     part: str
     step_key: str
@@ -91,8 +105,7 @@ class ReportStepDone(BuildCommand, frozen=True, kw_only=True):
 
 
 class ReportStepsFound(BuildCommand, frozen=True, kw_only=True):
-    """Steps whose results were in the cache, and changed files of the client. One command reports everything since the
-    last one."""
+    """Report the cache hits, and the changed files of the client, since the last such command."""
 
     steps: tuple[Step, ...]
     changed: tuple[ChangedFiles, ...] = ()
@@ -104,7 +117,7 @@ class ReportStepFailed(BuildCommand, frozen=True, kw_only=True):
 
 
 class ReportBuildFinished(BuildCommand, frozen=True, kw_only=True):
-    """images: the images that the build made; empty when the result went to the client."""
+    """Report success, with the images that the build made; none if the result went to the client."""
 
     images: tuple[ImageID, ...] = ()
 
@@ -124,8 +137,7 @@ class BuildStarted(Event, frozen=True, kw_only=True):
 
 
 class BuildFilesChanged(Event, frozen=True, kw_only=True):
-    """The client's files differ from those of its last build. The event explains to users why a step was executed
-    again."""
+    """The client's files differ from those of its last build, which explains why a step was executed again."""
 
     NAME: ClassVar[str] = "build.files_changed"
     at: int
@@ -143,7 +155,7 @@ class BuildStepStarted(Event, frozen=True, kw_only=True):
 
 
 class BuildStepDone(Event, frozen=True, kw_only=True):
-    """found: the result existed already."""
+    """A step has its result. `found` is set if it came from the cache."""
 
     NAME: ClassVar[str] = "build.step_done"
     at: int
@@ -187,7 +199,7 @@ class BuildStatus(enum.Enum):
 
 
 class BuildState(msgspec.Struct, frozen=True, kw_only=True):
-    """running: the parts that steps are writing now."""
+    """The state of a build. `running` are the snapshots that its steps are writing now."""
 
     build_id: str
     status: BuildStatus = BuildStatus.ABSENT
@@ -229,11 +241,11 @@ TRANSITIONS: dict[tuple[BuildStatus, type[Event]], tuple[BuildStatus, str]] = {
 
 
 def evolve(state: BuildState, event: BuildEvent) -> BuildState:
-    row = TRANSITIONS.get((state.status, type(event)))
-    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    transition = TRANSITIONS.get((state.status, type(event)))
+    assert transition is not None, f"no transition from {state.status.value} by {event.NAME}"
     match event:
         case BuildStarted():
-            return replace(state, status=row[0], started_at=event.at)
+            return replace(state, status=transition[0], started_at=event.at)
         case BuildFilesChanged():
             return state
         case BuildStepStarted():
@@ -243,7 +255,7 @@ def evolve(state: BuildState, event: BuildEvent) -> BuildState:
         case BuildStepFailed():
             return replace(state, running=state.running - {event.part})
         case BuildFinished() | BuildFailed() | BuildCancelled():
-            return replace(state, status=row[0], running=frozenset())
+            return replace(state, status=transition[0], running=frozenset())
         case _:
             assert_never(event)
 
@@ -252,14 +264,14 @@ def decide(state: BuildState, command: BuildCommands) -> tuple[Event, ...]:
     """Reports about a build that has ended change nothing."""
     if isinstance(command, BeginBuild):
         assert state.status is BuildStatus.ABSENT, "build ids are drawn at random"
-        begun = BuildStarted(
+        started = BuildStarted(
             at=command.at,
             frontend=command.frontend,
             options=command.options,
             names=command.names,
             reference=command.reference,
         )
-        return (begun,)
+        return (started,)
     if state.status is not BuildStatus.RUNNING:
         return ()
     match command:
@@ -269,8 +281,8 @@ def decide(state: BuildState, command: BuildCommands) -> tuple[Event, ...]:
             return (BuildStepDone(at=command.at, step=command.step),)
         case ReportStepsFound():
             changed = (BuildFilesChanged(at=command.at, files=files) for files in command.changed)
-            found = (BuildStepDone(at=command.at, step=step, found=True) for step in command.steps)
-            return (*changed, *found)
+            cache_hits = (BuildStepDone(at=command.at, step=step, found=True) for step in command.steps)
+            return (*changed, *cache_hits)
         case ReportStepFailed():
             return (BuildStepFailed(at=command.at, part=command.part, error=command.error),)
         case ReportBuildFinished():

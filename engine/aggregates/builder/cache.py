@@ -1,8 +1,7 @@
-"""The build cache: one stream that records which results of steps, and which entries of the build history, were
-removed.
+"""The build cache: one stream that records which results of steps, and which past builds, were removed.
 
-The existing results and entries are computed from builds and this stream (engine/projections/steps.py, builds.py).
-Small aggregate in one module.
+The existing results and entries of the history are computed from builds and this stream (engine/projections/steps.py,
+builds.py).
 """
 
 from __future__ import annotations
@@ -17,7 +16,12 @@ CACHE = "steps"
 
 
 class DiscardResults(Command, frozen=True, kw_only=True):
-    """Discard results. parts: what steps wrote (`Step.parts`). why: a reason for users to read."""
+    """Discard the results of steps.
+
+    Attributes:
+        why: A reason for users to read.
+        parts: The snapshots that the steps wrote (`Step.parts`).
+    """
 
     at: int
     why: str

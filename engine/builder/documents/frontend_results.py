@@ -15,7 +15,7 @@ from engine.builder.documents.manifests import platform_json
 from engine.builder.documents.outputs import epoch_of, invalid
 from engine.dockerfile.image import PATH
 from engine.dockerfile.interface import BuiltImage, Outcome
-from engine.dockerfile.platforms import normalized, parse, spelled
+from engine.dockerfile.platforms import format_platform, normalized, parse
 from engine.errors import Rejected
 from engine.llb.graph import Graph
 from engine.llb.operations import Platform
@@ -105,7 +105,9 @@ def platform_warning(requested: str, built: Sequence[Platform], host: Platform, 
         return f"Invalid platform result requested: {error.message}"
     if not any(platform.os_version for platform in platforms):
         built = [msgspec.structs.replace(platform, os_version="") for platform in built]
-    expected, actual = (sorted(spelled(normalized(platform)) for platform in group) for group in (platforms, built))
+    expected, actual = (
+        sorted(format_platform(normalized(platform)) for platform in group) for group in (platforms, built)
+    )
     if len(set(expected)) < len(expected):
         return f'Duplicate platform result requested "{requested}"'
     if expected == actual:
@@ -143,4 +145,4 @@ def _platforms(result: pb.Result, host: Platform) -> dict[str, Platform]:
     platform = normalized(
         Platform(**msgspec.structs.asdict(configured)) if configured.os and configured.architecture else host
     )
-    return {spelled(platform): platform}
+    return {format_platform(platform): platform}

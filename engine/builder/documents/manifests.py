@@ -16,7 +16,7 @@ from engine.aggregates.values.image.descriptor import Descriptor, codec_of, desc
 from engine.aggregates.values.image.manifest import ATTESTATION, ATTESTATION_OF, descriptor
 from engine.aggregates.values.image.reference import Reference
 from engine.builder.documents.outputs import Output, invalid
-from engine.dockerfile.platforms import spelled
+from engine.dockerfile.platforms import format_platform
 from engine.llb.operations import Platform
 
 IN_TOTO, PREDICATE_TYPE = "application/vnd.in-toto+json", "in-toto.io/predicate-type"
@@ -90,7 +90,7 @@ class Layout:
         self.index = self._index() if is_index else None
         self.root = self.index or self.manifests[0]
         place = "index-descriptor" if is_index else "manifest-descriptor"
-        self.annotations = output.annotated(place, spelled(images[0].platform))
+        self.annotations = output.annotated(place, format_platform(images[0].platform))
         """The annotations for the descriptor of `root`."""
 
     def _manifest(self, image: Image) -> Descriptor:
@@ -104,7 +104,7 @@ class Layout:
                 layer_entry(layer, is_oci=self._is_oci) | present(annotations=annotations.get(layer))
                 for layer in image.layers
             ],
-            **present(annotations=self._output.annotated("manifest", spelled(image.platform))),
+            **present(annotations=self._output.annotated("manifest", format_platform(image.platform))),
         }
         return self._document(types.OCI_MANIFEST if self._is_oci else types.DOCKER_MANIFEST, fields)
 
@@ -134,7 +134,7 @@ class Layout:
     def _index(self) -> Descriptor:
         entries, attested = [], []
         for image, manifest, blobs in zip(self.images, self.manifests, self.attestations, strict=True):
-            annotations = self._output.annotated("manifest-descriptor", spelled(image.platform))
+            annotations = self._output.annotated("manifest-descriptor", format_platform(image.platform))
             entries.append(entry(manifest, annotations=annotations, platform=platform_json(image.platform)))
             if blobs:
                 annotations = {ATTESTATION_OF: manifest.digest, ATTESTATION: "attestation-manifest"}
@@ -152,7 +152,7 @@ class Layout:
 
 
 def _check(images: Sequence[Image], output: Output, *, is_index: bool) -> None:
-    platforms = {"", *(spelled(image.platform) for image in images)}
+    platforms = {"", *(format_platform(image.platform) for image in images)}
     for annotation in output.annotations:
         if annotation.platform not in platforms:
             raise invalid(f"invalid annotation: no platform {annotation.platform} found in source")
@@ -199,7 +199,7 @@ def digest_set(digest: str) -> dict[str, str]:
 
 def package_url(name: Reference, platform: Platform | None, kind: str = "docker") -> str:
     """Return the purl of an image: `pkg:docker/alpine@3?platform=linux%2Famd64`."""
-    qualifiers = present(digest=name.digest, platform=platform and quote(spelled(platform), safe=""))
+    qualifiers = present(digest=name.digest, platform=platform and quote(format_platform(platform), safe=""))
     tag = name.tag or ("" if name.digest else "latest")
     query = "&".join(f"{key}={value}" for key, value in qualifiers.items())
     return f"pkg:{kind}/{quote(name.familiar_name)}{tag and '@'}{tag}{query and '?'}{query}"

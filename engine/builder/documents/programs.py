@@ -15,7 +15,7 @@ from engine.aggregates.values.image.manifest import parse_image_config
 from engine.builder.documents.outputs import invalid
 from engine.dockerfile.contexts import Contexts, NamedContext
 from engine.dockerfile.interface import Asking, Request
-from engine.dockerfile.steps import Graft, Output, Step, assemble, named
+from engine.dockerfile.steps import GraphResult, Output, StepDraft, assemble, named
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError
 from engine.llb.graph import Graph
 from engine.llb.operations import NONE, Exec, Mount, MountType, Process
@@ -77,9 +77,9 @@ def scan(
         *(Mount(dest=path, input=number, output=number + 1, readonly=True) for number, path in enumerate(trees, 1)),
     )
     metadata = named(f"[{platform}] generating sbom using {name}")
-    step = Step(
+    step = StepDraft(
         operation=Exec(process=Process(args=args, env=env, cwd=scanner.config.working_dir or "/"), mounts=mounts),
-        sources=tuple(Output(Graft(graph)) for graph in (scanner.graph, *trees.values())),
+        sources=tuple(Output(GraphResult(graph)) for graph in (scanner.graph, *trees.values())),
         platform=request.platform,
         metadata=msgspec.structs.replace(metadata, ignore_cache=request.options.get("no-cache") == ""),
     )

@@ -16,7 +16,7 @@ from engine.builder.documents.manifests import Attestation, Json, digest_set, pa
 from engine.builder.documents.outputs import flag, invalid, one_of
 from engine.builder.documents.redaction import ARGUMENT
 from engine.dockerfile.interface import DOCKERFILE, DOCKERFILE_VERSION
-from engine.dockerfile.platforms import spelled
+from engine.dockerfile.platforms import format_platform
 from engine.gocompat import regexp
 from engine.gocompat.rfc3339 import fixed_time_of
 from engine.llb.graph import Graph, Vertex
@@ -137,7 +137,9 @@ class _Facts:
             resolvedDependencies=self._materials(),
             externalParameters={"configSource": self._config_source("path"), "request": self._request()},
             internalParameters=present(
-                buildConfig=self._build_config(), builderPlatform=spelled(self._invocation.host), **self._language
+                buildConfig=self._build_config(),
+                builderPlatform=format_platform(self._invocation.host),
+                **self._language,
             ),
         )
         metadata = {
@@ -159,7 +161,7 @@ class _Facts:
             invocation={
                 "configSource": self._config_source("entryPoint"),
                 "parameters": self._request(),
-                "environment": {"platform": spelled(self._invocation.host), **self._language},
+                "environment": {"platform": format_platform(self._invocation.host), **self._language},
             },
             buildConfig=self._build_config(),
             metadata={

@@ -36,7 +36,7 @@ from engine.dockerfile.interface import (
     Unresolved,
     Warn,
 )
-from engine.dockerfile.steps import Output, Step, assemble, named
+from engine.dockerfile.steps import Output, StepDraft, assemble, named
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb.graph import Graph
@@ -115,7 +115,7 @@ class FrontendRunner:
 
         An archive without `Last-Modified` has the time of its newest file. Raises Rejected or DriverError.
         """
-        graph = assemble(Output(Step(operation=source, metadata=named(name))))
+        graph = assemble(Output(StepDraft(operation=source, metadata=named(name))))
         tree = await self._solve(build, graph)
         pin = build.pins[next(iter(graph.vertices))]
         is_download = isinstance(fetched := pin.vertex.operation, Source) and fetched.identifier.startswith("http")

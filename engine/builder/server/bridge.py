@@ -31,7 +31,7 @@ from engine.builder.solver.solver import SolveError, Solver
 from engine.builder.sources.sources import IMAGE, LAYOUT, REMOTE, layout_of
 from engine.builder.worker import Worker
 from engine.concurrency.bulkhead import Bulkhead
-from engine.dockerfile.frontend import is_own
+from engine.dockerfile.frontend import is_builtin
 from engine.dockerfile.interface import (
     DOCKERFILE,
     BuiltImage,
@@ -195,7 +195,7 @@ class Bridge:
         self._admit_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
         names = [name for name in options.get("cache-from", "").split(",") if name]
         await self._import_caches([Exporter(type="registry", attributes={"ref": name}) for name in names])
-        if frontend == GATEWAY and source != DOCKERFILE and not is_own(source):
+        if frontend == GATEWAY and source != DOCKERFILE and not is_builtin(source):
             return await self._run_image(request, inputs)
         outcome = await self._dependencies.frontend.run(build, request)
         if isinstance(outcome, ExternalFrontend):

@@ -15,7 +15,7 @@ import trio
 from engine.aggregates.values.ids import Digest
 from engine.builder.progress import Progress, VertexOutput, VertexState
 from engine.concurrency.waiting import Notifier
-from engine.dockerfile.interface import BuiltImage, Listed
+from engine.dockerfile.interface import BuiltImage, ListedInstruction
 from engine.llb.operations import Source
 
 ID_LENGTH = 12
@@ -105,7 +105,7 @@ async def transcript(
         yield {"stream": f"[Warning] One or more build-args [{' '.join(image.listing.unused)}] were not consumed\n"}
 
 
-def _next_vertex(steps: Sequence[Listed]) -> Digest | None:
+def _next_vertex(steps: Sequence[ListedInstruction]) -> Digest | None:
     """An instruction that only changes the configuration came from the cache if the next step of its stage did."""
     stage = takewhile(lambda instruction: not instruction.is_from, steps)
     return next((instruction.vertices[-1] for instruction in stage if instruction.vertices), None)

@@ -15,16 +15,23 @@ _BLANKS = regexp.compile(r"[\t\v\f\r ]+")
 
 
 class Arguments(msgspec.Struct, frozen=True, kw_only=True):
-    """values: for ENV and LABEL in threes (name, value, `=` or "" for the old form); for ONBUILD the inner keyword
-    first. is_json: written as a JSON array."""
+    """The arguments of an instruction.
+
+    Attributes:
+        values: For ENV and LABEL in threes: name, value, and `=`, or "" for the old form. For ONBUILD the inner keyword
+            comes first.
+        is_json: They were written as a JSON array.
+    """
 
     values: tuple[str, ...] = ()
     is_json: bool = False
 
 
 def parse_arguments(keyword: str, text: str, escape: str) -> Arguments:
-    """Return the arguments after the flags. An unknown instruction has none, and instructions.py refuses it. Raises
-    DockerfileSyntaxError."""
+    """Parse the text after the flags. Raises DockerfileSyntaxError.
+
+    An unknown instruction has no arguments, and instructions.py refuses it.
+    """
     parser = _PARSERS.get(keyword.lower())
     return parser(text, escape) if parser and text else Arguments()
 
@@ -61,21 +68,21 @@ def _flag(text: str, position: int, escape: str) -> tuple[str, int]:
     parts: list[str] = []
     quote = ""
     while position < len(text):
-        one = text[position]
+        character = text[position]
         position += 1
-        if one == quote:
+        if character == quote:
             quote = ""
-        elif one == escape:
+        elif character == escape:
             parts.append(text[position : position + 1])
             position += 1
         elif quote:
-            parts.append(one)
-        elif one in "'\"":
-            quote = one
-        elif one in SPACES:
+            parts.append(character)
+        elif character in "'\"":
+            quote = character
+        elif character in SPACES:
             return "".join(parts), position - 1
         else:
-            parts.append(one)
+            parts.append(character)
     return "".join(parts), len(text)
 
 
@@ -84,45 +91,45 @@ def _flag(text: str, position: int, escape: str) -> tuple[str, int]:
 
 def _quoted_words(text: str, escape: str) -> list[str]:
     """Split at spaces outside quotes. Quotes and escapes are kept for the expansion of variables."""
-    words = []
+    tokens = []
     parts: list[str] = []
     quote = ""
     position = 0
     while position < len(text):
-        one = text[position]
+        character = text[position]
         position += 1
-        if not quote and one in SPACES:
+        if not quote and character in SPACES:
             if parts:
-                words.append("".join(parts))
+                tokens.append("".join(parts))
                 parts = []
             continue
-        if one == quote:
+        if character == quote:
             quote = ""
-        elif one == escape and quote != "'":
+        elif character == escape and quote != "'":
             if position == len(text):
                 break  # an escape character at the end has no meaning
-            one += text[position]
+            character += text[position]
             position += 1
-        elif not quote and one in "'\"":
-            quote = one
-        parts.append(one)
-    return [*words, "".join(parts)] if parts else words
+        elif not quote and character in "'\"":
+            quote = character
+        parts.append(character)
+    return [*tokens, "".join(parts)] if parts else tokens
 
 
-def _pairs(what: str) -> Callable[[str, str], Arguments]:
+def _pairs(keyword: str) -> Callable[[str, str], Arguments]:
     """`a=b c="d e"`, or the old form `a the rest`."""
 
     def parse(text: str, escape: str) -> Arguments:
-        words = _quoted_words(text, escape)
-        if not words:
+        tokens = _quoted_words(text, escape)
+        if not tokens:
             return Arguments()
-        if "=" not in words[0]:
+        if "=" not in tokens[0]:
             parts = _BLANKS.split(text, maxsplit=1)
             if len(parts) < 2:
-                raise DockerfileSyntaxError(f"{what} must have two arguments")
+                raise DockerfileSyntaxError(f"{keyword} must have two arguments")
             return Arguments(values=(parts[0], parts[1], ""))
         values: list[str] = []
-        for word in words:
+        for word in tokens:
             name, equals, value = word.partition("=")
             if not equals:
                 raise DockerfileSyntaxError(
@@ -142,7 +149,7 @@ def _blank_separated(text: str, escape: str) -> Arguments:
     return Arguments(values=tuple(_BLANKS.split(text)))
 
 
-def _whole(text: str, escape: str) -> Arguments:
+def _single_value(text: str, escape: str) -> Arguments:
     return Arguments(values=(text,))
 
 
@@ -154,12 +161,12 @@ def _json(text: str) -> Arguments | None:
     if not text.startswith("["):
         return None
     try:
-        listed = json.loads(text, parse_constant=_no_constant, parse_int=float)
+        elements = json.loads(text, parse_constant=_no_constant, parse_int=float)
     except (ValueError, RecursionError):
         return None
-    if not all(isinstance(one, str) for one in listed):
+    if not all(isinstance(element, str) for element in elements):
         raise DockerfileSyntaxError("when using JSON array syntax, arrays must be comprised of strings only")
-    return Arguments(values=tuple(_without_surrogates(one) for one in listed), is_json=True)
+    return Arguments(values=tuple(_without_surrogates(element) for element in elements), is_json=True)
 
 
 def _no_constant(name: str) -> None:
@@ -171,8 +178,8 @@ def _without_surrogates(text: str) -> str:
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
-def _json_or_whole(text: str, escape: str) -> Arguments:
-    return _json(text) or _whole(text, escape)
+def _json_or_single_value(text: str, escape: str) -> Arguments:
+    return _json(text) or _single_value(text, escape)
 
 
 def _json_or_blank_separated(text: str, escape: str) -> Arguments:
@@ -184,13 +191,15 @@ def _health(text: str, escape: str) -> Arguments:
     kind, *rest = regexp.compile(f"[{SPACES}]+").split(text, maxsplit=1)
     if not rest or not rest[0]:
         return Arguments(values=(kind,))
-    command = _json_or_whole(rest[0], escape)
+    command = _json_or_single_value(rest[0], escape)
     return msgspec.structs.replace(command, values=(kind, *command.values))
 
 
 def _inner(text: str, escape: str) -> Arguments:
-    """Check the instruction after ONBUILD like a separate one. Another ONBUILD is refused later, so its own inner
-    instruction is not read."""
+    """Check the instruction after ONBUILD like a separate one.
+
+    Another ONBUILD is refused later, so its own inner instruction is not read.
+    """
     keyword, _, rest = split_command(text, escape)
     if keyword.lower() == "onbuild":
         return Arguments(values=(keyword,))
@@ -201,20 +210,20 @@ def _inner(text: str, escape: str) -> Arguments:
 _PARSERS: Mapping[str, Callable[[str, str], Arguments]] = {
     "add": _json_or_blank_separated,
     "arg": _names,
-    "cmd": _json_or_whole,
+    "cmd": _json_or_single_value,
     "copy": _json_or_blank_separated,
-    "entrypoint": _json_or_whole,
+    "entrypoint": _json_or_single_value,
     "env": _pairs("ENV"),
     "expose": _blank_separated,
     "from": _blank_separated,
     "healthcheck": _health,
     "label": _pairs("LABEL"),
-    "maintainer": _whole,
+    "maintainer": _single_value,
     "onbuild": _inner,
-    "run": _json_or_whole,
-    "shell": _json_or_whole,
-    "stopsignal": _whole,
-    "user": _whole,
+    "run": _json_or_single_value,
+    "shell": _json_or_single_value,
+    "stopsignal": _single_value,
+    "user": _single_value,
     "volume": _json_or_blank_separated,
-    "workdir": _whole,
+    "workdir": _single_value,
 }

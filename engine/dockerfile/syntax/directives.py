@@ -1,7 +1,6 @@
-"""Parser directives: comments at the top of a Dockerfile that define how it is read (`# syntax=`, `# escape=`, `#
-check=`).
+"""Parser directives: comments at the top of a Dockerfile that define how it is read.
 
-An unknown directive ends the search, and so does any other line.
+These are `# syntax=`, `# escape=` and `# check=`. An unknown directive ends the search, and so does any other line.
 """
 
 from __future__ import annotations
@@ -21,6 +20,8 @@ BOM = b"\xef\xbb\xbf"
 
 
 class Directive(msgspec.Struct, frozen=True, kw_only=True):
+    """A parser directive, with its name in lower case."""
+
     name: str
     value: str
     ranges: Ranges = ()
@@ -59,12 +60,14 @@ def directive(name: str, data: bytes) -> Directive | None:
 
 
 def syntax(data: bytes) -> Directive | None:
-    """Return the frontend that the file requests: `# syntax=`, `// syntax=` or `{"syntax": "..."}`, for files that are
-    not Dockerfiles."""
+    """Return the frontend that the file requests.
+
+    That is `# syntax=`, or, for files that are not Dockerfiles, `// syntax=` or `{"syntax": "..."}`.
+    """
     rest, line = _without_shebang(data)
-    found = _first("syntax", rest, line, "#") or _first("syntax", rest, line, "//")
-    if found or not rest.lstrip().startswith(b"{"):
-        return found
+    comment = _first("syntax", rest, line, "#") or _first("syntax", rest, line, "//")
+    if comment or not rest.lstrip().startswith(b"{"):
+        return comment
     try:
         document = json.loads(rest)
     except (ValueError, RecursionError):
@@ -82,12 +85,12 @@ def _without_shebang(data: bytes) -> tuple[bytes, int]:
 def _first(name: str, data: bytes, line: int, comment: str) -> Directive | None:
     reader = DirectiveReader(comment, line)
     try:
-        for one in _texts(data):
-            found = reader.read(one)
-            if found is None:
+        for text in _texts(data):
+            candidate = reader.read(text)
+            if candidate is None:
                 return None
-            if found.name == name:
-                return found
+            if candidate.name == name:
+                return candidate
     except DockerfileSyntaxError:
         pass  # the parser reports it
     return None

@@ -8,8 +8,12 @@ Ranges = tuple[Range, ...]
 
 
 class DockerfileSyntaxError(Exception):
-    """An error in the Dockerfile. places: innermost first; empty until the lines are known. unmatched: the unknown
-    variables that an expansion found before it failed."""
+    """An error in the Dockerfile.
+
+    Attributes:
+        places: Its positions, innermost first; empty until the lines are known.
+        unmatched: The unknown variables that an expansion found before it failed.
+    """
 
     def __init__(self, message: str, *places: Ranges, unmatched: tuple[str, ...] = ()) -> None:
         super().__init__(message)

@@ -13,8 +13,8 @@ def excerpt(filename: str, lines: Sequence[str], ranges: Ranges) -> str:
     """Return the marked lines with two to four lines around them; "" if there are none."""
     if not ranges:
         return ""
-    start = first = min(one.start.line for one in ranges)
-    end = max(max(one.start.line, one.end.line) for one in ranges)
+    start = first = min(span.start.line for span in ranges)
+    end = max(max(span.start.line, span.end.line) for span in ranges)
     if not 1 <= start <= len(lines):
         return ""
     end = min(end, len(lines))
@@ -27,12 +27,12 @@ def excerpt(filename: str, lines: Sequence[str], ranges: Ranges) -> str:
             end += 1
             added += 1
         added += 1
-    shown = [
-        f" {number:3d} | {'>>>' if _is_meant(ranges, number) else '   '} {lines[number - 1]}\n"
+    numbered = [
+        f" {number:3d} | {'>>>' if _is_marked(ranges, number) else '   '} {lines[number - 1]}\n"
         for number in range(start, end + 1)
     ]
-    return f"{filename}:{first}\n{_RULER}{''.join(shown)}{_RULER}"
+    return f"{filename}:{first}\n{_RULER}{''.join(numbered)}{_RULER}"
 
 
-def _is_meant(ranges: Ranges, number: int) -> bool:
-    return any(one.start.line <= number <= max(one.start.line, one.end.line) for one in ranges)
+def _is_marked(ranges: Ranges, number: int) -> bool:
+    return any(span.start.line <= number <= max(span.start.line, span.end.line) for span in ranges)

@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from engine.aggregates.values.container.config import HealthConfig
-from engine.dockerfile import lint
-from engine.dockerfile.lint import Linter
-from engine.dockerfile.mounts import DeviceOptions, mounted_stage, parse_device
+from engine.dockerfile.syntax import lint
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
-from engine.dockerfile.syntax.lines import Heredoc, Line, Parsed, parse_heredoc
+from engine.dockerfile.syntax.lines import Heredoc, Line, ParsedFile, parse_heredoc
+from engine.dockerfile.syntax.lint import Linter
+from engine.dockerfile.syntax.mounts import DeviceOptions, mounted_stage, parse_device
 from engine.gocompat import regexp
 from engine.gocompat.duration import parse_duration
 from engine.gocompat.text import SPACES, quoted, suggestion
@@ -26,7 +26,7 @@ _ONBUILD = regexp.compile(r"(?i)^[\t\n\f\r ]*ONBUILD[\t\n\f\r ]*")
 
 
 class Instruction(msgspec.Struct, frozen=True, kw_only=True):
-    """line: its position and text."""
+    """The base class of instructions. `line` has the position and the text."""
 
     line: Line
 
@@ -40,7 +40,7 @@ class Instruction(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Pair(msgspec.Struct, frozen=True, kw_only=True):
-    """is_legacy: written `ENV name value`."""
+    """A name and a value of ENV or LABEL. `is_legacy` is set for the form `ENV name value`."""
 
     name: str
     value: str
@@ -48,7 +48,12 @@ class Pair(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Argument(msgspec.Struct, frozen=True, kw_only=True):
-    """value: None without a default. description: from the comment above, after the name."""
+    """One argument of an ARG.
+
+    Attributes:
+        value: None without a default.
+        description: From the comment above, after the name.
+    """
 
     name: str
     value: str | None = None
@@ -72,7 +77,14 @@ class Maintainer(Instruction, frozen=True):
 
 
 class Transfer(Instruction, frozen=True):
-    """ADD and COPY. contents: heredocs among the sources; stage: `--from`; keep_git, unpack: None if not given."""
+    """ADD and COPY.
+
+    Attributes:
+        contents: The heredocs among the sources.
+        stage: `--from`.
+        keep_git: None if not given.
+        unpack: None if not given.
+    """
 
     is_add: bool
     sources: tuple[str, ...]
@@ -90,7 +102,13 @@ class Transfer(Instruction, frozen=True):
 
 
 class Run(Instruction, frozen=True):
-    """command: the arguments, or one text for the shell. mounts: as written; stages: the `from` of each mount."""
+    """RUN.
+
+    Attributes:
+        command: The arguments, or one text for the shell.
+        mounts: As written.
+        stages: The `from` of each mount.
+    """
 
     command: tuple[str, ...]
     is_shell: bool
@@ -139,13 +157,18 @@ class Shell(Instruction, frozen=True):
 
 
 class OnBuild(Instruction, frozen=True):
-    """trigger: the text of the inner instruction, with its heredocs."""
+    """ONBUILD. `trigger` is the text of the inner instruction, with its heredocs."""
 
     trigger: str
 
 
 class Stage(Instruction, frozen=True):
-    """FROM and the instructions after it. name: in lower case, "" without one. platform: as written."""
+    """FROM and the instructions after it.
+
+    Attributes:
+        name: In lower case; "" without one.
+        platform: As written.
+    """
 
     base: str
     name: str = ""
@@ -155,14 +178,14 @@ class Stage(Instruction, frozen=True):
 
 
 class Dockerfile(msgspec.Struct, frozen=True, kw_only=True):
-    """arguments: the ARGs before the first stage."""
+    """A parsed Dockerfile. `arguments` are the ARGs before the first stage."""
 
     stages: tuple[Stage, ...]
     arguments: tuple[Arg, ...] = ()
     escape: str = "\\"
 
 
-def read(parsed: Parsed, linter: Linter) -> Dockerfile:
+def read(parsed: ParsedFile, linter: Linter) -> Dockerfile:
     """Split the lines into stages. Raises DockerfileSyntaxError."""
     arguments: list[Arg] = []
     stages: list[Stage] = []
@@ -170,8 +193,8 @@ def read(parsed: Parsed, linter: Linter) -> Dockerfile:
     for line in parsed.lines:
         try:
             instruction = parse_instruction(line, linter)
-        except DockerfileSyntaxError as fault:
-            raise fault.within(f"dockerfile parse error on line {line.start}") from None
+        except DockerfileSyntaxError as error:
+            raise error.within(f"dockerfile parse error on line {line.start}") from None
         if isinstance(instruction, Stage):
             if stages:
                 stages[-1] = msgspec.structs.replace(stages[-1], instructions=tuple(inner))
@@ -190,28 +213,30 @@ def read(parsed: Parsed, linter: Linter) -> Dockerfile:
 
 
 def parse_instruction(line: Line, linter: Linter) -> Instruction:
-    """Raises DockerfileSyntaxError with the line's ranges."""
+    """Interpret one line. Raises DockerfileSyntaxError with the line's ranges."""
     parser = _PARSERS.get(line.keyword.lower(), _unknown)
     try:
         return parser(line, linter.within(line.comments))
-    except DockerfileSyntaxError as fault:
-        raise fault.at(line.ranges) from None
+    except DockerfileSyntaxError as error:
+        raise error.at(line.ranges) from None
 
 
 def _unknown(line: Line, linter: Linter) -> Instruction:
-    known = [name.upper() for name in _PARSERS]
-    raise DockerfileSyntaxError(f"unknown instruction: {line.keyword}" + suggestion(line.keyword, known, False))
+    keywords = [name.upper() for name in _PARSERS]
+    raise DockerfileSyntaxError(f"unknown instruction: {line.keyword}" + suggestion(line.keyword, keywords, False))
 
 
-def _described(comments: Sequence[str], name: str) -> str:
+def _description(comments: Sequence[str], name: str) -> str:
     """`# name text` above an ARG or a stage describes it."""
-    return next((one.removeprefix(f"{name} ") for one in comments if name and one.startswith(f"{name} ")), "")
+    return next(
+        (comment.removeprefix(f"{name} ") for comment in comments if name and comment.startswith(f"{name} ")), ""
+    )
 
 
-def _check_description(what: str, names: Sequence[str], line: Line, linter: Linter) -> None:
+def _check_description(keyword: str, names: Sequence[str], line: Line, linter: Linter) -> None:
     if line.comments and names and line.comments[-1].split(" ")[0] not in names:
         example = names[0] if len(names) == 1 else "<arg_key>"
-        linter.report(lint.INVALID_DEFINITION_DESCRIPTION, line.ranges, what, example)
+        linter.report(lint.INVALID_DEFINITION_DESCRIPTION, line.ranges, keyword, example)
 
 
 # -- flags -------------------------------------------------------------------------------------------------------------
@@ -234,35 +259,35 @@ class _Flags(msgspec.Struct, frozen=True):
         return self.values.get(name, ())
 
 
-def _flags(line: Line, **known: str) -> _Flags:
+def _flags(line: Line, **flag_kinds: str) -> _Flags:
     """Compare the flags with those of the instruction. Raises DockerfileSyntaxError."""
     values: dict[str, tuple[str, ...]] = {}
-    kinds = {name.replace("_", "-"): kind for name, kind in known.items()}
+    kinds = {name.replace("_", "-"): kind for name, kind in flag_kinds.items()}
     for flag in line.flags:
-        spelled, equals, value = flag.partition("=")
-        name = spelled[2:]
+        written, equals, value = flag.partition("=")
+        name = written[2:]
         kind = kinds.get(name)
         if kind is None:
-            raise DockerfileSyntaxError(f"unknown flag: {spelled}" + suggestion(name, kinds))
+            raise DockerfileSyntaxError(f"unknown flag: {written}" + suggestion(name, kinds))
         if name in values and kind != _LIST:
-            raise DockerfileSyntaxError(f"duplicate flag specified: {spelled}")
+            raise DockerfileSyntaxError(f"duplicate flag specified: {written}")
         if (equals and not value and kind == _SWITCH) or (not equals and kind != _SWITCH):
-            raise DockerfileSyntaxError(f"missing a value on flag: {spelled}")
+            raise DockerfileSyntaxError(f"missing a value on flag: {written}")
         if kind == _SWITCH:
             if value.lower() not in ("true", "false", ""):
-                raise DockerfileSyntaxError(f"expecting boolean value for flag {spelled}, not: {value}")
+                raise DockerfileSyntaxError(f"expecting boolean value for flag {written}, not: {value}")
             value = value.lower() or "true"
         values[name] = (*values.get(name, ()), value)
     return _Flags(values)
 
 
-def _need_one(line: Line) -> str:
+def _single_argument(line: Line) -> str:
     if len(line.arguments.values) != 1:
         raise DockerfileSyntaxError(f"{line.keyword.upper()} requires exactly one argument")
     return line.arguments.values[0]
 
 
-def _need_some(line: Line) -> tuple[str, ...]:
+def _required_arguments(line: Line) -> tuple[str, ...]:
     if not line.arguments.values:
         raise DockerfileSyntaxError(f"{line.keyword.upper()} requires at least one argument")
     return line.arguments.values
@@ -277,10 +302,10 @@ def _from(line: Line, linter: Linter) -> Stage:
         linter.report(lint.STAGE_NAME_CASING, line.ranges, values[2])
     if len(values) >= 3:
         keyword, word = line.keyword, values[1]
-        same = (keyword == keyword.lower() and word == word.lower()) or (
+        has_same_case = (keyword == keyword.lower() and word == word.lower()) or (
             keyword != keyword.lower() and (keyword != keyword.upper() or word == word.upper())
         )
-        if not same:
+        if not has_same_case:
             linter.report(lint.FROM_AS_CASING, line.ranges, word, keyword)
     name = ""
     if len(values) == 3 and values[1].lower() == "as":
@@ -294,25 +319,25 @@ def _from(line: Line, linter: Linter) -> Stage:
     platform = _flags(line, platform=_TEXT).text("platform")
     if name:
         _check_description("FROM", (name,), line, linter)
-    described = _described(line.comments, name)
-    return Stage(line=line, base=values[0], name=name, platform=platform, description=described)
+    description = _description(line.comments, name)
+    return Stage(line=line, base=values[0], name=name, platform=platform, description=description)
 
 
 def _arg(line: Line, linter: Linter) -> Arg:
     arguments = []
-    for word in _need_some(line):
+    for word in _required_arguments(line):
         name, equals, value = word.partition("=")
         if equals and not name:
             raise DockerfileSyntaxError("ARG names can not be blank")
-        described = _described(line.comments, name)
-        arguments.append(Argument(name=name, value=value if equals else None, description=described))
-    _check_description("ARG", [one.name for one in arguments], line, linter)
+        description = _description(line.comments, name)
+        arguments.append(Argument(name=name, value=value if equals else None, description=description))
+    _check_description("ARG", [argument.name for argument in arguments], line, linter)
     return Arg(line=line, arguments=tuple(arguments))
 
 
 def _pairs(line: Line) -> tuple[Pair, ...]:
     _flags(line)
-    values = _need_some(line)
+    values = _required_arguments(line)
     if any(not name for name in values[::3]):
         raise DockerfileSyntaxError(f"{line.keyword.upper()} names can not be blank")
     threes = zip(values[::3], values[1::3], values[2::3], strict=True)
@@ -329,32 +354,32 @@ def _label(line: Line, linter: Linter) -> Label:
 
 def _maintainer(line: Line, linter: Linter) -> Maintainer:
     linter.report(lint.MAINTAINER_DEPRECATED, line.ranges)
-    name = _need_one(line)
+    name = _single_argument(line)
     _flags(line)
     return Maintainer(line=line, name=name)
 
 
 def _transfer(line: Line, linter: Linter) -> Transfer:
     values = line.arguments.values
-    what = line.keyword.upper()
+    keyword = line.keyword.upper()
     if len(values) < 2:
         raise DockerfileSyntaxError(
-            f"{what} requires at least two arguments, but only one was provided. Destination could not be determined"
+            f"{keyword} requires at least two arguments, but only one was provided. Destination could not be determined"
         )
-    if what == "ADD":
-        own = {"keep_git_dir": _SWITCH, "checksum": _TEXT, "unpack": _SWITCH}
+    if keyword == "ADD":
+        specific_flags = {"keep_git_dir": _SWITCH, "checksum": _TEXT, "unpack": _SWITCH}
     else:
-        own = {"from": _TEXT, "parents": _SWITCH}
-    flags = _flags(line, chown=_TEXT, chmod=_TEXT, link=_SWITCH, exclude=_LIST, **own)
+        specific_flags = {"from": _TEXT, "parents": _SWITCH}
+    flags = _flags(line, chown=_TEXT, chmod=_TEXT, link=_SWITCH, exclude=_LIST, **specific_flags)
     if _as_heredoc(values[-1]) is not None:
-        raise DockerfileSyntaxError(f"{what} cannot accept a heredoc as a destination")
-    given = {heredoc.name: heredoc for heredoc in line.heredocs}
-    named = [_as_heredoc(value) for value in values[:-1]]
+        raise DockerfileSyntaxError(f"{keyword} cannot accept a heredoc as a destination")
+    heredocs = {heredoc.name: heredoc for heredoc in line.heredocs}
+    markers = [_as_heredoc(value) for value in values[:-1]]
     return Transfer(
         line=line,
-        is_add=what == "ADD",
-        sources=tuple(value for value, one in zip(values, named, strict=False) if one is None),
-        contents=tuple(given.get(one.name, one) for one in named if one is not None),
+        is_add=keyword == "ADD",
+        sources=tuple(value for value, marker in zip(values, markers, strict=False) if marker is None),
+        contents=tuple(heredocs.get(marker.name, marker) for marker in markers if marker is not None),
         destination=values[-1],
         stage=flags.text("from"),
         owner=flags.text("chown"),
@@ -377,7 +402,9 @@ def _as_heredoc(word: str) -> Heredoc | None:
 
 def _run(line: Line, linter: Linter) -> Run:
     flags = _flags(line, mount=_LIST, network=_TEXT, security=_TEXT, device=_LIST)
-    mounts, network, security = flags.all("mount"), flags.text("network", "default"), flags.text("security", "sandbox")
+    mounts = flags.all("mount")
+    network = flags.text("network", "default")
+    security = flags.text("security", "sandbox")
     devices = tuple(parse_device(device) for device in flags.all("device"))
     stages = tuple(mounted_stage(mount) for mount in mounts)
     if network not in ("default", "none", "host"):
@@ -408,7 +435,7 @@ def _command(line: Line, linter: Linter) -> Command:
 
 
 def _healthcheck(line: Line, linter: Linter) -> Healthcheck:
-    kind, *command = _need_some(line)
+    kind, *command = _required_arguments(line)
     kind = kind.upper()
     if kind == "NONE":
         if command:
@@ -455,19 +482,19 @@ def _retries(text: str) -> int:
 
 
 def _expose(line: Line, linter: Linter) -> Expose:
-    ports = _need_some(line)
+    ports = _required_arguments(line)
     _flags(line)
     return Expose(line=line, ports=tuple(sorted(ports)))
 
 
 def _user(line: Line, linter: Linter) -> User:
-    name = _need_one(line)
+    name = _single_argument(line)
     _flags(line)
     return User(line=line, name=name)
 
 
 def _volume(line: Line, linter: Linter) -> Volume:
-    paths = tuple(path.strip(SPACES) for path in _need_some(line))
+    paths = tuple(path.strip(SPACES) for path in _required_arguments(line))
     _flags(line)
     if not all(paths):
         raise DockerfileSyntaxError("VOLUME specified can not be an empty string")
@@ -475,31 +502,31 @@ def _volume(line: Line, linter: Linter) -> Volume:
 
 
 def _workdir(line: Line, linter: Linter) -> Workdir:
-    path = _need_one(line)
+    path = _single_argument(line)
     _flags(line)
     return Workdir(line=line, path=path)
 
 
 def _stop_signal(line: Line, linter: Linter) -> StopSignal:
-    return StopSignal(line=line, signal=_need_one(line))
+    return StopSignal(line=line, signal=_single_argument(line))
 
 
 def _shell(line: Line, linter: Linter) -> Shell:
     _flags(line)
-    command = _need_some(line)
+    command = _required_arguments(line)
     if not line.arguments.is_json:
         raise DockerfileSyntaxError("SHELL requires the arguments to be in JSON form")
     return Shell(line=line, command=command)
 
 
 def _on_build(line: Line, linter: Linter) -> OnBuild:
-    inner = _need_some(line)[0].strip(SPACES).upper()
+    inner = _required_arguments(line)[0].strip(SPACES).upper()
     _flags(line)
     if inner == "ONBUILD":
         raise DockerfileSyntaxError("Chaining ONBUILD via `ONBUILD ONBUILD` isn't allowed")
     if inner in ("MAINTAINER", "FROM"):
         raise DockerfileSyntaxError(f"{inner} isn't allowed as an ONBUILD trigger")
-    heredocs = "".join(f"\n{one.content}{one.name}" for one in line.heredocs)
+    heredocs = "".join(f"\n{heredoc.content}{heredoc.name}" for heredoc in line.heredocs)
     return OnBuild(line=line, trigger=_ONBUILD.sub("", line.original) + heredocs)
 
 

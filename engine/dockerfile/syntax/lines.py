@@ -29,8 +29,13 @@ _NO_VARIABLES: Mapping[str, str] = {}
 
 
 class Heredoc(msgspec.Struct, frozen=True, kw_only=True):
-    """is_expanded: variables in it are replaced, because no part of its name is quoted; is_chomped: `<<-`, leading tabs
-    are removed. content may contain surrogates for invalid UTF-8."""
+    """A here-document.
+
+    Attributes:
+        is_expanded: Variables in it are replaced, because no part of its name is quoted.
+        is_chomped: `<<-`: leading tabs are removed.
+        content: May contain surrogates for invalid UTF-8.
+    """
 
     name: str
     is_expanded: bool = True
@@ -43,8 +48,13 @@ class Heredoc(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True, dict=True):
-    """One instruction, with its continued lines joined. keyword: as written; original: the whole text; comments: those
-    directly above it."""
+    """One instruction, with its continued lines joined.
+
+    Attributes:
+        keyword: As written.
+        original: The whole text.
+        comments: Those directly above it.
+    """
 
     keyword: str
     original: str
@@ -61,21 +71,25 @@ class Line(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return lines(self.start, self.end)
 
 
-class Parsed(msgspec.Struct, frozen=True, kw_only=True):
-    """empty_continuations: lines at which an instruction continues after an empty line."""
+class ParsedFile(msgspec.Struct, frozen=True, kw_only=True):
+    """The instructions of a file, not interpreted yet.
+
+    Attributes:
+        empty_continuations: The lines at which an instruction continues after an empty line.
+    """
 
     lines: tuple[Line, ...]
     escape: str = "\\"
     empty_continuations: tuple[int, ...] = ()
 
 
-def parse(data: bytes) -> Parsed:
+def parse(data: bytes) -> ParsedFile:
     """Read a Dockerfile. Raises DockerfileSyntaxError with the lines."""
     return _Parser(data).parse()
 
 
 class _Parser:
-    """`number` is the line that was read last."""
+    """Reads a file line by line. `number` is the line that was read last."""
 
     def __init__(self, data: bytes) -> None:
         self._source = _source_lines(data.removeprefix(BOM))
@@ -107,8 +121,8 @@ class _Parser:
             raise DockerfileSyntaxError(f"the Dockerfile has more than {LINES_MAX} lines", lines(self.number, 0))
         return self._read()
 
-    def parse(self) -> Parsed:
-        found: list[Line] = []
+    def parse(self) -> ParsedFile:
+        instructions: list[Line] = []
         comments: list[str] = []
         empty: list[int] = []
         while (raw := self._read_code()) is not None:
@@ -125,7 +139,7 @@ class _Parser:
             if _is_comment(text) or not text:
                 continue
             start = self.number
-            if len(found) == INSTRUCTIONS_MAX:
+            if len(instructions) == INSTRUCTIONS_MAX:
                 raise DockerfileSyntaxError(
                     f"the Dockerfile has more than {INSTRUCTIONS_MAX} instructions", lines(start, start)
                 )
@@ -133,24 +147,24 @@ class _Parser:
             if has_empty:
                 empty.append(self.number)
             try:
-                found.append(self._line(joined, tuple(comments), start))
-            except DockerfileSyntaxError as fault:
-                raise fault.at(lines(start, self.number)) from None
+                instructions.append(self._line(joined, tuple(comments), start))
+            except DockerfileSyntaxError as error:
+                raise error.at(lines(start, self.number)) from None
             comments = []
-        if not found:
+        if not instructions:
             raise DockerfileSyntaxError("file with no instructions", lines(self.number, 0))
         if self.is_too_long:
-            words = f"dockerfile line greater than max allowed size of {LINE_LENGTH_MAX}"
-            raise DockerfileSyntaxError(words, lines(self.number, 0))
-        return Parsed(lines=tuple(found), escape=self.escape, empty_continuations=tuple(empty))
+            message = f"dockerfile line greater than max allowed size of {LINE_LENGTH_MAX}"
+            raise DockerfileSyntaxError(message, lines(self.number, 0))
+        return ParsedFile(lines=tuple(instructions), escape=self.escape, empty_continuations=tuple(empty))
 
     def _take_directive(self, text: str) -> bool:
         try:
             directive = self._directives.read(text)
             if directive is not None and directive.name == "escape":
                 self._set_escape(directive.value)
-        except DockerfileSyntaxError as fault:
-            raise fault.at(lines(self.number, 0)) from None
+        except DockerfileSyntaxError as error:
+            raise error.at(lines(self.number, 0)) from None
         return directive is not None
 
     def _joined(self, text: str) -> tuple[str, bool]:
@@ -181,7 +195,7 @@ class _Parser:
         inner = arguments.values[0] if keyword.lower() == "onbuild" and arguments.values else keyword
         heredocs: tuple[Heredoc, ...] = ()
         if inner.lower() in _WITH_HEREDOCS and not arguments.is_json and "<<" in clean:
-            heredocs = tuple(self._content(one) for one in _heredocs(clean))
+            heredocs = tuple(self._content(heredoc) for heredoc in _heredocs(clean))
         return Line(
             keyword=keyword,
             original=clean,
@@ -222,28 +236,31 @@ def _is_comment(text: str) -> bool:
 
 def _heredocs(line: str) -> Iterator[Heredoc]:
     try:
-        words = expand(line, _NO_VARIABLES, Rules(raw_quotes=True, raw_escapes=True, keep_unset=True)).words
+        tokens = expand(line, _NO_VARIABLES, Rules(raw_quotes=True, raw_escapes=True, keep_unset=True)).words
     except DockerfileSyntaxError:
         return  # the shell may report it, because this is part of its command
-    for word in words:
+    for word in tokens:
         if (heredoc := parse_heredoc(word)) is not None:
             yield heredoc
 
 
 def parse_heredoc(word: str) -> Heredoc | None:
-    """`<<NAME`, `<<-NAME`, `3<<"NAME"`; None for anything else. Raises DockerfileSyntaxError for a name with unbalanced
-    quotes."""
+    """Parse `<<NAME`, `<<-NAME` or `3<<"NAME"`; return None for anything else.
+
+    Raises:
+        DockerfileSyntaxError: The name has unbalanced quotes.
+    """
     match = _HEREDOC.fullmatch(word)
     if match is None or not match[3]:
         return None
-    plain = expand(match[3], _NO_VARIABLES, Rules(keep_unset=True)).words
-    if len(plain) != 1:
+    unquoted = expand(match[3], _NO_VARIABLES, Rules(keep_unset=True)).words
+    if len(unquoted) != 1:
         return None
     raw = expand(match[3], _NO_VARIABLES, _RAW).words
     if len(raw) != 1:
         raise DockerfileSyntaxError(f"internal lexing of heredoc produced inconsistent results: {quoted(match[3])}")
-    quotes = [sum(text.count(one) for one in "'\"") for text in (plain[0], raw[0])]
-    return Heredoc(name=plain[0], is_expanded=quotes[0] == quotes[1], is_chomped=bool(match[2]))
+    quotes = [sum(text.count(quote) for quote in "'\"") for text in (unquoted[0], raw[0])]
+    return Heredoc(name=unquoted[0], is_expanded=quotes[0] == quotes[1], is_chomped=bool(match[2]))
 
 
 def chomped(content: str) -> str:

@@ -1,6 +1,6 @@
 """Words with shell syntax: quotes, escapes, and variables with all their operators.
 
-Owns: `expand`, which replaces variables and removes quotes, and `split`, which also splits the result into words.
+Owns: `expand`, which replaces variables, removes quotes, and splits the result into words.
 Source: BuildKit's frontend/dockerfile/shell, whose sample tables are rewritten in tests/unit/dockerfile/test_words.py.
 
 A Dockerfile may come from an untrusted user, so there are limits that BuildKit does not have: the depth of
@@ -31,8 +31,13 @@ _HEREDOC = regexp.compile(r"<<[\t\r ]*")
 
 
 class Expansion(msgspec.Struct, frozen=True, kw_only=True):
-    """text: the whole; words: the same, split at spaces outside quotes. matched, unmatched: the variables in the text,
-    in order."""
+    """The result of `expand`.
+
+    Attributes:
+        words: The text, split at spaces outside quotes.
+        matched: The variables that were set, in order.
+        unmatched: The variables that were not set, in order.
+    """
 
     text: str
     words: tuple[str, ...] = ()
@@ -41,8 +46,15 @@ class Expansion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rules(msgspec.Struct, frozen=True, kw_only=True):
-    """escape: the escape character. raw_quotes, raw_escapes: they are kept. no_quotes: quotes have no meaning.
-    keep_unset: variables that are not set are kept."""
+    """How a text is expanded.
+
+    Attributes:
+        escape: The escape character.
+        raw_quotes: Quotes are kept.
+        raw_escapes: Escape characters are kept.
+        no_quotes: Quotes have no meaning.
+        keep_unset: Variables that are not set are kept.
+    """
 
     escape: str = "\\"
     raw_quotes: bool = False
@@ -54,13 +66,13 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
 def expand(text: str, environment: Mapping[str, str], rules: Rules | None = None) -> Expansion:
     """Replace variables and process quotes. Raises DockerfileSyntaxError."""
     rules = rules or Rules()
-    if not any(one in text for one in ("$", "'", '"', "<", rules.escape)):
+    if not any(character in text for character in ("$", "'", '"', "<", rules.escape)):
         return Expansion(text=text, words=tuple(word for word in text.translate(_TO_BLANK).split(" ") if word))
     reader = _Reader(text, environment, rules)
     try:
         result, words = reader.until("", rules.raw_escapes)
-    except DockerfileSyntaxError as fault:
-        message = f"failed to process {quoted(text)}: {fault.message}"
+    except DockerfileSyntaxError as error:
+        message = f"failed to process {quoted(text)}: {error.message}"
         raise DockerfileSyntaxError(message, unmatched=tuple(reader.unmatched)) from None
     return Expansion(text=result, words=words, matched=tuple(reader.matched), unmatched=tuple(reader.unmatched))
 
@@ -73,15 +85,15 @@ class _Words:
 
     def __init__(self) -> None:
         self._parts: list[str] = []
-        self._found: list[str] = []
+        self._words: list[str] = []
 
     def add(self, text: str) -> None:
         """Add text that may contain spaces."""
         first, *rest = text.translate(_TO_BLANK).split(" ")
         self.add_quoted(first)
-        for one in rest:
+        for word in rest:
             self._end()
-            self.add_quoted(one)
+            self.add_quoted(word)
 
     def add_quoted(self, text: str) -> None:
         if text:
@@ -89,12 +101,12 @@ class _Words:
 
     def _end(self) -> None:
         if self._parts:
-            self._found.append("".join(self._parts))
+            self._words.append("".join(self._parts))
             self._parts.clear()
 
-    def found(self) -> tuple[str, ...]:
+    def finish(self) -> tuple[str, ...]:
         self._end()
-        return tuple(self._found)
+        return tuple(self._words)
 
 
 class _Reader:
@@ -111,49 +123,49 @@ class _Reader:
         self.matched: dict[str, None] = {}
         self.unmatched: dict[str, None] = {}
         quotes = "" if rules.no_quotes else "'\""
-        self.plain = regexp.compile(f"[^{regexp.escape('$<}/' + quotes + rules.escape)}]+")
-        self.plain_quoted = regexp.compile(f"[^{regexp.escape('$' + chr(34) + rules.escape)}]+")
+        self._literal = regexp.compile(f"[^{regexp.escape('$<}/' + quotes + rules.escape)}]+")
+        self._quoted_literal = regexp.compile(f"[^{regexp.escape('$' + chr(34) + rules.escape)}]+")
 
     def peek(self) -> str:
         return self.text[self.position : self.position + 1]
 
     def next(self) -> str:
-        one = self.peek()
-        self.position += 1 if one else 0
-        return one
+        character = self.peek()
+        self.position += 1 if character else 0
+        return character
 
     def until(self, stop: str, raw_escapes: bool) -> tuple[str, tuple[str, ...]]:
         """Read up to and including the stop character, or to the end if it is ""."""
         parts: list[str] = []
         words = _Words()
-        while one := self.peek():
-            if one == stop:
+        while character := self.peek():
+            if character == stop:
                 self.position += 1
-                return "".join(parts), words.found()
-            if one == "$":
+                return "".join(parts), words.finish()
+            if character == "$":
                 part = self._variable(raw_escapes)
                 words.add(part)
-            elif one in "'\"" and not self.rules.no_quotes:
-                part = self._single_quoted() if one == "'" else self._double_quoted(raw_escapes)
+            elif character in "'\"" and not self.rules.no_quotes:
+                part = self._single_quoted() if character == "'" else self._double_quoted(raw_escapes)
                 words.add_quoted(part)
-            elif one == self.rules.escape:
+            elif character == self.rules.escape:
                 self.position += 1
                 escaped = self.next()
-                part = one + escaped if raw_escapes else escaped
+                part = character + escaped if raw_escapes else escaped
                 words.add_quoted(part)
-            elif one == "<":
-                part = self._run(_HEREDOC) or self.next()
+            elif character == "<":
+                part = self._match(_HEREDOC) or self.next()
                 words.add_quoted(part)
             else:
-                part = self._run(self.plain) or self.next()
+                part = self._match(self._literal) or self.next()
                 words.add(part)
             parts.append(part)
             self._count(part)
         if stop:
             raise DockerfileSyntaxError(f"unexpected end of statement while looking for matching {stop}")
-        return "".join(parts), words.found()
+        return "".join(parts), words.finish()
 
-    def _run(self, pattern: regexp.Pattern) -> str:
+    def _match(self, pattern: regexp.Pattern) -> str:
         """Read letters without a special meaning at once."""
         match = pattern.match(self._encoded, self.position)
         if match is None:
@@ -176,28 +188,30 @@ class _Reader:
         return self.text[start : end + 1] if self.rules.raw_quotes else self.text[start + 1 : end]
 
     def _double_quoted(self, raw_escapes: bool) -> str:
-        """Read up to the next double quote. Variables are replaced, and `"`, `$` and the escape character can be
-        escaped."""
+        """Read up to the next double quote.
+
+        Variables are replaced, and `"`, `$` and the escape character can be escaped.
+        """
         self.position += 1
         parts: list[str] = []
-        while one := self.peek():
-            if one == '"':
+        while character := self.peek():
+            if character == '"':
                 self.position += 1
                 text = "".join(parts)
                 return f'"{text}"' if self.rules.raw_quotes else text
-            if one == "$":
+            if character == "$":
                 parts.append(self._variable(raw_escapes))
-            elif one == self.rules.escape:
+            elif character == self.rules.escape:
                 self.position += 1
                 following = self.peek()
                 if raw_escapes:
-                    parts.append(one)
+                    parts.append(character)
                 if following and following in ('"', "$", self.rules.escape):
                     parts.append(self.next())
                 elif following:
-                    parts.append(one)
+                    parts.append(character)
             else:
-                parts.append(self._run(self.plain_quoted))
+                parts.append(self._match(self._quoted_literal))
             self._count(parts[-1] if parts else "")
         raise DockerfileSyntaxError("unexpected end of statement while looking for matching double-quote")
 
@@ -218,7 +232,7 @@ class _Reader:
         elif first in _SPECIAL and first:
             self.position += 1
         else:
-            while (one := self.peek()) and (one == "_" or one.isalpha() or one.isdecimal()):
+            while (character := self.peek()) and (character == "_" or character.isalpha() or character.isdecimal()):
                 self.position += 1
         return self.text[start : self.position]
 
@@ -250,19 +264,19 @@ class _Reader:
             return f"${{{name}}}" if value is None and self.rules.keep_unset else value or ""
         if operator == "/":
             return self._replaced(name)
-        spelled = operator
+        full_operator = operator
         if operator == ":":
             operator = self.next()
-            spelled += operator
-        if not operator or operator not in "+-?#%" or (len(spelled) > 1 and operator in "#%"):
-            raise DockerfileSyntaxError(f"unsupported modifier ({spelled or chr(0xFFFD)}) in substitution")
+            full_operator += operator
+        if not operator or operator not in "+-?#%" or (len(full_operator) > 1 and operator in "#%"):
+            raise DockerfileSyntaxError(f"unsupported modifier ({full_operator or chr(0xFFFD)}) in substitution")
         word = self._operand("}", raw_escapes=operator in "#%", missing="syntax error: missing '}'")
         value = self._get(name)
         if value is None and self.rules.keep_unset:
-            return f"${{{name}{spelled}{word}}}"
+            return f"${{{name}{full_operator}{word}}}"
         if operator in "#%":
             return _trimmed(value or "", operator, word)
-        return _chosen(name, value, spelled, word)
+        return _apply_default(name, value, full_operator, word)
 
     def _operand(self, stop: str, raw_escapes: bool, missing: str) -> str:
         try:
@@ -274,17 +288,17 @@ class _Reader:
 
     def _replaced(self, name: str) -> str:
         """`${a/pattern/text}` replaces the first match, `${a//pattern/text}` all."""
-        every = self.peek() == "/"
-        self.position += every
+        replace_all = self.peek() == "/"
+        self.position += replace_all
         pattern = self._operand("/", raw_escapes=True, missing="syntax error: missing '/' in ${}")
         replacement = self._operand("}", raw_escapes=True, missing="syntax error: missing '}'")
         value = self._get(name)
         if value is None and self.rules.keep_unset:
             return f"${{{name}/{pattern}/{replacement}}}"
-        return _substituted(value or "", pattern, replacement, every)
+        return _substituted(value or "", pattern, replacement, replace_all)
 
 
-def _chosen(name: str, value: str | None, operator: str, word: str) -> str:
+def _apply_default(name: str, value: str | None, operator: str, word: str) -> str:
     """`-`, `+` and `?`; with a colon an empty value counts as unset."""
     is_missing = value is None or (operator[0] == ":" and not value)
     match operator[-1]:
@@ -304,25 +318,25 @@ def _chosen(name: str, value: str | None, operator: str, word: str) -> str:
 @lru_cache(maxsize=64)
 def _pattern(text: str, greedy: bool, anchored: bool) -> Pattern:
     """Convert a shell pattern of `*`, `?` and escapes to a regular expression."""
-    out = ["^"] if anchored else []
+    pieces = ["^"] if anchored else []
     letters = iter(range(len(text)))
     for index in letters:
-        one = text[index]
+        character = text[index]
         following = text[index + 1 : index + 2]
-        if one == "*":
-            out.append(".*" if greedy else ".*?")
-        elif one == "?":
-            out.append(".")
-        elif one != "\\":
-            out.append("\\" + one if one in "[]{}.+()|^$" else one)
+        if character == "*":
+            pieces.append(".*" if greedy else ".*?")
+        elif character == "?":
+            pieces.append(".")
+        elif character != "\\":
+            pieces.append("\\" + character if character in "[]{}.+()|^$" else character)
         elif following and following in "*?\\":
-            out.append("\\" + following)
+            pieces.append("\\" + following)
             next(letters)
         elif not following or following not in "}/":
-            shown = following or "\ufffd"
-            raise DockerfileSyntaxError(f"invalid pattern ({text}) in substitution: invalid escape '\\{shown}'")
+            escaped = following or "\ufffd"
+            raise DockerfileSyntaxError(f"invalid pattern ({text}) in substitution: invalid escape '\\{escaped}'")
     try:
-        return compiled("".join(out))
+        return compiled("".join(pieces))
     except ValueError as error:
         raise DockerfileSyntaxError(f"invalid pattern ({text}) in substitution: {error}") from error
 
@@ -347,7 +361,7 @@ def _reversed(pattern: str) -> str:
     return "".join(regexp.findall(r"(?s)\\.|.", pattern)[::-1])
 
 
-def _substituted(value: str, pattern: str, replacement: str, every: bool) -> str:
+def _substituted(value: str, pattern: str, replacement: str, replace_all: bool) -> str:
     expression = _pattern(pattern, True, False)
     parts: list[str] = []
     position, length = 0, len(value)
@@ -357,6 +371,6 @@ def _substituted(value: str, pattern: str, replacement: str, every: bool) -> str
         length += len(replacement)
         if length > LENGTH_MAX:
             raise DockerfileSyntaxError(f"the result of variable expansion is longer than {LENGTH_MAX} characters")
-        if not every:
+        if not replace_all:
             break
     return "".join((*parts, value[position:]))

@@ -19,8 +19,8 @@ HOUR_NS = 3_600 * 1_000_000_000
 NO_BOUNDS = CacheRule()
 AGES = frozenset({"until", "unused-for"})
 GIB, GB = 1 << 30, 1_000_000_000
-EASY_BYTES_MIN = 512_000_000
-EASY_SHARE = 0.138
+RECREATABLE_BYTES_MIN = 512_000_000
+RECREATABLE_SHARE = 0.138
 """The share of the reserved size that entries which are easy to recreate may use."""
 LOCAL, CACHE_MOUNT, REGULAR = "source.local", "exec.cachemount", "regular"
 FILTERS_LENGTH_MAX, TERMS_MAX = 8192, 64
@@ -30,8 +30,12 @@ _TERM = regexp.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)=?\s*("(?:[^"\\]|\\.)*"|[^,]
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """An entry of the build cache. kind: `regular` for results of steps, `source.local`, `exec.cachemount`. Times in
-    ns. shared: an image uses it, too."""
+    """An entry of the build cache. Times are Unix times in ns.
+
+    Attributes:
+        kind: `regular` for results of steps, `source.local`, or `exec.cachemount`.
+        shared: An image uses it, too.
+    """
 
     id: str
     kind: str = REGULAR
@@ -46,9 +50,16 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Prune(msgspec.Struct, frozen=True, kw_only=True):
-    """all: include entries that images share. unused_ns: only entries that were unused for this long. filters: in
-    BuildKit's form (`type==regular`); an entry must match one of them. Sizes in bytes, 0 for no limit. reserved: this
-    much is always kept. max_used: the most that is kept. min_free: this much of the disk should be free."""
+    """What to remove from the build cache. Sizes are in bytes, 0 for no limit.
+
+    Attributes:
+        all: Include entries that images share.
+        unused_ns: Only entries that were unused for this long.
+        filters: In BuildKit's form (`type==regular`); an entry must match one of them.
+        reserved: This much is always kept.
+        max_used: The most that is kept.
+        min_free: This much of the disk should be free.
+    """
 
     all: bool = False
     unused_ns: int = 0
@@ -89,22 +100,28 @@ def terms_of(filters: Iterable[tuple[str, str]]) -> str:
 
 
 def default_policy(disk: Disk, bounds: CacheRule = NO_BOUNDS) -> tuple[Prune, ...]:
-    """Entries that are easy to recreate are removed after two days, others after sixty days, then by size. bounds:
-    sizes to use instead of shares of the disk."""
+    """Return the default rules, with the sizes in `bounds`, or else with shares of the disk.
+
+    Entries that are easy to recreate are removed after two days, others after sixty days, then by size.
+    """
 
     def share(percent: int) -> int:
         return (disk.total * percent // 100 // GIB + 1) * GB
 
-    room = Prune(reserved=bounds.reserved, max_used=bounds.max_used, min_free=bounds.min_free)
-    if room == Prune():
-        room = Prune(reserved=share(10), max_used=share(80), min_free=share(20))
-    reserved = room.reserved
-    easy = tuple(f"type=={kind}" for kind in (LOCAL, CACHE_MOUNT))
+    limits = Prune(reserved=bounds.reserved, max_used=bounds.max_used, min_free=bounds.min_free)
+    if limits == Prune():
+        limits = Prune(reserved=share(10), max_used=share(80), min_free=share(20))
+    reserved = limits.reserved
+    recreatable = tuple(f"type=={kind}" for kind in (LOCAL, CACHE_MOUNT))
     return (
-        Prune(filters=easy, unused_ns=48 * HOUR_NS, max_used=max(int(reserved * EASY_SHARE), EASY_BYTES_MIN)),
-        msgspec.structs.replace(room, unused_ns=60 * 24 * HOUR_NS),
-        room,
-        msgspec.structs.replace(room, all=True),
+        Prune(
+            filters=recreatable,
+            unused_ns=48 * HOUR_NS,
+            max_used=max(int(reserved * RECREATABLE_SHARE), RECREATABLE_BYTES_MIN),
+        ),
+        msgspec.structs.replace(limits, unused_ns=60 * 24 * HOUR_NS),
+        limits,
+        msgspec.structs.replace(limits, all=True),
     )
 
 
@@ -112,7 +129,7 @@ def chosen(records: Sequence[Record], prune: Prune, disk: Disk, now_ns: int) -> 
     """The entries to remove, least recently used first. Raises Rejected(INVALID) for an invalid filter."""
     matches = matcher(prune.filters)
     total = sum(record.size for record in records)
-    kept = _kept_bytes(total, prune, disk)
+    target_bytes = _target_bytes(total, prune, disk)
     candidates = [
         record
         for record in records
@@ -121,25 +138,25 @@ def chosen(records: Sequence[Record], prune: Prune, disk: Disk, now_ns: int) -> 
         and now_ns - record.used_at >= prune.unused_ns
         and matches(record)
     ]
-    gone: list[Record] = []
+    selected: list[Record] = []
     # Of entries with the same age, the newest is removed first: older ones may be its parents.
-    for record in sorted(candidates, key=lambda one: (one.used_at, -one.created_at)):
-        if kept is not None and total <= kept:
+    for record in sorted(candidates, key=lambda candidate: (candidate.used_at, -candidate.created_at)):
+        if target_bytes is not None and total <= target_bytes:
             break
-        gone.append(record)
+        selected.append(record)
         total -= record.size
-    return tuple(gone)
+    return tuple(selected)
 
 
-def _kept_bytes(total: int, prune: Prune, disk: Disk) -> int | None:
+def _target_bytes(total: int, prune: Prune, disk: Disk) -> int | None:
     """The total size at which a prune stops; None if there is no limit."""
     if not (prune.reserved or prune.max_used or prune.min_free):
         return None
-    kept = prune.max_used
+    target = prune.max_used
     excess = prune.min_free - disk.free
     if excess > 0:
-        kept = min(kept, total - excess) if kept else total - excess
-    return max(kept, prune.reserved)
+        target = min(target, total - excess) if target else total - excess
+    return max(target, prune.reserved)
 
 
 Terms = tuple[tuple[str, str, str], ...]
@@ -147,27 +164,31 @@ Terms = tuple[tuple[str, str, str], ...]
 
 def matcher(filters: Sequence[str]) -> Callable[[Record], bool]:
     """Parse filters such as `type==regular,id~=ab`. An entry must match all terms of one filter, if there is any.
-    Raises Rejected(INVALID), also beyond the limits. So does the returned function, when its searches take too long."""
+
+    Raises:
+        Rejected: A filter is invalid or beyond the limits. The returned function raises it too, when its searches take
+            too long.
+    """
     if sum(map(len, filters)) > FILTERS_LENGTH_MAX:
         raise Rejected(Reason.INVALID, f"invalid filter: more than {FILTERS_LENGTH_MAX} characters")
     parsed = [_terms(text) for text in filters if text]
     if sum(map(len, parsed)) > TERMS_MAX:
         raise Rejected(Reason.INVALID, f"invalid filter: more than {TERMS_MAX} terms")
-    texts = [wanted for terms in parsed for _, operator, wanted in terms if operator == "~="]
+    texts = [operand for terms in parsed for _, operator, operand in terms if operator == "~="]
     try:
         compiled = regexp_limits.all_compiled(texts)
     except ValueError as error:
         raise Rejected(Reason.INVALID, str(error)) from error
     budget = regexp_limits.SearchBudget()
 
-    def fits(record: Record, field: str, operator: str, wanted: str) -> bool:
+    def fits(record: Record, field: str, operator: str, operand: str) -> bool:
         value = _FIELDS[field](record)
         if operator == "~=":
             try:
-                return budget.matches(compiled[wanted], value)
+                return budget.matches(compiled[operand], value)
             except regexp.PatternTooLargeError as error:
                 raise Rejected(Reason.INVALID, f"invalid filter: {error}") from error
-        return (value == wanted) is (operator == "==") if operator else bool(value)
+        return (value == operand) is (operator == "==") if operator else bool(value)
 
     return lambda record: not parsed or any(all(fits(record, *term) for term in terms) for terms in parsed)
 
@@ -175,11 +196,11 @@ def matcher(filters: Sequence[str]) -> Callable[[Record], bool]:
 def _terms(text: str) -> Terms:
     terms, position = [], 0
     while position < len(text):
-        found = _TERM.match(text, position)
-        if found is None or found[1] not in _FIELDS:
+        match = _TERM.match(text, position)
+        if match is None or match[1] not in _FIELDS:
             raise Rejected(Reason.INVALID, f"invalid filter {text!r}")
-        terms.append((found[1], found[2] or "", (found[3] or "").strip().strip('"')))
-        position = found.end() + 1
+        terms.append((match[1], match[2] or "", (match[3] or "").strip().strip('"')))
+        position = match.end() + 1
     return tuple(terms)
 
 
@@ -197,6 +218,6 @@ _FIELDS: dict[str, Callable[[Record], str]] = {
 }
 
 
-def without(records: Iterable[Record], gone: Sequence[Record]) -> Iterator[Record]:
-    ids = {record.id for record in gone}
+def without(records: Iterable[Record], removed: Sequence[Record]) -> Iterator[Record]:
+    ids = {record.id for record in removed}
     return (record for record in records if record.id not in ids)

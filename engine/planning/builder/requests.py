@@ -14,18 +14,29 @@ CLIENT, UPLOAD = "client-session", "upload-request"
 
 
 class BuildOutput(msgspec.Struct, frozen=True, rename="pascal"):
+    """An element of the parameter `outputs`."""
+
     type: str
     attrs: Mapping[str, str] | None = None
 
 
 class ArchiveBuild(msgspec.Struct, frozen=True, kw_only=True):
-    """What `POST /build` asks for. options: of the Dockerfile frontend (`build-arg:NAME`, `target`). names: of the
-    image. network: a container's network mode. pull: ask the registry for images that are here. cache_from: names of
-    images, of whose steps alone results may be used; none for all. quiet: the image's id
-    is all that the client reads. credentials: by registry. build_id: the client's own name for it, to cancel it by.
-    is_buildkit: `version=2`; only then there are session, of the client that serves files and secrets, and outputs.
-    remote: the URL of the context, a git repository or a file; "" when the context comes with the request, or
-    CLIENT or UPLOAD."""
+    """The parameters of `POST /build`.
+
+    Attributes:
+        options: Those of the Dockerfile frontend (`build-arg:NAME`, `target`).
+        names: The tags for the image.
+        network: A container's network mode.
+        pull: Ask the registry also for images that are here.
+        quiet: The client reads only the image's id.
+        cache_from: Use only the cached steps of the images with these names; empty for all.
+        credentials: By registry.
+        build_id: The id with which the client can cancel the build.
+        remote: The URL of a git repository or a file with the context; "" if the context is the request's body; or
+            CLIENT or UPLOAD.
+        is_buildkit: `version=2`. Only then `session` and `outputs` are set.
+        session: The session in which the client serves files and secrets.
+    """
 
     options: Mapping[str, str] = {}
     names: tuple[Reference, ...] = ()

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from engine.builder.server.bridge import FRONTEND_CAPABILITIES, GRAPH_CAPABILITIES, SERVICE, status_of
-from engine.dockerfile.steps import Output, Step, assemble
+from engine.dockerfile.steps import Output, StepDraft, assemble
 from engine.llb import operations as op
 from engine.llb.graph import Metadata, Resources, to_definition
 from engine.rpc import grpc
@@ -44,7 +44,7 @@ def check(
     """Return a step that fails unless the script succeeds. Its input 1 is `files`."""
     process = op.Process(args=("/bin/sh", "-ec", script), cwd="/", **fields)
     operation = op.Exec(process=process, mounts=(op.Mount(dest="/"), *mounts), network=op.Network.NONE)
-    return Output(Step(operation=operation, sources=(below, files), metadata=metadata))
+    return Output(StepDraft(operation=operation, sources=(below, files), metadata=metadata))
 
 
 def edited(**change: Any) -> Output:
@@ -142,11 +142,7 @@ WITHOUT_A_TEST = "exec.meta.cgroup.parent source.git.httpauth source.git.mountss
 def test_every_capability_is_accounted_for() -> None:
     tested = " ".join((*SUCCEEDING, *FAILING, BELOW, *ELSEWHERE, WITHOUT_A_TEST)).split()
     assert sorted(tested) == sorted((*FRONTEND_CAPABILITIES, *GRAPH_CAPABILITIES))
-    files = [
-        path
-        for pattern in ("*/builder/*.py", "*/test_build*.py", "*/test_git.py", "unit/llb/*.py")
-        for path in Path(__file__).parents[2].glob(pattern)
-    ]
+    files = Path(__file__).parents[2].rglob("test_*.py")
     sources = "".join(path.read_text() for path in files)
     assert [name for name in ELSEWHERE.values() if f"def {name}" not in sources] == []
 

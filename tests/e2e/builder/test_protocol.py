@@ -17,7 +17,7 @@ import trio
 from engine.builder.content.stores import CONTENT
 from engine.builder.server.bridge import SERVICE
 from engine.builder.solver.solver import DEFINITION
-from engine.dockerfile.steps import Output, Step, assemble
+from engine.dockerfile.steps import Output, StepDraft, assemble
 from engine.llb import operations as op
 from engine.llb.graph import to_definition
 from engine.rpc.grpc import Caller, Status
@@ -37,7 +37,7 @@ from tests.support.servers.registry import old_cli
 pytestmark = pytest.mark.root
 
 CONTROL = "/moby.buildkit.v1.Control"
-BUSYBOX = Output(Step(operation=op.Source(identifier="docker-image://docker.io/library/busybox:latest")))
+BUSYBOX = Output(StepDraft(operation=op.Source(identifier="docker-image://docker.io/library/busybox:latest")))
 BOTH = (op.Reference(input=0), op.Reference(input=1))
 
 
@@ -47,7 +47,7 @@ def buildx(engine: Engine) -> None:
 
 
 def step(operation: op.Operation, *sources: Output) -> Output:
-    return Output(Step(operation=operation, sources=sources))
+    return Output(StepDraft(operation=operation, sources=sources))
 
 
 def run(script: str, **more: Any) -> Output:

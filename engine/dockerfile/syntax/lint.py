@@ -19,7 +19,7 @@ _ADDRESS = "https://docs.docker.com/go/dockerfile/rule/"
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True):
-    """text: the message, with `{}` for its subject."""
+    """A lint rule. `text` is its message, with `{}` for each subject."""
 
     name: str
     description: str
@@ -33,7 +33,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """A violation of a rule. detail: the message for this position."""
+    """A violation of a rule. `detail` is the message for this position."""
 
     rule: Rule
     detail: str
@@ -46,26 +46,26 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.rule.name}: {self.detail}" + (f" (line {line})" if line else "")
 
 
-class Choice(msgspec.Struct, frozen=True, kw_only=True):
-    """The active rules. is_error: a build with findings fails."""
+class LintConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The active rules. With `is_error`, a build with findings fails."""
 
     skips_all: bool = False
     skipped: frozenset[str] = frozenset()
-    tries_all: bool = False
-    tried: frozenset[str] = frozenset()
+    all_experimental: bool = False
+    experimental: frozenset[str] = frozenset()
     is_error: bool = False
 
     def allows(self, rule: Rule) -> bool:
         if rule.is_experimental:
-            return self.tries_all or rule.name in self.tried
+            return self.all_experimental or rule.name in self.experimental
         return not self.skips_all and rule.name not in self.skipped
 
-    def merged(self, other: Choice) -> Choice:
-        return Choice(
+    def merged(self, other: LintConfig) -> LintConfig:
+        return LintConfig(
             skips_all=self.skips_all or other.skips_all,
             skipped=self.skipped | other.skipped,
-            tries_all=self.tries_all or other.tries_all,
-            tried=self.tried | other.tried,
+            all_experimental=self.all_experimental or other.all_experimental,
+            experimental=self.experimental | other.experimental,
             is_error=self.is_error,
         )
 
@@ -73,8 +73,8 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 class Linter:
     """Collects findings. `within` returns one that shares them but applies an instruction's own comment."""
 
-    def __init__(self, choice: Choice, findings: list[Finding] | None = None) -> None:
-        self.choice = choice
+    def __init__(self, config: LintConfig, findings: list[Finding] | None = None) -> None:
+        self.config = config
         self.findings: list[Finding] = [] if findings is None else findings
 
     def within(self, comments: Sequence[str]) -> Linter:
@@ -82,44 +82,44 @@ class Linter:
             directive = DirectiveReader("").read(comment)
             if directive is not None and directive.name == "check":
                 try:
-                    choice = parse_choice(directive.value.partition(" ")[0])
+                    config = parse_lint_config(directive.value.partition(" ")[0])
                 except DockerfileSyntaxError:
                     return self
-                return Linter(self.choice.merged(choice), self.findings)
+                return Linter(self.config.merged(config), self.findings)
         return self
 
-    def report(self, rule: Rule, ranges: Ranges, *about: str) -> None:
-        if self.choice.allows(rule):
-            self.findings.append(Finding(rule=rule, detail=rule.text.format(*about), ranges=ranges))
+    def report(self, rule: Rule, ranges: Ranges, *subjects: str) -> None:
+        if self.config.allows(rule):
+            self.findings.append(Finding(rule=rule, detail=rule.text.format(*subjects), ranges=ranges))
 
-    def raise_if_demanded(self) -> None:
+    def raise_if_fatal(self) -> None:
         """Raise DockerfileSyntaxError if findings are errors."""
-        if self.choice.is_error and self.findings:
+        if self.config.is_error and self.findings:
             names = dict.fromkeys(finding.rule.name for finding in self.findings)
             raise DockerfileSyntaxError(f"lint violation found for rules: {', '.join(names)}")
 
 
-def parse_choice(text: str) -> Choice:
-    """`skip=A,B;experimental=all;error=true`. Raises DockerfileSyntaxError."""
-    choice: dict[str, frozenset[str] | bool] = {}
-    for part in text.strip().split(";", 2) if text.strip() else ():
-        key, equals, value = part.partition("=")
+def parse_lint_config(text: str) -> LintConfig:
+    """Parse `skip=A,B;experimental=all;error=true`. Raises DockerfileSyntaxError."""
+    config: dict[str, frozenset[str] | bool] = {}
+    for option in text.strip().split(";", 2) if text.strip() else ():
+        key, equals, value = option.partition("=")
         key, value = key.strip(), value.strip()
         if not equals:
-            raise DockerfileSyntaxError(f"invalid check option {quoted(part)}")
+            raise DockerfileSyntaxError(f"invalid check option {quoted(option)}")
         names = frozenset(name.strip() for name in value.split(","))
         if key == "skip":
-            choice |= {"skips_all": True} if value == "all" else {"skipped": names}
+            config |= {"skips_all": True} if value == "all" else {"skipped": names}
         elif key == "experimental":
-            choice |= {"tries_all": True} if value == "all" else {"tried": names}
+            config |= {"all_experimental": True} if value == "all" else {"experimental": names}
         elif key == "error":
             try:
-                choice["is_error"] = boolean(value)
+                config["is_error"] = boolean(value)
             except ValueError as error:
-                raise DockerfileSyntaxError(f"failed to parse check option {quoted(part)}: {error}") from error
+                raise DockerfileSyntaxError(f"failed to parse check option {quoted(option)}: {error}") from error
         else:
             raise DockerfileSyntaxError(f"invalid check option {quoted(key)}")
-    return msgspec.convert(choice, Choice)
+    return msgspec.convert(config, LintConfig)
 
 
 STAGE_NAME_CASING = Rule(

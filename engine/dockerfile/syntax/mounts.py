@@ -1,4 +1,7 @@
-"""`RUN --mount=type=...,target=...`: parsed twice, because all options except `from` may contain variables."""
+"""The options of `RUN --mount` and `RUN --device`.
+
+A mount is parsed twice, because all options except `from` may contain variables.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,17 @@ _SHARING = ("shared", "private", "locked")
 _KEYS = (
     "type from source target readonly id sharing required size mode uid gid src dst destination ro rw readwrite env"
 ).split()
-_SAME = {"src": "source", "dst": "target", "destination": "target", "ro": "readonly", "rw": "readwrite"}
+_ALIASES = {"src": "source", "dst": "target", "destination": "target", "ro": "readonly", "rw": "readwrite"}
 
 
 class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options with their defaults. size in bytes; env: the name of the variable that contains a secret."""
+    """The options of one `--mount`, with their defaults.
+
+    Attributes:
+        stage: The value of `from`.
+        size: In bytes.
+        env: The name of the variable that gets a secret.
+    """
 
     type: str = "bind"
     stage: str = ""
@@ -51,13 +60,13 @@ def mounted_stage(text: str) -> str:
 
 
 def parse_mount(text: str, expand: Callable[[str], str]) -> MountOptions:
-    """Raises DockerfileSyntaxError."""
+    """Parse one `--mount`, with its values passed through `expand`. Raises DockerfileSyntaxError."""
     reader = _Reader()
     for field in _fields(text):
         key, equals, value = field.partition("=")
         key = key.lower()
-        reader.take(key, expand(value) if equals else None, field)
-    return _checked(reader)
+        reader.add(key, expand(value) if equals else None, field)
+    return _validate(reader)
 
 
 def _fields(text: str) -> tuple[str, ...]:
@@ -75,8 +84,8 @@ class _Reader:
         self.readonly: bool | None = None
         self.values: dict[str, str | int | bool] = {}
 
-    def take(self, key: str, value: str | None, field: str) -> None:
-        name = _SAME.get(key, key)
+    def add(self, key: str, value: str | None, field: str) -> None:
+        name = _ALIASES.get(key, key)
         if value is None:
             if name not in ("readonly", "readwrite", "required"):
                 raise DockerfileSyntaxError(f"invalid field '{field}' must be a key=value pair")
@@ -106,7 +115,7 @@ class _Reader:
             raise DockerfileSyntaxError(f"unexpected key '{key}' for mount type '{self.type}'")
 
 
-def _checked(reader: _Reader) -> MountOptions:
+def _validate(reader: _Reader) -> MountOptions:
     kind = reader.type
     readonly = kind not in ("cache", "tmpfs") if reader.readonly is None else reader.readonly
     mount = msgspec.convert({**reader.values, "type": kind, "is_readonly": readonly}, MountOptions)
@@ -128,9 +137,9 @@ def _checked(reader: _Reader) -> MountOptions:
     return mount
 
 
-def _one_of(value: str, options: tuple[str, ...], what: str) -> str:
+def _one_of(value: str, options: tuple[str, ...], description: str) -> str:
     if value.lower() not in options:
-        raise DockerfileSyntaxError(f"unsupported {what} {quoted(value)}" + suggestion(value, options))
+        raise DockerfileSyntaxError(f"unsupported {description} {quoted(value)}" + suggestion(value, options))
     return value.lower()
 
 
@@ -164,7 +173,7 @@ class DeviceOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_device(text: str) -> DeviceOptions:
-    """Raises DockerfileSyntaxError."""
+    """Parse one `--device`. Raises DockerfileSyntaxError."""
     try:
         fields = csv_fields(text)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""The common operations of instructions that are applied to their stage: words, names, warnings and the history."""
+"""What all instructions need while they are applied to their stage: expansion, names, warnings and the history."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 import msgspec
 
-from engine.dockerfile import lint
-from engine.dockerfile.lint import Linter
 from engine.dockerfile.stages import Command, Conversion, StageState
+from engine.dockerfile.syntax import lint
 from engine.dockerfile.syntax.errors import DockerfileSyntaxError, Ranges
+from engine.dockerfile.syntax.lint import Linter
 from engine.dockerfile.syntax.shell_words import Rules, expand
 from engine.gocompat.text import nearest
 from engine.llb.ignore import Matcher
@@ -18,7 +18,7 @@ SCAN_ARGUMENTS = frozenset({"BUILDKIT_SBOM_SCAN_CONTEXT", "BUILDKIT_SBOM_SCAN_ST
 """Arguments for the builder, which are never in the environment."""
 
 
-class Applying(msgspec.Struct, frozen=True, kw_only=True):
+class InstructionContext(msgspec.Struct, frozen=True, kw_only=True):
     """One instruction that is being applied to its stage."""
 
     conversion: Conversion
@@ -36,20 +36,23 @@ class Applying(msgspec.Struct, frozen=True, kw_only=True):
         return self.command.instruction.line.keyword
 
     def expand(self, text: str, rules: Rules | None = None) -> str:
-        """Replace variables and remove quotes; unknown variables are reported. rules: instead of the file's."""
+        """Replace variables and remove quotes, by the file's rules unless others are given.
+
+        Unknown variables are reported.
+        """
         try:
-            found = expand(text, self.state.environment, rules or self.conversion.rules)
-        except DockerfileSyntaxError as fault:
-            self.report_unknown(fault.unmatched)
+            expansion = expand(text, self.state.environment, rules or self.conversion.rules)
+        except DockerfileSyntaxError as error:
+            self.report_unknown(error.unmatched)
             raise
-        self.report_unknown(found.unmatched)
-        return found.text
+        self.report_unknown(expansion.unmatched)
+        return expansion.text
 
     def report_unknown(self, names: tuple[str, ...]) -> None:
         for name in names:
             if name not in self.state.arguments and name not in SCAN_ARGUMENTS:
-                near = nearest(name, self.state.environment)
-                hint = f" (did you mean ${near}?)" if near else ""
+                similar = nearest(name, self.state.environment)
+                hint = f" (did you mean ${similar}?)" if similar else ""
                 self.linter.report(lint.UNDEFINED_VAR, self.ranges, name, hint)
 
     def with_shell(self, command: str) -> tuple[str, ...]:
@@ -58,27 +61,27 @@ class Applying(msgspec.Struct, frozen=True, kw_only=True):
         default = ("cmd", "/S", "/C") if image.platform.os == "windows" else ("/bin/sh", "-c")
         return (*(image.shell or default), command)
 
-    def record(self, words: str, has_layer: bool = False) -> None:
+    def record(self, text: str, has_layer: bool = False) -> None:
         """Add a line to the image's history."""
-        self.conversion.spend(len(words), self.ranges)
-        self.state.image.record(words, self.conversion.epoch_s, has_layer)
+        self.conversion.charge(len(text), self.ranges)
+        self.state.image.record(text, self.conversion.epoch_s, has_layer)
 
     def name(self, text: str, environment: Mapping[str, str] | None = None) -> str:
         """Return the step's name, with its keyword in capitals."""
         keyword, space, rest = text.partition(" ")
-        shown = keyword.upper() + space + rest
+        title = keyword.upper() + space + rest
         environment = self.state.environment if environment is None else environment
-        return self.conversion.numbered(self.state, shown, environment, self.command.is_trigger)
+        return self.conversion.numbered(self.state, title, environment, self.command.is_trigger)
 
-    def shown(self, text: str) -> str:
+    def for_display(self, text: str) -> str:
         """Return the text with its variables replaced, or unchanged if that fails."""
         try:
             return self.conversion.expand(text, self.state.environment).text
         except DockerfileSyntaxError:
             return text
 
-    def report_repeated(self, what: str) -> None:
+    def report_repeated(self, keyword: str) -> None:
         """Only the last CMD, ENTRYPOINT and HEALTHCHECK counts: report the one before."""
-        if what in self.state.single:
-            self.linter.report(lint.MULTIPLE_INSTRUCTIONS_DISALLOWED, self.state.single[what], self.keyword)
-        self.state.single[what] = self.ranges
+        if keyword in self.state.single:
+            self.linter.report(lint.MULTIPLE_INSTRUCTIONS_DISALLOWED, self.state.single[keyword], self.keyword)
+        self.state.single[keyword] = self.ranges
