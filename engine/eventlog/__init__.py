@@ -1,2 +1,4 @@
-"""The event log: the writer, the file with its hash chain, folds, checkpoints, the archive. The only package that uses
-`eventsourcing`."""
+"""The event log: the writer, the file with its hash chain, folds, snapshots and the archive.
+
+The only package that uses `eventsourcing`.
+"""

@@ -1,8 +1,8 @@
 """The hash chain over the stored events. Pure.
 
-A leaf is SHA-256 over the stored columns of one event. A seal is SHA-256 over the previous seal, the positions of a
-commit and its leaves. Each column is prefixed with its length, so that no byte can move to another column unnoticed. A
-leaf does not contain its position, so an event that was moved can be identified by its leaf.
+A leaf is SHA-256 over the stored columns of one event. A chain hash is SHA-256 over the previous chain hash, the
+positions of a commit and its leaves. Each column is prefixed with its length, so that no byte can move to another
+column unnoticed. A leaf does not contain its position, so an event that was moved can be identified by its leaf.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 HASH_BYTES = 32
 GENESIS = bytes(HASH_BYTES)
-"""The seal before the first commit."""
+"""The chain hash before the first commit."""
 
 _LEAF = struct.Struct(">QII")
 _SPAN = struct.Struct(">QQ")

@@ -1,5 +1,4 @@
-"""The keys of a cluster's node: the key of all encrypted values in the cluster's log, and the private key of the node's
-certificate.
+"""The keys of a swarm's node: the key for encrypted values in the swarm's log, and that of the node's certificate.
 
 Owns: one file beside the log. While managers are locked (`swarm update --autolock`), the file is encrypted with
 AES-256-GCM and cannot be read without the unlock key, which is never stored unencrypted on this disk.
@@ -33,8 +32,13 @@ UNLOCK_PREFIX = "SWMKEY-1-"
 
 
 class NodeKeys(msgspec.Struct, frozen=True, kw_only=True):
-    """values: the key for values in the cluster's log, b"" on a worker. node: the private key of the node's
-    certificate, PEM. roots: certificates that this node trusts, PEM; the first one signs."""
+    """A node's keys and certificates.
+
+    Attributes:
+        values: The key for values in the swarm's log; empty on a worker.
+        node: The private key of the node's certificate, PEM.
+        roots: The certificates that this node trusts, PEM. The first one signs.
+    """
 
     values: bytes
     node: bytes
@@ -55,7 +59,7 @@ class NodeKeys(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _File(msgspec.Struct, frozen=True, array_like=True):
-    """keys: an encoded NodeKeys, or a nonce followed by the ciphertext."""
+    """The stored form. `keys` is an encoded NodeKeys or, if locked, a nonce followed by its ciphertext."""
 
     locked: bool
     keys: bytes
@@ -76,7 +80,12 @@ class KeyFile:
         self._entropy = entropy
 
     def read(self, unlock_key: bytes = b"") -> NodeKeys:
-        """Raises KeysLockedError, and DriverError if the file is missing or damaged."""
+        """Return the stored keys.
+
+        Raises:
+            KeysLockedError: The unlock key is missing or wrong.
+            DriverError: The file is missing or damaged.
+        """
         try:
             file = msgspec.msgpack.decode(self._path.read_bytes(), type=_File)
             keys = _decrypted(unlock_key, file.keys) if file.locked else file.keys
@@ -85,15 +94,18 @@ class KeyFile:
             raise DriverError("read the cluster's keys", f"{self._path} can not be read: {error}") from error
 
     def write(self, keys: NodeKeys, unlock_key: bytes = b"") -> None:
-        """Replace the file; encrypted if there is an unlock key. The data is on disk when this returns. Raises
-        DriverError."""
-        plain = msgspec.msgpack.encode(keys)
+        """Replace the file durably. It is encrypted if there is an unlock key.
+
+        Raises:
+            DriverError: DISK_FULL or SYSTEM.
+        """
+        payload = msgspec.msgpack.encode(keys)
         if unlock_key:
             nonce = self._entropy.token(NONCE_BYTES)
-            plain = nonce + AESGCM(unlock_key).encrypt(nonce, plain, None)
+            payload = nonce + AESGCM(unlock_key).encrypt(nonce, payload, None)
         try:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
-            _replace(self._path, msgspec.msgpack.encode(_File(bool(unlock_key), plain)))
+            _replace(self._path, msgspec.msgpack.encode(_File(bool(unlock_key), payload)))
         except OSError as error:
             fault = ErrorKind.DISK_FULL if error.errno in (errno.ENOSPC, errno.EDQUOT) else ErrorKind.SYSTEM
             raise DriverError("store the cluster's keys", f"{self._path}: {error.strerror}", kind=fault) from error
@@ -111,7 +123,11 @@ class ValueCipher:
         return EncryptedValue(owner=OWNER, box=nonce + self._cipher.encrypt(nonce, value, OWNER.encode()))
 
     def decrypt(self, encrypted: EncryptedValue) -> bytes:
-        """Raises DriverError SYSTEM if the value was encrypted with another key or was changed."""
+        """Return the plaintext.
+
+        Raises:
+            DriverError: The value was encrypted with another key, or was changed.
+        """
         try:
             return self._cipher.decrypt(
                 encrypted.box[:NONCE_BYTES], encrypted.box[NONCE_BYTES:], encrypted.owner.encode()
@@ -121,12 +137,16 @@ class ValueCipher:
 
 
 def readable(unlock_key: bytes) -> str:
-    """An unlock key in the form for users: `SWMKEY-1-...`."""
+    """Return an unlock key in the form for users: `SWMKEY-1-...`."""
     return UNLOCK_PREFIX + base64.b64encode(unlock_key).decode().rstrip("=")
 
 
 def parse_unlock_key(text: str) -> bytes:
-    """Raises ValueError with Docker's message."""
+    """Return the key in a text of the form `SWMKEY-1-...`.
+
+    Raises:
+        ValueError: The text is malformed. The message is Docker's.
+    """
     encoded = text.removeprefix(UNLOCK_PREFIX)
     try:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
@@ -148,13 +168,13 @@ def _decrypted(unlock_key: bytes, box: bytes) -> bytes:
 
 def _replace(path: Path, data: bytes) -> None:
     """Replace a file atomically."""
-    fresh = path.with_name(f"{path.name}.new")
-    fresh.unlink(missing_ok=True)
-    with os.fdopen(os.open(fresh, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600), "wb") as file:
+    temporary = path.with_name(f"{path.name}.new")
+    temporary.unlink(missing_ok=True)
+    with os.fdopen(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600), "wb") as file:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())
-    fresh.replace(path)
+    temporary.replace(path)
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(directory)

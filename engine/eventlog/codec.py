@@ -44,9 +44,9 @@ class EventCodec:
         self._encoder = msgspec.msgpack.Encoder()
         self._types: dict[str, type[Event]] = {}
         for event_type in events:
-            known = self._types.setdefault(event_type.NAME, event_type)
-            if known is not event_type:
-                raise ValueError(f"{known!r} and {event_type!r} are both stored as {event_type.NAME!r}")
+            registered = self._types.setdefault(event_type.NAME, event_type)
+            if registered is not event_type:
+                raise ValueError(f"{registered!r} and {event_type!r} are both stored as {event_type.NAME!r}")
         self._topics = {event_type: topic_of(event_type) for event_type in self._types.values()}
         self._current = {topic: event_type for event_type, topic in self._topics.items()}
         self._decoders: dict[str, msgspec.msgpack.Decoder[tuple[int, str, str, str, Event]]] = {}
@@ -80,14 +80,13 @@ class EventCodec:
             if decoder is not None:
                 time_ns, actor, correlation, causation, event = decoder.decode(state)
             else:
-                time_ns, actor, correlation, causation, event = self._lift(topic, state)
+                time_ns, actor, correlation, causation, event = self._upcast(topic, state)
         except (msgspec.MsgspecError, TypeError, ValueError, RecursionError) as error:
             raise LogError(f"a stored {topic!r} can not be read: {error}") from error
         return time_ns, Cause(actor=actor, correlation=correlation, causation=causation), event
 
     def decode_plain(self, topic: str, state: bytes) -> tuple[int, Cause, dict[str, Any]]:
-        """Like `decode`, but returns the event's fields as stored, for tools that display unknown events. Raises
-        LogError."""
+        """Like `decode`, but return the event's fields as stored, for tools that display unknown events."""
         try:
             time_ns, actor, correlation, causation, payload = msgspec.msgpack.decode(state)
             cause = msgspec.convert({"actor": actor, "correlation": correlation, "causation": causation}, Cause)
@@ -95,7 +94,7 @@ class EventCodec:
             raise LogError(f"a stored {topic!r} can not be read: {error}") from error
         return time_ns, cause, payload
 
-    def _lift(self, topic: str, state: bytes) -> tuple[int, str, str, str, Event]:
+    def _upcast(self, topic: str, state: bytes) -> tuple[int, str, str, str, Event]:
         event_type = self.type_of(topic)
         name, version = split_topic(topic)
         time_ns, actor, correlation, causation, payload = msgspec.msgpack.decode(state)

@@ -6,7 +6,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from engine.aggregates.values.encrypted import EncryptedValue
 
-KEY_BYTES, NONCE_BYTES = 32, 12
+KEY_BYTES = 32
+NONCE_BYTES = 12
 
 
 def encrypt(key: bytes, nonce: bytes, owner: str, value: bytes) -> EncryptedValue:
@@ -14,5 +15,9 @@ def encrypt(key: bytes, nonce: bytes, owner: str, value: bytes) -> EncryptedValu
 
 
 def decrypt(key: bytes, encrypted: EncryptedValue) -> bytes:
-    """Raises InvalidTag or ValueError if the key is wrong or the value was changed."""
+    """Return the plaintext.
+
+    Raises:
+        InvalidTag, ValueError: The key is wrong, or the value was changed.
+    """
     return AESGCM(key).decrypt(encrypted.box[:NONCE_BYTES], encrypted.box[NONCE_BYTES:], encrypted.owner.encode())

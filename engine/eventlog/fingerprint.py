@@ -22,7 +22,7 @@ import msgspec
 import engine
 from engine.aggregates.decider import Decider
 
-_HOME = Path(engine.__file__).parents[1]
+_PACKAGE_PARENT = Path(engine.__file__).parents[1]
 _FOLLOWED = ("engine.aggregates", "engine.gocompat", "engine.projections")
 _ALWAYS = ("engine.eventlog.codec", "engine.eventlog.upcasters")
 _IMPORT = re.compile(
@@ -32,8 +32,7 @@ _NAME = re.compile(rb"(\w+)(?:[ \t]+as[ \t]+\w+)?")
 
 
 def fingerprint_of(folding: Decider[Any] | type) -> str:
-    """Return the fingerprint as hexadecimal. folding: a decider (its `initial`, `evolve`, `terminal` and events), or
-    the class of a projection."""
+    """Return the hexadecimal fingerprint of a decider's folding code, or of a projection's class."""
     digest = hashlib.sha256(f"{sys.version_info[:2]} msgspec {msgspec.__version__}".encode())
     digest.update(b"".join(sorted(map(_digest, files_of(folding)))))
     return digest.hexdigest()
@@ -46,20 +45,20 @@ def files_of(folding: Decider[Any] | type) -> frozenset[Path]:
     else:
         items = folding.__mro__
     roots = {sys.modules[item.__module__].__file__ for item in items if item.__module__ not in ("builtins", "typing")}
-    waiting = [Path(file) for file in roots if file is not None]
-    waiting += [_required(module) for module in _ALWAYS]
-    found: set[Path] = set()
-    while waiting:
-        file = waiting.pop()
-        if file not in found:
-            found.add(file)
-            waiting += _imported(file)
-    return frozenset(found)
+    pending = [Path(file) for file in roots if file is not None]
+    pending += [_required_file(module) for module in _ALWAYS]
+    visited: set[Path] = set()
+    while pending:
+        file = pending.pop()
+        if file not in visited:
+            visited.add(file)
+            pending += _imported_files(file)
+    return frozenset(visited)
 
 
-def _required(module: str) -> Path:
-    """Raises LookupError for a missing module. Otherwise changes of the codec would go unnoticed after it was moved."""
-    file = _file(module)
+def _required_file(module: str) -> Path:
+    """Return a module's file. A missing one is an error, or changes of a moved codec would go unnoticed."""
+    file = _module_file(module)
     if file is None:
         raise LookupError(f"no module {module}")
     return file
@@ -71,19 +70,21 @@ def _digest(file: Path) -> bytes:
 
 
 @functools.cache
-def _imported(file: Path) -> tuple[Path, ...]:
+def _imported_files(file: Path) -> tuple[Path, ...]:
     """Return the followed modules that a file imports anywhere."""
     modules: set[str] = set()
-    for base, names, plain in _IMPORT.findall(b"\n" + file.read_bytes()):
-        module = (base or plain).decode()
+    for from_module, names, imported_module in _IMPORT.findall(b"\n" + file.read_bytes()):
+        module = (from_module or imported_module).decode()
         modules.add(module)
         # An imported name may be a module: `from engine.aggregates import image`.
-        if (package := _file(module)) is not None and package.name == "__init__.py":
+        if (package := _module_file(module)) is not None and package.name == "__init__.py":
             modules.update(f"{module}.{name.decode()}" for name in _NAME.findall(names))
-    return tuple(found for module in modules if module.startswith(_FOLLOWED) and (found := _file(module)) is not None)
+    return tuple(
+        path for module in modules if module.startswith(_FOLLOWED) and (path := _module_file(module)) is not None
+    )
 
 
 @functools.cache
-def _file(module: str) -> Path | None:
-    path = f"{_HOME}/{module.replace('.', '/')}"
+def _module_file(module: str) -> Path | None:
+    path = f"{_PACKAGE_PARENT}/{module.replace('.', '/')}"
     return next((Path(file) for file in (f"{path}.py", f"{path}/__init__.py") if os.path.isfile(file)), None)

@@ -41,7 +41,7 @@ class _Waiter:
         self.state: Any = None
         self.error: Exception | None = None
 
-    def look(self, state: Any, *, ended: bool) -> None:
+    def check(self, state: Any, *, ended: bool) -> None:
         """Finish if the predicate holds for this state, or if it is the last state of the stream."""
         if self.arrived.is_set():
             return
@@ -64,12 +64,17 @@ class _Sleeper:
         self.woken = trio.Event()
 
 
-ANYTHING = frozenset({""})
+_ANY_TOPIC = frozenset({""})
 
 
 class Pump:
-    """Follows the log in memory. read: returns events that have left the ring. fold: returns a stream's committed fold.
-    ended: whether a state is the last one of its stream."""
+    """Passes committed events to subscribers and waiters.
+
+    Args:
+        read: Returns events that have left the ring.
+        fold: Returns a stream's committed fold.
+        ended: Returns whether a state is the last one of its stream.
+    """
 
     def __init__(
         self,
@@ -92,7 +97,8 @@ class Pump:
 
     def publish(self, events: Sequence[tuple[Recorded, Any]]) -> None:
         """Publish committed events in order, each with the state of its stream after it. Called by the writer."""
-        before, topics = self.position, {"": None}
+        before = self.position
+        topics = {"": None}  # an ordered set; "" stands for any topic
         for recorded, state in events:
             topics[recorded.kind] = topics[recorded.event.NAME] = None
             self._ring.append(recorded)
@@ -101,7 +107,7 @@ class Pump:
             if waiters:
                 ended = self._ended(recorded.stream, state)
                 for waiter in waiters:
-                    waiter.look(state, ended=ended)
+                    waiter.check(state, ended=ended)
         for topic in topics:
             for sleeper in self._sleepers.get(topic, ()):
                 if not sleeper.woken.is_set():
@@ -109,21 +115,24 @@ class Pump:
                     sleeper.woken.set()
 
     async def subscribe(self, after: int, *topics: str) -> AsyncIterator[Recorded]:
-        """Yield every event after a position, in order: first the past ones, then new ones as they come. Never skips an
-        event. topics: only events of these kinds (`container`) or with these names (`container.removed`).
+        """Yield every event after a position, in order: first the past ones, then new ones as they come.
 
-        Cancel-safe. Stop by leaving the loop (close the generator with `contextlib.aclosing`).
+        Cancel-safe. Stop by leaving the loop, and close the generator with `contextlib.aclosing`.
+
+        Args:
+            after: The position of the last event that the caller has seen.
+            *topics: Yield only events of these kinds (`container`) or with these names (`container.removed`).
         """
         cursor = after
-        wanted = frozenset(topics)
+        followed = frozenset(topics)
         while True:
             if cursor < self.position:
                 await trio.lowlevel.checkpoint()
             while cursor >= self.position:  # a follower's log may not have reached `after` yet
-                cursor = max(cursor, await self._sleep(wanted or ANYTHING))
+                cursor = max(cursor, await self._sleep(followed or _ANY_TOPIC))
             for recorded in await self._next(cursor):
                 cursor = recorded.position
-                if not wanted or recorded.kind in wanted or recorded.event.NAME in wanted:
+                if not followed or recorded.kind in followed or recorded.event.NAME in followed:
                     yield recorded
 
     async def _sleep(self, topics: frozenset[str]) -> int:
@@ -139,8 +148,7 @@ class Pump:
         return sleeper.cursor
 
     async def until(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
-        """Wait until `predicate` holds for the committed state of a stream, now or after one of its events. Returns
-        that state.
+        """Wait until `predicate` holds for the committed state of a stream, and return that state.
 
         Also returns when the stream ends, because no further state will come; check the result. A stream without events
         has not ended. Cancel-safe; the caller sets deadlines.
@@ -148,7 +156,7 @@ class Pump:
         stream = decider.stream(key)
         fold = self._fold(stream)
         waiter = _Waiter(predicate)
-        waiter.look(fold.state, ended=fold.version > 0 and self._ended(stream, fold.state))
+        waiter.check(fold.state, ended=fold.version > 0 and self._ended(stream, fold.state))
         waiters = self._waiters.setdefault(stream, [])
         waiters.append(waiter)
         try:
@@ -167,7 +175,7 @@ class Pump:
         if self._ring and cursor + 1 >= self._ring[0].position:
             start = cursor + 1 - self._ring[0].position
             # By index, because a deque is then searched from its nearer end. Most subscribers want the newest events.
-            return [self._ring[at] for at in range(start, min(start + CHUNK_EVENTS, len(self._ring)))]
+            return [self._ring[index] for index in range(start, min(start + CHUNK_EVENTS, len(self._ring)))]
         events = await trio.to_thread.run_sync(self._read, cursor, CHUNK_EVENTS * 4, limiter=self._limiter)
         # The file may already have a group that projections have not seen. Subscribers must not see it earlier.
         visible = [recorded for recorded in events if recorded.position <= self.position]
@@ -176,8 +184,10 @@ class Pump:
 
 
 def position_before(read: Callable[[int, int], Sequence[Recorded]], head: int, time_ns: int) -> int:
-    """Return the last position up to `head` that was recorded before a time, 0 if there is none. Assumes that the clock
-    was never set back. Blocks."""
+    """Return the last position up to `head` that was recorded before a time, 0 if there is none. Blocking.
+
+    Assumes that the clock was never set back.
+    """
     low, high = 0, head
     while low < high:
         middle = (low + high + 1) // 2
@@ -189,7 +199,7 @@ def position_before(read: Callable[[int, int], Sequence[Recorded]], head: int, t
 
 
 async def log_grows(pump: Pump, after: int, *topics: str) -> None:
-    """Return when the log has an event after a position. topics: see `Pump.subscribe`."""
+    """Return when the log has an event after a position, of one of the topics if any are named."""
     if topics or pump.position <= after:
         async with contextlib.aclosing(cast("AsyncGenerator[Recorded]", pump.subscribe(after, *topics))) as events:
             await anext(events)

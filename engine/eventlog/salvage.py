@@ -1,5 +1,4 @@
-"""Reads the undamaged part of a damaged log: all events before the first one that does not match its seal, folded into
-new projections.
+"""Reads the undamaged part of a damaged log: all events before the first commit that does not match its hashes.
 
 Owns: the message about the damage, and `ReadOnlyLog`, which replaces the application in an engine that only reads. No
 file is changed.
@@ -40,7 +39,12 @@ _ROWS = (
 
 
 class Salvaged(msgspec.Struct, frozen=True, kw_only=True):
-    """position: of the last undamaged event. statement: what is damaged, and from where on."""
+    """How much of a log could be read.
+
+    Attributes:
+        position: Of the last undamaged event.
+        statement: What is damaged, and from where on, for users.
+    """
 
     position: int
     statement: str
@@ -49,12 +53,16 @@ class Salvaged(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def salvage(
-    folder: Path, projections: Sequence[Projection], why: str, deciders: Sequence[Decider[Any]] = ALL_DECIDERS
+    folder: Path, projections: Sequence[Projection], open_error: str, deciders: Sequence[Decider[Any]] = ALL_DECIDERS
 ) -> Salvaged:
-    """Fold the undamaged events. why: the error with which the log was refused. Blocking; never raises for damage."""
+    """Fold the undamaged events into the projections. Blocking; never raises for damage.
+
+    `open_error` is the message with which the log was refused.
+    """
     mapper = EventMapper(EventCodec(event for decider in deciders for event in decider.events))
     views = (*projections, LiveStreams({decider.name: decider for decider in deciders}))
-    position, how = 0, why
+    position = 0
+    problem = open_error
     try:
         for commit in _commits(folder):
             for notification in to_notifications(commit.rows):
@@ -69,16 +77,16 @@ def salvage(
         )
         return Salvaged(position=position, statement=statement, problem=str(error))
     except (LogError, sqlite3.Error, OSError, LookupError, TypeError, ValueError, AssertionError) as error:
-        how = str(error) or why or type(error).__name__
+        problem = str(error) or open_error or type(error).__name__
     return Salvaged(
         position=position,
-        problem=how,
-        statement=f"the log in {folder} is damaged behind position {position}: {how}. Nothing can be changed until it "
+        problem=problem,
+        statement=f"the log in {folder} is damaged behind position {position}: {problem}. Nothing can be changed until it "
         "is restored or mended; `replay verify` tells more, containers run on",
     )
 
 
-def _readable(folder: Path) -> contextlib.closing[sqlite3.Connection]:
+def _open_read_only(folder: Path) -> contextlib.closing[sqlite3.Connection]:
     """Open the log's file read-only."""
     address = f"file:{quote(str(folder / 'events.db'))}?mode=ro"
     return contextlib.closing(sqlite3.connect(address, uri=True))
@@ -86,25 +94,25 @@ def _readable(folder: Path) -> contextlib.closing[sqlite3.Connection]:
 
 def _commits(folder: Path) -> Iterator[Commit]:
     """Yield undamaged commits in order. Raises at the first damaged one."""
-    with _readable(folder) as connection:
+    with _open_read_only(folder) as connection:
         archive = Archive(folder / FOLDER)
         connection.execute("BEGIN")  # an engine may be archiving
         archive.read_manifest(connection)
-        yield from _sealed(archive)
+        yield from _archived_commits(archive)
         chain_hash = archive.chain_hash
         statement = "SELECT first, last, leaves, seal FROM chain WHERE first>? ORDER BY first"
-        expected = archive.floor + 1
-        for first, last, leaves, sealed in connection.execute(statement, (archive.floor,)):
+        expected_first = archive.floor + 1
+        for first, last, leaves, stored_hash in connection.execute(statement, (archive.floor,)):
             rows = connection.execute(_ROWS, (first, last)).fetchall()
-            actual = b"".join(leaf_of(row) for row in rows)
-            chain_hash = chain.next_hash(chain_hash, first, last, actual)
-            if first != expected or actual != leaves or chain_hash != sealed:
+            actual_leaves = b"".join(leaf_of(row) for row in rows)
+            chain_hash = chain.next_hash(chain_hash, first, last, actual_leaves)
+            if first != expected_first or actual_leaves != leaves or chain_hash != stored_hash:
                 raise LogError(f"positions {first} to {last} are not what was recorded")
             yield Commit(first, last, rows, leaves)
-            expected = last + 1
+            expected_first = last + 1
 
 
-def _sealed(archive: Archive) -> Iterator[Commit]:
+def _archived_commits(archive: Archive) -> Iterator[Commit]:
     chain_hash = chain.GENESIS
     for segment in archive.segments:
         for place in archive.file(segment).index.blocks:

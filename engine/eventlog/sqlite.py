@@ -1,5 +1,4 @@
-"""Functions for all SQLite files of the engine: private permissions, space in the write-ahead log, errors as
-DriverError."""
+"""Helpers for the engine's SQLite files: private permissions, room in the write-ahead log, errors as DriverError."""
 
 from __future__ import annotations
 
@@ -11,14 +10,14 @@ from pathlib import Path
 
 from engine.errors import DriverError, ErrorKind
 
-_FULL = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_SHMOPEN})
+_DISK_FULL_CODES = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_SHMOPEN})
 """SQLite's codes for a full disk: no space for a page, or for the index of the write-ahead log, which is created when a
 database is opened."""
 
 SMALL_CACHE = "PRAGMA cache_size=-96"
 """For connections that stay open, in KiB. By default each keeps 2 MiB of pages, which the kernel has cached as well."""
 
-_PIECE = bytes(1 << 16)
+_ZEROS = bytes(1 << 16)
 
 
 @contextlib.contextmanager
@@ -27,10 +26,10 @@ def translated(operation: str) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        full = getattr(error, "sqlite_errorcode", 0) in _FULL
-        words = "no space left on device" if full else str(error)
+        full = getattr(error, "sqlite_errorcode", 0) in _DISK_FULL_CODES
+        message = "no space left on device" if full else str(error)
         fault = ErrorKind.DISK_FULL if full else ErrorKind.SYSTEM
-        raise DriverError(operation, f"{operation}: {words}", kind=fault, retriable=full) from error
+        raise DriverError(operation, f"{operation}: {message}", kind=fault, retriable=full) from error
 
 
 def create_private(path: Path) -> None:
@@ -64,8 +63,8 @@ def make_room(database: str | os.PathLike[str], size: int) -> None:
     try:
         length = os.fstat(fd).st_size
         try:
-            for offset in range(length, size, len(_PIECE)):
-                os.pwrite(fd, _PIECE[: size - offset], offset)
+            for offset in range(length, size, len(_ZEROS)):
+                os.pwrite(fd, _ZEROS[: size - offset], offset)
             os.fdatasync(fd)
         except OSError:
             os.ftruncate(fd, length)

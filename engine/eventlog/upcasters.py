@@ -1,5 +1,4 @@
-"""Upcasters convert the fields of old events: one pure function per (name, version), which returns the fields of the
-next version.
+"""Upcasters: pure functions that convert the fields of an old event to those of its next version.
 
 An entry `("container.started", 1): f` converts the dict of version 1 to that of version 2. The codec applies as many as
 it needs. An entry stays as long as logs with that version may exist, and has a stored sample under

@@ -47,7 +47,7 @@ class Vault:
         self._lock = trio.Lock()
         self._keys: dict[str, bytes] = {}
         self._unsaved: dict[str, bytes] = {}
-        self._doomed: set[str] = set()
+        self._to_erase: set[str] = set()
         self._stock: list[str] = []
         self._save_s = 0.0
         self._connection: sqlite3.Connection | None = None
@@ -70,16 +70,24 @@ class Vault:
             self._reader = self._connection = None
 
     async def encrypt(self, owner: str, value: bytes) -> EncryptedValue:
-        """Encrypt with the owner's key, which is created on first use. Concurrent callers share one write. Raises
-        DriverError if a new key cannot be stored."""
+        """Encrypt with the owner's key, which is created on first use. Concurrent callers share one write.
+
+        Raises:
+            DriverError: A new key cannot be stored.
+        """
         while (key := self._key(owner)) is None:
             await self._make_keys(owner)
         return encryption.encrypt(key, self._entropy.token(NONCE_BYTES), owner, value)
 
     async def new_container_id(self) -> ContainerID:
-        """Return a random id whose key is on disk already, so that most creations need no write here. The caller erases
-        the key if no container gets the id. The next start erases the rest of the stock, as keys without a container.
-        Raises DriverError."""
+        """Return a random id whose key is on disk already, so that most creations need no write here.
+
+        The caller erases the key if no container gets the id. The next start erases the rest of the stock, as keys
+        without a container.
+
+        Raises:
+            DriverError: New keys cannot be stored.
+        """
         if not self._stock:
             owners = [f"container:{self._entropy.hex_id()}" for _ in range(STOCK)]
             await self._make_keys(*owners)
@@ -101,7 +109,11 @@ class Vault:
             raise
 
     def decrypt(self, encrypted: EncryptedValue) -> bytes:
-        """Decrypt. Raises DriverError NOT_FOUND if the key was erased, SYSTEM if the value was changed."""
+        """Return the plaintext.
+
+        Raises:
+            DriverError: NOT_FOUND if the key was erased, SYSTEM if the value was changed.
+        """
         key = self._key(encrypted.owner)
         if key is None:
             raise DriverError(
@@ -118,19 +130,19 @@ class Vault:
 
     async def erase(self, *owners: str) -> None:
         """Destroy the owners' keys, also in the file. Idempotent; concurrent callers share one write."""
-        self._doomed.update(owners)
+        self._to_erase.update(owners)
         for owner in owners:
             self._keys.pop(owner, None)
         async with self._lock:
-            if self._doomed.isdisjoint(owners):
+            if self._to_erase.isdisjoint(owners):
                 return
-            doomed, self._doomed = self._doomed, set()
+            batch, self._to_erase = self._to_erase, set()
             try:
-                await trio.to_thread.run_sync(self._erase, doomed, limiter=self._limiter)
+                await trio.to_thread.run_sync(self._erase, batch, limiter=self._limiter)
             except BaseException:
-                self._doomed |= doomed
+                self._to_erase |= batch
                 raise
-            for owner in doomed:  # a key may have been saved after this erasure began
+            for owner in batch:  # a key may have been saved after this erasure began
                 self._keys.pop(owner, None)
 
     def owners(self) -> tuple[str, ...]:
@@ -139,31 +151,33 @@ class Vault:
 
     def _key(self, owner: str) -> bytes | None:
         key = self._keys.get(owner)
-        if key is None and owner not in self._doomed:
+        if key is None and owner not in self._to_erase:
             rows = self._read("SELECT key FROM keys WHERE owner=?", owner)
             if rows:
                 key = rows[0][0]
-                self._remember({owner: key})
+                self._cache({owner: key})
         return key
 
-    def _remember(self, keys: dict[str, bytes]) -> None:
+    def _cache(self, keys: dict[str, bytes]) -> None:
         while len(self._keys) + len(keys) > CACHED_KEYS_MAX and self._keys:
             del self._keys[next(iter(self._keys))]
         self._keys.update(keys)
 
     async def _save_new_keys(self) -> None:
-        """Write on the event loop while the disk is fast, as the log does. If the write fails, each caller tries again
-        with its own key, and gets its own error."""
-        fresh = dict(self._unsaved)
+        """Write the unsaved keys; on the event loop while the disk is fast, as the log does.
+
+        If the write fails, each caller tries again with its own key, and gets its own error.
+        """
+        new_keys = dict(self._unsaved)
         began = time.monotonic()
         if self._save_s < INLINE_S_MAX:
-            self._insert(fresh)
+            self._insert(new_keys)
         else:
-            await trio.to_thread.run_sync(self._insert, fresh, limiter=self._limiter)
+            await trio.to_thread.run_sync(self._insert, new_keys, limiter=self._limiter)
         self._save_s += (time.monotonic() - began - self._save_s) / 8
-        for owner in fresh:
+        for owner in new_keys:
             self._unsaved.pop(owner, None)
-        self._remember(fresh)
+        self._cache(new_keys)
 
     def _insert(self, keys: dict[str, bytes]) -> None:
         with translated("store a key"), self._opened as transaction:
@@ -197,17 +211,19 @@ class Vault:
                     raise
                 self._set_aside(error)
                 self._connect()
-            self._tell_damage()
+            self._describe_damage()
 
-    def _tell_damage(self) -> None:
+    def _describe_damage(self) -> None:
         aside = sorted(self._path.parent.glob(f"{self._path.name}.damaged-*"))
         if aside:
             files = ", ".join(map(str, aside))
             self.damage = f"keys.db was damaged and set aside as {files}: values that it had sealed can not be read"
 
     def _set_aside(self, error: sqlite3.DatabaseError) -> None:
-        """Rename a damaged file, so that it can be repaired, and continue without it. Values that were encrypted with
-        its keys cannot be read; owners get new keys."""
+        """Rename a damaged file, so that it can be repaired, and continue without it.
+
+        Values that were encrypted with its keys cannot be read; owners get new keys.
+        """
         aside = next(path for number in range(1, 1000) if not (path := Path(f"{self._path}.damaged-{number}")).exists())
         self._path.rename(aside)
         for suffix in ("-wal", "-shm"):
@@ -224,7 +240,7 @@ class Vault:
                 connection.execute(f"PRAGMA {pragma}")
             connection.execute("CREATE TABLE IF NOT EXISTS keys (owner TEXT PRIMARY KEY, key BLOB NOT NULL)")
             connection.execute(SMALL_CACHE)
-            _check(connection)
+            _check_integrity(connection)
         except BaseException:
             connection.close()
             raise
@@ -232,11 +248,11 @@ class Vault:
         self._reader = sqlite3.connect(self._path, check_same_thread=False)
 
 
-def _check(connection: sqlite3.Connection) -> None:
-    """Raises sqlite3.DatabaseError for a damaged file."""
-    found = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
-    if found != "ok":
-        raise sqlite3.DatabaseError(found)
+def _check_integrity(connection: sqlite3.Connection) -> None:
+    """Raise sqlite3.DatabaseError if the file is damaged."""
+    result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+    if result != "ok":
+        raise sqlite3.DatabaseError(result)
 
 
 def decrypt_strings(vault: Vault, encrypted: EncryptedValue | None) -> tuple[str, ...]:

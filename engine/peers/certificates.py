@@ -31,18 +31,21 @@ ROOT_DAYS = 20 * 365
 ROOT_DAYS_MIN = 365
 ROOT_BYTES_MAX = 6 << 10
 """As PEM. Each heartbeat has the root and its subject, and a heartbeat that is too long ends its session."""
-RSA_BITS_MIN, CURVE_BITS_MIN = 2048, 256
+RSA_BITS_MIN = 2048
+CURVE_BITS_MIN = 256
 RSA_BITS_MAX = 8192
 """As in Go's TLS. A signature with such a key takes the event loop some tens of milliseconds."""
 BACKDATED = datetime.timedelta(hours=1)
 """Certificates are valid from this long before their creation, because clocks of nodes differ."""
-DIGEST_DIGITS, SECRET_DIGITS, SECRET_BYTES = 50, 25, 16
+DIGEST_DIGITS = 50
+SECRET_DIGITS = 25
+SECRET_BYTES = 16
 ROLE_NAMES = {Role.MANAGER: "swarm-manager", Role.WORKER: "swarm-worker"}
 _TOKEN = regexp.compile(r"SWMTKN-1-([0-9a-z]{50})-([0-9a-z]{25})")
 _KEY = regexp.compile(r"-----BEGIN ((?:EC |RSA )?PRIVATE KEY)-----([\s\w+/=]+)-----END ((?:EC |RSA )?PRIVATE KEY)-----")
 _KEY_KINDS = (bytes.fromhex("06072a8648ce3d0201"), bytes.fromhex("06092a864886f70d0101"))
 """In DER: the identifier of elliptic curves, and the beginning of those of RSA. PKCS #8 has it in its first bytes."""
-_BOTH_SIDES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
+_SERVER_AND_CLIENT = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 _SIGNING_KINDS = (
     PublicKeyAlgorithmOID.EC_PUBLIC_KEY,
     PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5,
@@ -66,11 +69,17 @@ _SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
 class InvalidCertificateError(ValueError):
-    """An invalid certificate, key or request; the text is the reason."""
+    """An invalid certificate, key or request. The message is the reason."""
 
 
 class Identity(NamedTuple):
-    """The contents of a node's certificate, and its end (UTC). peer: a manager's number among Raft's members."""
+    """The contents of a node's certificate.
+
+    Attributes:
+        not_before: The start of its validity, in UTC.
+        not_after: The end of its validity, in UTC.
+        peer: A manager's Raft id; 0 for a worker.
+    """
 
     node_id: NodeID
     role: Role
@@ -81,7 +90,11 @@ class Identity(NamedTuple):
 
 
 class Root(NamedTuple):
-    """key: the private key, PEM; empty if only an external CA has it."""
+    """A root certificate with its private key.
+
+    Attributes:
+        key: PEM; empty if only an external CA has it.
+    """
 
     trust: TrustRoot
     key: bytes
@@ -108,59 +121,65 @@ def new_root(now: datetime.datetime) -> Root:
 
 
 def root_of(certificate: str, key: str, now: datetime.datetime) -> Root:
-    """Return the user's root (PEM), or a new one if there is none. Raises InvalidCertificateError with Docker's
-    message."""
+    """Return the root that a user supplied as PEM, or a new one if there is none.
+
+    Raises:
+        InvalidCertificateError: The root is unusable. The message is Docker's.
+    """
     if not certificate and not key:
         return new_root(now)
     if not certificate:
         raise InvalidCertificateError("if a signing CA key is provided, the signing CA cert must also be provided")
     try:
-        read = x509.load_pem_x509_certificates(certificate.encode())
-        flaw = _flaw_of_root(read[0], now)
-        trust = TrustRoot() if flaw else _trust(read[0])
-        private = _brought_key(key) if key and not flaw else None
+        parsed = x509.load_pem_x509_certificates(certificate.encode())
+        flaw = _root_problem(parsed[0], now)
+        trust = TrustRoot() if flaw else _trust(parsed[0])
+        private_key = _parse_user_key(key) if key and not flaw else None
     except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension) as error:
         raise InvalidCertificateError("could not parse the desired CA certificate") from error
-    if len(read) != 1:
+    if len(parsed) != 1:
         raise InvalidCertificateError("the desired CA certificate cannot contain multiple certificates")
-    if read[0].not_valid_after_utc < now + datetime.timedelta(days=ROOT_DAYS_MIN):
+    if parsed[0].not_valid_after_utc < now + datetime.timedelta(days=ROOT_DAYS_MIN):
         raise InvalidCertificateError("CA certificate expires too soon")
     if flaw:
         raise InvalidCertificateError(f"the desired CA certificate {flaw}")
     if not key:
         return Root(trust, b"")
-    if private is None:
+    if private_key is None:
         raise InvalidCertificateError("the key of the desired CA certificate must be an ECDSA or RSA key")
-    if _public(private.public_key()) != trust.public_key or not _is_consistent(private):
+    if _public(private_key.public_key()) != trust.public_key or not _is_consistent(private_key):
         raise InvalidCertificateError("certificate key mismatch")
-    return Root(trust, _pem(private))
+    return Root(trust, _pem(private_key))
 
 
-def _brought_key(text: str) -> _SigningKey | None:
-    """Return None for another kind of key, which is not loaded: see `_key_of_request`. Raises ValueError."""
-    if (block := _KEY.search(text[: 4 * ROOT_BYTES_MAX])) is None or block[1] != block[3]:
+def _parse_user_key(text: str) -> _SigningKey | None:
+    """Return a user's private key; None for another kind of key, which is not loaded (see `_key_of_request`)."""
+    block = _KEY.search(text[: 4 * ROOT_BYTES_MAX])
+    if block is None or block[1] != block[3]:
         raise ValueError("no private key in the clear")
     head = base64.b64decode(block[2])[:24]
     if block[1] == "PRIVATE KEY" and not any(kind in head for kind in _KEY_KINDS):
         return None
-    return _private(block[0].encode())
+    return _load_private_key(block[0].encode())
 
 
 def _is_consistent(key: _SigningKey) -> bool:
     """Whether the parts of an RSA key fit together. The library's own check also tests both primes, for seconds."""
     if not isinstance(key, rsa.RSAPrivateKey):
         return True
-    parts = key.private_numbers()
-    public, p, q = parts.public_numbers, parts.p, parts.q
-    if min(p, q) < 3 or p * q != public.n or parts.iqmp * q % p != 1 or parts.d >= public.n:
+    numbers = key.private_numbers()
+    public, p, q = numbers.public_numbers, numbers.p, numbers.q
+    if min(p, q) < 3 or p * q != public.n or numbers.iqmp * q % p != 1 or numbers.d >= public.n:
         return False
-    halves = (parts.dmp1, p - 1), (parts.dmq1, q - 1)
-    return all(half == parts.d % order and half * public.e % order == 1 for half, order in halves)
+    exponents = (numbers.dmp1, p - 1), (numbers.dmq1, q - 1)
+    return all(exponent == numbers.d % order and exponent * public.e % order == 1 for exponent, order in exponents)
 
 
-def _flaw_of_root(root: x509.Certificate, now: datetime.datetime) -> str:
-    """Return why TLS would refuse what this root signs; "" if it would not. A rotation to such a root would succeed
-    over the open connections, and afterwards no node could connect."""
+def _root_problem(root: x509.Certificate, now: datetime.datetime) -> str:
+    """Return why TLS would refuse what this root signs; "" if it would not.
+
+    A rotation to such a root would succeed over the open connections, and afterwards no node could connect.
+    """
     if root.public_key_algorithm_oid not in _SIGNING_KINDS:  # first: see `_key_of_request`
         return "has a kind of key that cannot sign"
     if len(root.public_bytes(Encoding.PEM)) > ROOT_BYTES_MAX:
@@ -187,24 +206,28 @@ def _flaw_of_root(root: x509.Certificate, now: datetime.datetime) -> str:
             return f"needs a key of at least {CURVE_BITS_MIN} bits"
     if root.not_valid_before_utc > now:
         return "is not valid yet"
-    if not _serves_both_sides(root):
+    if not _allows_server_and_client(root):
         return "must allow server and client authentication"
     return "" if is_authority else "is not that of a CA"
 
 
 def _may_cover_a_node(name: x509.GeneralName) -> bool:
-    """The DNS names of nodes have no dot."""
+    """Return whether a name constraint could apply to a node. The DNS names of nodes have no dot."""
     return isinstance(name, x509.DirectoryName) or (isinstance(name, x509.DNSName) and "." not in name.value)
 
 
-def _serves_both_sides(certificate: x509.Certificate) -> bool:
-    usages = (each.value for each in certificate.extensions if isinstance(each.value, x509.ExtendedKeyUsage))
-    return all(set(usage).issuperset(_BOTH_SIDES) for usage in usages)
+def _allows_server_and_client(certificate: x509.Certificate) -> bool:
+    usages = (
+        extension.value for extension in certificate.extensions if isinstance(extension.value, x509.ExtendedKeyUsage)
+    )
+    return all(set(usage).issuperset(_SERVER_AND_CLIENT) for usage in usages)
 
 
 def cross_signed(old: Root, new: TrustRoot) -> str:
-    """Return the new root as an intermediate certificate of the old one (PEM). A node that trusts only the old root
-    then trusts certificates of the new one."""
+    """Return the new root as an intermediate certificate of the old one (PEM).
+
+    A node that trusts only the old root then trusts certificates of the new one.
+    """
     certificate = x509.load_pem_x509_certificate(new.certificate.encode())
     signer = x509.load_pem_x509_certificate(old.trust.certificate.encode())
     signed = (
@@ -219,7 +242,7 @@ def cross_signed(old: Root, new: TrustRoot) -> str:
         .add_extension(_usage(signs_certificates=True), critical=True)
         .add_extension(_key_id(certificate), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(_key_id(signer)), critical=False)
-        .sign(_private(old.key), hashes.SHA256())
+        .sign(_load_private_key(old.key), hashes.SHA256())
     )
     return signed.public_bytes(Encoding.PEM).decode()
 
@@ -230,11 +253,15 @@ def new_key() -> bytes:
 
 
 def request_of(key: bytes, like: str = "") -> bytes:
-    """Return a request for a certificate (PEM). The signer determines its contents. like: a certificate whose
-    subject is asked for."""
+    """Return a certificate signing request (PEM). The signer determines the certificate's contents.
+
+    Args:
+        key: The private key, PEM.
+        like: A certificate whose subject is requested, PEM; by default the subject is empty.
+    """
     subject = x509.load_pem_x509_certificate(like.encode()).subject if like else x509.Name([])
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject)
-    return builder.sign(_private(key), hashes.SHA256()).public_bytes(Encoding.PEM)
+    return builder.sign(_load_private_key(key), hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
 def sign(
@@ -270,55 +297,63 @@ def sign(
         .not_valid_after(now + datetime.timedelta(seconds=expiry_s))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(_BOTH_SIDES), critical=False)
+        .add_extension(x509.ExtendedKeyUsage(_SERVER_AND_CLIENT), critical=False)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(_key_id(signer)), critical=False)
-        .sign(_private(root.key), hashes.SHA256())
+        .sign(_load_private_key(root.key), hashes.SHA256())
     )
     return certificate.public_bytes(Encoding.PEM)
 
 
 def _key_of_request(request: bytes) -> ec.EllipticCurvePublicKey:
-    """The kind is checked before the key is loaded, which takes minutes for a Diffie-Hellman key. Raises
-    InvalidCertificateError."""
+    """Return the public key of a valid request.
+
+    The kind is checked before the key is loaded, which takes minutes for a Diffie-Hellman key.
+    """
     try:
-        asked = x509.load_pem_x509_csr(request)
-        kind = asked.public_key_algorithm_oid  # type: ignore[attr-defined]  # missing in the library's stubs
-        is_of_curve = kind == PublicKeyAlgorithmOID.EC_PUBLIC_KEY
-        if is_of_curve and asked.is_signature_valid:
-            return cast(ec.EllipticCurvePublicKey, asked.public_key())
+        csr = x509.load_pem_x509_csr(request)
+        kind = csr.public_key_algorithm_oid  # type: ignore[attr-defined]  # missing in the library's stubs
+        is_elliptic = kind == PublicKeyAlgorithmOID.EC_PUBLIC_KEY
+        if is_elliptic and csr.is_signature_valid:
+            return cast(ec.EllipticCurvePublicKey, csr.public_key())
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise InvalidCertificateError("the certificate request can not be read") from error
-    if is_of_curve:
+    if is_elliptic:
         raise InvalidCertificateError("the certificate request is not signed by its key")
     raise InvalidCertificateError("the key of a certificate request must be one of an elliptic curve")
 
 
 def check_request(request: bytes) -> None:
-    """Check a node's request before an external CA sees it. Raises InvalidCertificateError if it asks for any name or
-    extension, which that CA might grant."""
+    """Check a node's request before an external CA sees it.
+
+    Raises:
+        InvalidCertificateError: It is invalid, or asks for a name or an extension, which that CA might grant.
+    """
     _key_of_request(request)
     try:
-        asked = x509.load_pem_x509_csr(request)
-        plain = request.isascii() and request.count(b"-----BEGIN") == 1 and not asked.subject and not asked.attributes
+        csr = x509.load_pem_x509_csr(request)
+        is_bare = request.isascii() and request.count(b"-----BEGIN") == 1 and not csr.subject and not csr.attributes
     except (ValueError, TypeError, KeyError) as error:
         raise InvalidCertificateError("the certificate request can not be read") from error
-    if not plain:
+    if not is_bare:
         raise InvalidCertificateError("a certificate request must not ask for names or extensions")
 
 
 def checked_reply(certificate: str, request: bytes, root: str) -> bytes:
-    """Return the first certificate (PEM) of an external CA's reply. Raises InvalidCertificateError unless the root has
-    signed it for the request's key."""
+    """Return the first certificate (PEM) of an external CA's reply.
+
+    Raises:
+        InvalidCertificateError: The root has not signed it for the request's key, or its usage is too narrow.
+    """
     try:
         signed = x509.load_pem_x509_certificate(certificate.encode())
         signed.verify_directly_issued_by(x509.load_pem_x509_certificate(root.encode()))
-        fits = _has_key(signed, x509.load_pem_x509_csr(request).public_key())
+        key_matches = _has_key(signed, x509.load_pem_x509_csr(request).public_key())
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise InvalidCertificateError("its reply is no certificate of the swarm's root") from error
-    if not fits:
+    if not key_matches:
         raise InvalidCertificateError("its certificate is for another key")
-    if not _serves_both_sides(signed):
+    if not _allows_server_and_client(signed):
         raise InvalidCertificateError("its certificates must allow server and client authentication")
     return signed.public_bytes(Encoding.PEM)
 
@@ -326,30 +361,33 @@ def checked_reply(certificate: str, request: bytes, root: str) -> bytes:
 def is_for_key(certificate: bytes, key: bytes) -> bool:
     """Whether a certificate (PEM) can be read, and belongs to a private key."""
     try:
-        return _has_key(x509.load_pem_x509_certificate(certificate), _private(key).public_key())
+        return _has_key(x509.load_pem_x509_certificate(certificate), _load_private_key(key).public_key())
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
         return False
 
 
 def _has_key(certificate: x509.Certificate, key: PublicKeyTypes) -> bool:
-    """The kind comes first: see `_key_of_request`."""
+    """Compare the keys, after checking the kind (see `_key_of_request`)."""
     return certificate.public_key_algorithm_oid in _SIGNING_KINDS and certificate.public_key() == key
 
 
 def identity_of(certificate: bytes) -> Identity:
-    """Return the contents of a node's certificate (DER or PEM). TLS has checked its signature. Raises
-    InvalidCertificateError."""
+    """Return the contents of a node's certificate (DER or PEM), whose signature TLS has checked.
+
+    Raises:
+        InvalidCertificateError: It is not a node's certificate.
+    """
     try:
-        pem = certificate.startswith(b"-----")
-        read = x509.load_pem_x509_certificate(certificate) if pem else x509.load_der_x509_certificate(certificate)
-        values = {each.oid: str(each.value) for each in read.subject}
+        is_pem = certificate.startswith(b"-----")
+        parsed = x509.load_pem_x509_certificate(certificate) if is_pem else x509.load_der_x509_certificate(certificate)
+        values = {attribute.oid: str(attribute.value) for attribute in parsed.subject}
         role = next(role for role, name in ROLE_NAMES.items() if name == values[NameOID.ORGANIZATIONAL_UNIT_NAME])
         return Identity(
             NodeID(values[NameOID.COMMON_NAME]),
             role,
             SwarmID(values[NameOID.ORGANIZATION_NAME]),
-            read.not_valid_before_utc,
-            read.not_valid_after_utc,
+            parsed.not_valid_before_utc,
+            parsed.not_valid_after_utc,
             int(values.get(NameOID.SERIAL_NUMBER, 0)),
         )
     except (ValueError, TypeError, KeyError, StopIteration, UnsupportedAlgorithm, x509.InvalidVersion) as error:
@@ -378,20 +416,20 @@ def trust_in(certificate: str) -> TrustRoot:
 
 
 def join_token(root_certificate: str, random: bytes) -> str:
-    """Return `SWMTKN-1-<digest of the root certificate>-<secret>`. random: SECRET_BYTES of random data."""
+    """Return `SWMTKN-1-<digest of the root certificate>-<secret>`, with a secret from SECRET_BYTES of `random`."""
     return f"SWMTKN-1-{_digest(root_certificate)}-{base36(random, SECRET_DIGITS)}"
 
 
 def check_root(token: str, root_certificate: str) -> bool:
     """Whether a token belongs to this root. Raises ValueError for an invalid token."""
-    return hmac.compare_digest(_parts(token)[0], _digest(root_certificate))
+    return hmac.compare_digest(_token_parts(token)[0], _digest(root_certificate))
 
 
 def is_token(token: str) -> bool:
     return _TOKEN.fullmatch(token) is not None
 
 
-def _parts(token: str) -> tuple[str, str]:
+def _token_parts(token: str) -> tuple[str, str]:
     match = _TOKEN.fullmatch(token)
     if match is None:
         raise ValueError("invalid join token")
@@ -416,8 +454,8 @@ def _key_id(root: x509.Certificate) -> x509.SubjectKeyIdentifier:
         return x509.SubjectKeyIdentifier.from_public_key(root.public_key())
 
 
-def _private(key: bytes) -> _SigningKey:
-    """`root_of` checks an RSA key once."""
+def _load_private_key(key: bytes) -> _SigningKey:
+    """Load a key without validating it; `root_of` checks an RSA key once."""
     return cast(_SigningKey, serialization.load_pem_private_key(key, None, unsafe_skip_rsa_key_validation=True))
 
 

@@ -27,31 +27,37 @@ IS_A_CA = {"id": "2.5.29.19", "critical": True, "value": "30030101ff"}
 """The extension basicConstraints with cA, in DER."""
 
 
-class _Text(msgspec.Struct, frozen=True):
+class _ReplyItem(msgspec.Struct, frozen=True):
     certificate: str = ""
     message: str = ""
 
 
 class _Reply(msgspec.Struct, frozen=True):
-    result: _Text | None = None
-    errors: Sequence[_Text] | None = None
+    result: _ReplyItem | None = None
+    errors: Sequence[_ReplyItem] | None = None
 
 
 class ExternalSigner:
-    """urls: tried in order. root: PEM. own: this manager's credentials. Methods raise DriverError."""
+    """Has certificates signed by a CFSSL server. Its methods raise DriverError.
 
-    def __init__(self, network: PeerNetwork, urls: Sequence[str], root: str, own: Credentials) -> None:
+    Args:
+        urls: The servers, which are tried in order.
+        root: The certificate for which they sign, PEM.
+        credentials: This manager's own.
+    """
+
+    def __init__(self, network: PeerNetwork, urls: Sequence[str], root: str, credentials: Credentials) -> None:
         self._network = network
         self._urls = urls
         self._root = root
-        self._credentials = own._replace(roots=(root,))
+        self._credentials = credentials._replace(roots=(root,))
 
     async def sign(self, request: bytes, node_id: NodeID, peer: int, cluster_id: SwarmID) -> bytes:
         """Return a node's certificate (PEM). The server decides its lifetime. Also raises InvalidCertificateError."""
         certificates.check_request(request)
         role = Role.MANAGER if peer else Role.WORKER
         subject = {"CN": node_id, "names": [{"OU": ROLE_NAMES[role], "O": cluster_id}], "SerialNumber": str(peer)}
-        certificate = await self._ask(request, {"subject": subject, "hosts": [ROLE_NAMES[role], node_id]})
+        certificate = await self._request_signature(request, {"subject": subject, "hosts": [ROLE_NAMES[role], node_id]})
         signed = certificates.identity_of(certificate)
         if (signed.node_id, signed.role, signed.cluster_id, signed.peer) != (node_id, role, cluster_id, peer):
             raise InvalidCertificateError("the external CA has changed the subject's CN, OU, O or serial number")
@@ -60,9 +66,9 @@ class ExternalSigner:
     async def cross_sign(self, new: Root) -> str:
         """Return the next root as an intermediate certificate (PEM)."""
         request = certificates.request_of(new.key, like=new.trust.certificate)
-        return (await self._ask(request, {"extensions": [IS_A_CA]})).decode()
+        return (await self._request_signature(request, {"extensions": [IS_A_CA]})).decode()
 
-    async def _ask(self, request: bytes, fields: Mapping[str, object]) -> bytes:
+    async def _request_signature(self, request: bytes, fields: Mapping[str, object]) -> bytes:
         body = msgspec.json.encode({"certificate_request": request.decode(), **fields})
         failures = []
         for url in self._urls:
@@ -89,7 +95,9 @@ class ExternalSigner:
     async def _post(self, url: str, body: bytes) -> bytes:
         host, port, target = ca_address(url)
         headers = {"Host": urlsplit(url).netloc, "Content-Type": "application/json", "Content-Length": str(len(body))}
-        http, reply, received = h11.Connection(h11.CLIENT), bytearray(), 0
+        http = h11.Connection(h11.CLIENT)
+        reply = bytearray()
+        received = 0
         head = http.send(h11.Request(method="POST", target=target, headers=list(headers.items())))
         async with (await self._network.connect(host, port, self._credentials)).stream as stream:
             await stream.send_all(head + body)
@@ -97,7 +105,8 @@ class ExternalSigner:
                 if isinstance(event, h11.Data):
                     reply += event.data
                 elif event is h11.NEED_DATA:
-                    http.receive_data(data := bytes(await stream.receive_some()))
+                    data = bytes(await stream.receive_some())
+                    http.receive_data(data)
                     received += len(data)
                     if received > REPLY_BYTES_MAX:
                         raise PeerGone("its reply is too long")

@@ -35,7 +35,7 @@ from engine.raft.node import NotLeaderError
 
 QUEUE_MAX = 10_000
 """The maximal number of messages that wait for one connection; with more, it is treated as lost."""
-AGAIN_S = 0.2
+RECONNECT_S = 0.2
 IDLE_S = 30.0
 
 logger = logging.getLogger("ishmael.swarm")
@@ -72,12 +72,12 @@ class _Outbox:
 
 
 class PeerConnections:
-    """The ports `Transport` and `Calls`. Run `run` as long as the manager takes part."""
+    """Implements `Transport` and `Calls`. Run `run` as long as the manager takes part."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self._outboxes: dict[PeerID, _Outbox] = {}
-        self._calls: dict[PeerID, _Calls] = {}
+        self._calls: dict[PeerID, _CallConnection] = {}
         self._connecting: defaultdict[PeerID, trio.Lock] = defaultdict(trio.Lock)
         self._nursery: trio.Nursery | None = None
         self.forked: set[PeerID] = set()
@@ -103,20 +103,22 @@ class PeerConnections:
                 if self._nursery is None or self._nursery.cancel_scope.cancel_called:
                     return
                 outbox = self._outboxes[message.to] = _Outbox()
-                self._nursery.start_soon(self._keep, message.to, outbox, name=f"connection to manager {message.to}")
+                self._nursery.start_soon(
+                    self._stay_connected, message.to, outbox, name=f"connection to manager {message.to}"
+                )
             outbox.used_at = trio.current_time()
             if len(outbox.queue) <= QUEUE_MAX:
                 outbox.queue.append(message)
                 outbox.waiting.set()
 
-    async def _keep(self, peer: PeerID, outbox: _Outbox) -> None:
+    async def _stay_connected(self, peer: PeerID, outbox: _Outbox) -> None:
         """Connect as long as there are messages for the manager."""
         last_warning = ""
         try:
             while trio.current_time() - outbox.used_at < IDLE_S:
-                again_at = trio.current_time() + AGAIN_S
+                retry_at = trio.current_time() + RECONNECT_S
                 try:
-                    await self._feed(peer, outbox)
+                    await self._connect_and_send(peer, outbox)
                 except DriverError as error:
                     if isinstance(error, ExcludedError) and error.exclusion is Exclusion.OLD_HISTORY:
                         self.forked.add(peer)
@@ -124,47 +126,51 @@ class PeerConnections:
                         logger.warning("manager %s: %s", self._directory.name_of(peer), error.message)
                     last_warning = error.message
                 outbox.queue.clear()
-                await trio.sleep_until(again_at)
+                await trio.sleep_until(retry_at)
         finally:
             del self._outboxes[peer]
 
-    async def _feed(self, peer: PeerID, outbox: _Outbox) -> None:
-        """Raises PeerGone when the connection ends."""
+    async def _connect_and_send(self, peer: PeerID, outbox: _Outbox) -> None:
+        """Connect and send messages. Raises PeerGone when the connection ends."""
         connection = await self._directory.dial(peer)
         try:
             await connection.frames.send(self._directory.hello(peer))
             outbox.connected = True
             self._lost(peer)  # earlier messages may have been dropped
             with ungrouped():
-                await self._pass_on(outbox, connection.frames)
+                await self._send_queued(outbox, connection.frames)
         finally:
             outbox.connected = False
             self._lost(peer)
             await connection.frames.aclose()
 
     def _lost(self, peer: PeerID) -> None:
-        """The connection for calls may be dead too, without a sign, as after a power failure of the other host. A call
-        on it would end with an unknown outcome."""
+        """Report lost messages, and close the connection for calls if it is idle.
+
+        It may be dead too, without a sign, as after a power failure of the other host. A call on it would end with an
+        unknown outcome.
+        """
         self._directory.lost(peer)
         if peer in self._calls:
             self._calls[peer].end_if_idle()
 
-    async def _pass_on(self, outbox: _Outbox, frames: Frames) -> None:
+    async def _send_queued(self, outbox: _Outbox, frames: Frames) -> None:
         """Send queued messages until the connection ends. Raises PeerGone in a group."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._watch, frames)
+            nursery.start_soon(self._wait_for_close, frames)
             while True:
                 await outbox.waiting.wait()
-                messages, outbox.queue, outbox.waiting = outbox.queue, [], trio.Event()
+                messages, outbox.queue = outbox.queue, []
+                outbox.waiting = trio.Event()
                 if len(messages) > QUEUE_MAX:
                     raise PeerGone("it takes no more messages")
                 await frames.send(messages)
 
     @staticmethod
-    async def _watch(frames: Frames) -> None:
+    async def _wait_for_close(frames: Frames) -> None:
         """Wait for the end of the connection. The other side sends at most the reason."""
-        refused = await frames.receive(REFUSAL)
-        raise refused.as_error()
+        refusal = await frames.receive(REFUSAL)
+        raise refusal.as_error()
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
@@ -174,23 +180,23 @@ class PeerConnections:
             calls = self._calls.get(manager)
             if calls is None or calls.ended:
                 calls = await self._connect(manager)
-        return await calls.ask(request)
+        return await calls.call(request)
 
-    async def _connect(self, manager: PeerID) -> _Calls:
-        """Raises NotLeaderError: the request was not delivered."""
+    async def _connect(self, manager: PeerID) -> _CallConnection:
+        """Open a connection for calls. A failure is a NotLeaderError, because no request was delivered."""
         nursery = self._nursery
         assert nursery is not None, "the connections are not running"
         try:
             connection = await self._directory.dial(manager)
-            calls = _Calls(connection.frames)
+            calls = _CallConnection(connection.frames)
             await calls.send(CallsHello(self._directory.history))
-        except PeerGone as gone:
-            raise NotLeaderError("ask the leader", gone.message, retriable=True) from gone
+        except PeerGone as error:
+            raise NotLeaderError("ask the leader", error.message, retriable=True) from error
         self._calls[manager] = calls
-        nursery.start_soon(self._keep_calls, manager, calls, name=f"calls to manager {manager}")
+        nursery.start_soon(self._receive_replies, manager, calls, name=f"calls to manager {manager}")
         return calls
 
-    async def _keep_calls(self, manager: PeerID, calls: _Calls) -> None:
+    async def _receive_replies(self, manager: PeerID, calls: _CallConnection) -> None:
         try:
             with calls.scope:
                 await calls.listen()
@@ -199,7 +205,7 @@ class PeerConnections:
                 del self._calls[manager]
 
 
-class _Calls:
+class _CallConnection:
     """A connection for concurrent calls."""
 
     def __init__(self, frames: Frames) -> None:
@@ -215,23 +221,25 @@ class _Calls:
             self.ended = True
             self.scope.cancel()
 
-    async def ask(self, request: bytes) -> bytes:
-        """Raises PeerGone: the request may have been delivered."""
+    async def call(self, request: bytes) -> bytes:
+        """Send a request and return its reply. After PeerGone, the request may have been delivered."""
         number = next(self._numbers)
-        answer, reply = trio.open_memory_channel[bytes](1)
-        self._replies[number] = answer
+        send_channel, receive_channel = trio.open_memory_channel[bytes](1)
+        self._replies[number] = send_channel
         try:
             async with self._sending:
                 await self.send(Call(number, request))
-            return await reply.receive()
+            return await receive_channel.receive()
         except trio.EndOfChannel as end:
             raise PeerGone("the connection was closed") from end
         finally:
             self._replies.pop(number, None)
 
     async def send(self, call: Call | CallsHello) -> None:
-        """If a call is cancelled while it is being sent, the connection is closed, because nothing can follow an
-        incomplete frame."""
+        """Send a frame.
+
+        If that is cancelled, the connection is closed, because nothing can follow an incomplete frame.
+        """
         sent = False
         try:
             await self._frames.send(call)
@@ -247,10 +255,10 @@ class _Calls:
                 if reply.number in self._replies:
                     self._replies.pop(reply.number).send_nowait(reply.reply)
             logger.warning("the leader refuses commands from this manager: %s", reply.message)
-        except PeerGone as gone:
-            logger.debug("calls to a manager: %s", gone.message)
+        except PeerGone as error:
+            logger.debug("calls to a manager: %s", error.message)
         finally:
             self.ended = True
-            for answer in self._replies.values():
-                answer.close()
+            for send_channel in self._replies.values():
+                send_channel.close()
             await self._frames.aclose()

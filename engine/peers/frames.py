@@ -9,8 +9,7 @@ small. `send` and `receive` have no deadline; their callers set one. Does not kn
 | `JoinRequest` | the same, on a connection that it has verified | `JoinReply` or `Refusal` |
 | `RaftHello` | a manager | lists of Raft's messages, one way |
 | `CallsHello` | a manager | `Call` one way, `CallReply` the other, in any order |
-| `SessionHello` | each node, to the leader | `Report` one way, `SessionMessage` or `ReportAck` back; `Refusal` names
-the leader |
+| `SessionHello` | each node, to the leader | `Report` one way, `SessionMessage`, `ReportAck` or `Refusal` back |
 | `RelayHello` | a follower, to the leader | the frames of another node's session |
 | `TasksHello` | each node, to any manager | assignments one way, reports of tasks the other (task_frames.py) |
 | `LogsRequest` | a manager | nothing |
@@ -48,7 +47,7 @@ OLD_HISTORY = (
     "Leave the swarm and join it again"
 )
 REMOVED = "node {} is not part of this swarm: it was removed"
-HEAD_BYTES = 4
+HEADER_BYTES = 4
 READ_BYTES = 64 << 10
 
 
@@ -57,11 +56,18 @@ class RootRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskRoot"):
 
 
 class RootReply(msgspec.Struct, frozen=True, array_like=True, tag="RootIs"):
+    """The swarm's root certificate, PEM."""
+
     certificate: str
 
 
 class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskToJoin"):
-    """request: for a certificate, PEM. cannot_listen: why the node's port is not free, which a manager needs."""
+    """Asks for admission to the swarm.
+
+    Attributes:
+        request: A certificate signing request, PEM.
+        cannot_listen: Why the node's port is not free, which a manager needs; "" if it is.
+    """
 
     token: str
     request: bytes
@@ -74,8 +80,13 @@ class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="AskToJoin")
 
 
 class ManagerKeys(msgspec.Struct, frozen=True, array_like=True):
-    """The data that makes a node a manager: its number among Raft's members, the key of encrypted values, and
-    the key with which it must lock them if managers are locked."""
+    """The data that makes a node a manager.
+
+    Attributes:
+        peer: Its Raft id.
+        values: The key for encrypted values in the swarm's log.
+        unlock_key: The key with which it must lock its keys; empty unless managers are locked.
+    """
 
     peer: PeerID
     values: bytes
@@ -86,8 +97,14 @@ class ManagerKeys(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag="Joined"):
-    """roots: certificates to trust. managers: addresses. manager: None for a worker. history: of the cluster, see
-    `SwarmState`."""
+    """Admits a node.
+
+    Attributes:
+        roots: The certificates to trust, PEM.
+        managers: Their addresses.
+        manager: None for a worker.
+        history: See `SwarmState.history`.
+    """
 
     cluster_id: SwarmID
     node_id: NodeID
@@ -99,8 +116,13 @@ class JoinReply(msgspec.Struct, frozen=True, array_like=True, tag="Joined"):
 
 
 class RaftHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """history: see `SwarmState.history`. address: at which the sender can be reached. managers: the addresses of
-    all members, for a receiver whose log does not have them yet."""
+    """Opens a connection for Raft's messages.
+
+    Attributes:
+        history: See `SwarmState.history`.
+        address: Where the sender can be reached.
+        managers: The addresses of all members, for a receiver whose log does not have them yet.
+    """
 
     sender: PeerID
     to: PeerID
@@ -110,33 +132,40 @@ class RaftHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class CallsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """history: see `SwarmState.history`."""
+    """Opens a connection for calls. For `history`, see `SwarmState.history`."""
 
     history: str
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Commands for the leader (engine/raft/cluster_log.py). number: identifies the call on its connection."""
+    """Commands for the leader (engine/raft/cluster_log.py). `number` identifies the call on its connection."""
 
     number: int
     request: bytes
 
 
 class CallReply(msgspec.Struct, frozen=True, array_like=True, tag="Answer"):
+    """The reply to the `Call` with the same number."""
+
     number: int
     reply: bytes
 
 
 class SessionHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The sender is identified by its certificate. history: of its log, if it is a manager. unreachable: the
-    addresses at which its last attempts have failed. A follower relays the session if the leader's is among them."""
+    """Opens a node's session. The sender is identified by its certificate.
+
+    Attributes:
+        history: Of its log, if it is a manager.
+        unreachable: The addresses at which its last attempts have failed. A follower relays the session if the leader's
+            is among them.
+    """
 
     history: str | None = None
     unreachable: tuple[str, ...] = ()
 
 
 class RelayHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A follower passes on the session of a node that it has authenticated. remote: that node's IP address."""
+    """Opens a session that a follower relays for a node that it has authenticated, with the IP address `remote`."""
 
     history: str
     node_id: NodeID
@@ -168,13 +197,20 @@ class LogsRequest(msgspec.Struct, frozen=True, array_like=True, tag="LogsWanted"
 
 
 class LogsHello(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """Opens the connection on which a node answers a `LogsRequest`."""
+
     subscription: str
 
 
 class ReportAck(msgspec.Struct, frozen=True, array_like=True, tag="Heard"):
-    """The reply to a report if the orders are unchanged. The kernel of a frozen leader would still accept reports.
-    next_s: the next report is due after this time, if that is less than a period. forked: one of the leader's managers
-    has gone on alone."""
+    """The reply to a report if the session message is unchanged.
+
+    Without it a node could not detect a frozen leader, whose kernel still accepts reports.
+
+    Attributes:
+        next_s: The next report is due after this time, if that is less than a period.
+        forked: Whether one of the leader's managers has continued alone.
+    """
 
     next_s: Annotated[float, msgspec.Meta(ge=0)] = math.inf
     forked: bool = False
@@ -190,7 +226,12 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A node's heartbeat. request: for a new certificate, b"" if none is needed. leaving: the node stops in order."""
+    """A node's heartbeat.
+
+    Attributes:
+        request: A request for a new certificate; empty if none is needed.
+        leaving: Whether the node is shutting down in order.
+    """
 
     description: NodeDescription
     address: str
@@ -211,8 +252,14 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class SessionMessage(msgspec.Struct, frozen=True, array_like=True, tag="Orders"):
-    """The data for a node, sent after each change. certificate: the reply to the last request. manager: None for a
-    worker. period_s: between two reports. history: see `SwarmState.history`."""
+    """The leader's data for a node, sent after each change.
+
+    Attributes:
+        manager: None for a worker.
+        certificate: The reply to the last request.
+        period_s: The time between two reports.
+        history: See `SwarmState.history`.
+    """
 
     roots: tuple[str, ...]
     managers: tuple[str, ...]
@@ -249,8 +296,12 @@ class ExcludedError(DriverError):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="Refused"):
-    """leader: the address to ask instead, "" when there is none. code: gRPC's word for the reason, which Docker's users
-    read in front of the words."""
+    """Refuses a request or ends a connection.
+
+    Attributes:
+        leader: The address to ask instead; "" if there is none.
+        code: gRPC's status name, which Docker's users see in front of the message.
+    """
 
     message: str
     leader: str = ""
@@ -293,39 +344,46 @@ class Frames:
 
     def __init__(self, stream: trio.abc.Stream, bytes_max: int = FRAME_BYTES_MAX) -> None:
         self._stream = stream
-        self._read = bytearray()
+        self._buffer = bytearray()
         self.bytes_max = bytes_max
 
     async def send(self, message: object) -> None:
-        """Raises PeerGone."""
+        """Send one message.
+
+        Raises:
+            PeerGone: The connection has failed.
+        """
         data = msgspec.msgpack.encode(message)
         with _translated():
-            await self._stream.send_all(len(data).to_bytes(HEAD_BYTES, "big") + data)
+            await self._stream.send_all(len(data).to_bytes(HEADER_BYTES, "big") + data)
 
     async def receive(self, decoder: msgspec.msgpack.Decoder[T]) -> T:
-        """Return the next message. Raises PeerGone, also for a message that is too long, invalid, or not allowed
-        now. A cancelled call loses nothing."""
-        if self._read:  # It came with the last one. A thousand small ones at once would hold up the loop.
+        """Return the next message. A cancelled call loses nothing.
+
+        Raises:
+            PeerGone: The connection has ended, or the message is too long, invalid, or not one of the decoder's.
+        """
+        if self._buffer:  # It came with the last one. A thousand small ones at once would hold up the loop.
             await trio.lowlevel.checkpoint()
-        await self._fill(HEAD_BYTES)
-        length = int.from_bytes(self._read[:HEAD_BYTES], "big")
+        await self._fill(HEADER_BYTES)
+        length = int.from_bytes(self._buffer[:HEADER_BYTES], "big")
         if length > self.bytes_max:
             raise PeerGone(f"a message of {length} bytes is longer than {self.bytes_max}")
-        await self._fill(HEAD_BYTES + length)
-        data = bytes(self._read[HEAD_BYTES : HEAD_BYTES + length])
-        del self._read[: HEAD_BYTES + length]
+        await self._fill(HEADER_BYTES + length)
+        data = bytes(self._buffer[HEADER_BYTES : HEADER_BYTES + length])
+        del self._buffer[: HEADER_BYTES + length]
         try:
             return decoder.decode(data)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise PeerGone(f"a message can not be read: {error}") from error
 
     async def _fill(self, size: int) -> None:
-        while len(self._read) < size:
+        while len(self._buffer) < size:
             with _translated():
                 data = await self._stream.receive_some(READ_BYTES)
             if not data:
                 raise PeerGone("the connection was closed")
-            self._read += data
+            self._buffer += data
 
     async def aclose(self) -> None:
         """Close immediately, without a message to the other side, whose next read fails."""

@@ -29,5 +29,6 @@ class _End(trio.abc.Stream):
 
 def loopback() -> tuple[Frames, Frames]:
     """Return the two ends of a new connection."""
-    there, back = trio.open_memory_channel[bytes](1), trio.open_memory_channel[bytes](1)
-    return Frames(_End(there[0], back[1])), Frames(_End(back[0], there[1]))
+    client_send, server_receive = trio.open_memory_channel[bytes](1)
+    server_send, client_receive = trio.open_memory_channel[bytes](1)
+    return Frames(_End(client_send, client_receive)), Frames(_End(server_send, server_receive))

@@ -1,6 +1,6 @@
 """A connection to another node of the cluster, with the identity in its certificate.
 
-Owns the deadline for connecting, and the check that the other side is a manager. Does not know: TLS (the port
+Owns the deadline for connecting, and the check that the other side is a manager. Does not know: TLS (the driver in
 engine/drivers/interfaces/peers.py), the messages.
 """
 
@@ -21,7 +21,13 @@ _MAPPED_PREFIX = "::ffff:"
 
 
 class SecureStream(NamedTuple):
-    """identity: of the other side; None without a certificate. local, remote: IP addresses."""
+    """A TLS connection to another node.
+
+    Attributes:
+        identity: Of the other side; None if it has shown no certificate.
+        local: This side's IP address.
+        remote: The other side's IP address.
+    """
 
     frames: Frames
     identity: Identity | None
@@ -30,7 +36,11 @@ class SecureStream(NamedTuple):
 
 
 async def identified(channel: Channel) -> SecureStream:
-    """Raises PeerGone, and closes the channel, if its certificate is not that of a node."""
+    """Return the channel with the identity in the other side's certificate.
+
+    Raises:
+        PeerGone: The certificate is not that of a node. The channel is closed.
+    """
     frames = Frames(channel.stream)
     try:
         identity = identity_of(channel.certificate) if channel.certificate else None
@@ -45,17 +55,19 @@ async def dial(
     network: PeerNetwork, address: tuple[str, int], credentials: Credentials, node_id: str = ""
 ) -> SecureStream:
     """Connect to a manager. A worker that has taken its address is refused, although the same root signed for it.
-    node_id: accept only this node, also with the certificate that it had before its promotion.
 
-    Raises PeerGone; then nothing was sent to the other node.
+    With a `node_id`, only that node is accepted, also with the certificate that it had before its promotion.
+
+    Raises:
+        PeerGone: There is no connection. Nothing was sent to the other node.
     """
     host, port = address
     with trio.move_on_after(CONNECT_S):
         connection = await identified(await network.connect(host, port, credentials))
         if not credentials.roots:  # anybody may have answered
             connection.frames.bytes_max = WORKER_BYTES_MAX
-        other = connection.identity
-        if other is not None and (other.node_id == node_id if node_id else other.role is Role.MANAGER):
+        identity = connection.identity
+        if identity is not None and (identity.node_id == node_id if node_id else identity.role is Role.MANAGER):
             return connection
         await connection.frames.aclose()
         raise PeerGone(f"{host}:{port} is not node {node_id}" if node_id else f"{host}:{port} is no manager")

@@ -43,28 +43,34 @@ logger = logging.getLogger("ishmael.swarm")
 
 
 class Handler(Protocol):
+    """Serves the connections that a `PeerServer` has accepted."""
+
     async def handle(self, first: FirstFrame, connection: SecureStream) -> None:
         """Serve a connection until it ends. Raises PeerGone; any other DriverError is reported to the other side."""
         ...
 
 
-class _Stranger:
-    """A connection of a node that has shown no certificate yet. has_asked: whether its first frame has arrived."""
+class _Unauthenticated:
+    """A connection whose node has shown no certificate yet."""
 
     def __init__(self, host: str) -> None:
         self.host = host_of(host)
-        self.has_asked = False
+        self.has_first_frame = False
         self.scope = trio.CancelScope()
 
 
 class PeerServer:
-    """credentials: returns this node's newest certificate."""
+    """Accepts connections of other nodes.
+
+    Args:
+        credentials: Returns this node's newest certificate and key.
+    """
 
     def __init__(self, credentials: Callable[[], Credentials], handler: Handler) -> None:
         self._credentials = credentials
         self._handler = handler
-        self._strangers: list[_Stranger] = []
-        self._open: list[str] = []
+        self._unauthenticated: list[_Unauthenticated] = []
+        self._connected_nodes: list[str] = []
         self._bulkhead = Bulkhead("other nodes")
 
     async def run(self, listener: PeerListener) -> None:
@@ -73,38 +79,40 @@ class PeerServer:
             await listener.serve(lambda caller: nursery.start_soon(self._serve, caller, name="another node"))
 
     async def _serve(self, caller: Caller) -> None:
-        stranger = _Stranger(caller.host)
+        pending = _Unauthenticated(caller.host)
         self._make_room()
-        self._strangers.append(stranger)
+        self._unauthenticated.append(pending)
         try:
-            with self._bulkhead.contain(), stranger.scope:
+            with self._bulkhead.contain(), pending.scope:
                 try:
                     connection, first = await self._greet(caller)
-                    stranger.has_asked = True
+                    pending.has_first_frame = True
                     if connection.identity is not None:
-                        self._forget(stranger)
+                        self._forget(pending)
                     await self._answer(first, connection)
-                except PeerGone as gone:
-                    logger.debug("another node: %s", gone.message)
+                except PeerGone as error:
+                    logger.debug("another node: %s", error.message)
         finally:
-            self._forget(stranger)
+            self._forget(pending)
 
-    def _forget(self, stranger: _Stranger) -> None:
+    def _forget(self, pending: _Unauthenticated) -> None:
         with suppress(ValueError):  # it may have made room for another one
-            self._strangers.remove(stranger)
+            self._unauthenticated.remove(pending)
 
     def _make_room(self) -> None:
-        """End the oldest connection of the host that has most, and rather one that has not asked for anything. So a
-        host with many connections, silent or not, cannot lock the others out."""
-        if len(self._strangers) < UNAUTHENTICATED_MAX:
+        """End the oldest connection of the host that has most, preferably one without a first frame.
+
+        So a host with many connections, silent or not, cannot lock the others out.
+        """
+        if len(self._unauthenticated) < UNAUTHENTICATED_MAX:
             return
-        counts = Counter(each.host for each in self._strangers)
-        ended = max(self._strangers, key=lambda each: (counts[each.host], not each.has_asked))
-        self._forget(ended)
-        ended.scope.cancel()
+        counts = Counter(other.host for other in self._unauthenticated)
+        evicted = max(self._unauthenticated, key=lambda other: (counts[other.host], not other.has_first_frame))
+        self._forget(evicted)
+        evicted.scope.cancel()
 
     async def _greet(self, caller: Caller) -> tuple[SecureStream, FirstFrame]:
-        """Raises PeerGone."""
+        """Complete the handshake and receive the first frame, or raise PeerGone."""
         with trio.move_on_after(GREETING_S):
             connection = await identified(await caller.handshake(self._credentials()))
             frames = connection.frames
@@ -121,9 +129,9 @@ class PeerServer:
 
     async def _answer(self, first: FirstFrame, connection: SecureStream) -> None:
         node_id = connection.identity.node_id if connection.identity is not None else ""
-        self._open.append(node_id)
+        self._connected_nodes.append(node_id)
         try:
-            if node_id and self._open.count(node_id) > CONNECTIONS_MAX:
+            if node_id and self._connected_nodes.count(node_id) > CONNECTIONS_MAX:
                 await connection.frames.send(Refusal(f"this node has {CONNECTIONS_MAX} connections already"))
                 return
             with ungrouped():
@@ -135,5 +143,5 @@ class PeerServer:
             with trio.move_on_after(GREETING_S):
                 await connection.frames.send(Refusal(error.message, exclusion=exclusion))
         finally:
-            self._open.remove(node_id)
+            self._connected_nodes.remove(node_id)
             await connection.frames.aclose()

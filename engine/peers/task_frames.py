@@ -18,27 +18,34 @@ QUIET_S = 5.0
 REPORTS_MAX = 100
 ERROR_LENGTH_MAX = 1024
 ShortText = Annotated[str, msgspec.Meta(max_length=255)]
-NAMES_MAX, NAME_LENGTH_MAX, ADDRESS_LENGTH_MAX = 16, 128, 45
-"""Every node of a network gets all its attachments in one item."""
+# These limits are small, because every node of a network gets all its attachments in one item.
+NAMES_MAX = 16
+NAME_LENGTH_MAX = 128
+ADDRESS_LENGTH_MAX = 45
 AttachmentName = Annotated[str, msgspec.Meta(max_length=NAME_LENGTH_MAX, pattern="^[ -~]*$")]
 AttachmentAddress = Annotated[str, msgspec.Meta(max_length=ADDRESS_LENGTH_MAX)]
 
 
 class ItemChanges(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Changes of a node's assignments since the connection began. None removes an item. is_last: the node has a
-    complete state after this frame, and acts on it."""
+    """Changes of a node's assignments since the connection began.
+
+    Attributes:
+        items: The new values by key; None removes an item.
+        is_last: Whether the node has a complete state after this frame, and should act on it.
+    """
 
     items: Mapping[str, AnyItem | None]
     is_last: bool
 
 
 class TaskReports(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """What a node has observed of its tasks."""
+
     seen: Annotated[dict[TaskID, Observation], msgspec.Meta(max_length=REPORTS_MAX)]
 
 
 class AttachmentReport(msgspec.Struct, frozen=True, array_like=True, tag="GuestReport"):
-    """A plain container is on a network, or has left it. network: its name or id. See `ContainerAttachment` for the
-    rest."""
+    """A standalone container has joined or left a swarm network, which is named by its name or id."""
 
     network: ShortText
     container_id: AttachmentName
@@ -49,7 +56,7 @@ class AttachmentReport(msgspec.Struct, frozen=True, array_like=True, tag="GuestR
 
 
 class AttachmentReply(msgspec.Struct, frozen=True, array_like=True, tag="GuestAnswer"):
-    """network_id: "" if the report was refused."""
+    """The reply to an `AttachmentReport`. If it was refused, `network_id` is empty, and the rest says why."""
 
     report: AttachmentReport
     network_id: str = ""
@@ -58,7 +65,7 @@ class AttachmentReply(msgspec.Struct, frozen=True, array_like=True, tag="GuestAn
 
 
 class VolumeReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The node has unmounted a cluster volume, or has failed to. serial: of its publication."""
+    """The node has unmounted a cluster volume, or has failed to. `serial` identifies the publication."""
 
     volume_id: ShortText
     serial: int
@@ -66,8 +73,14 @@ class VolumeReport(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class LogLines(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """lines: (text, stream, time, attributes). error: why the task's log cannot be read. The receiver answers each
-    frame with `true` when it has passed it on. None instead of a frame ends the node's logs."""
+    """Lines of a task's log. None instead of a frame ends the node's logs.
+
+    The receiver answers each frame with `true` when it has passed it on.
+
+    Attributes:
+        lines: (text, stream, time, attributes) of each.
+        error: Why the task's log cannot be read; "" if it can.
+    """
 
     task_id: TaskID
     lines: tuple[tuple[str, str, str, Mapping[str, str] | None], ...] = ()

@@ -1,6 +1,6 @@
 """What a projection is: a read model, folded from the log in memory.
 
-Does not know: what a projection means, how the log is written, or how checkpoints are stored (derived/view_store.py).
+Does not know: what a projection means, how the log is written, or how snapshots are stored (derived/view_store.py).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Projection(Protocol):
 
     @property
     def name(self) -> str:
-        """Unique among projections; the key of its checkpoint."""
+        """Unique among projections; the key of its snapshot."""
         ...
 
     @property
@@ -44,8 +44,7 @@ class SpillingProjection(Protocol):
     """A projection that keeps most of its data in a file of its own."""
 
     def spill(self) -> None:
-        """Move data from memory to the file. Called between two batches while the projection catches up with a long
-        log. Blocking."""
+        """Move data from memory to the file. Blocking; called between two batches while catching up with the log."""
         ...
 
 

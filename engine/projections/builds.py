@@ -18,8 +18,15 @@ KEPT = 100
 
 
 class PastBuild(msgspec.Struct, frozen=True, kw_only=True):
-    """Times in ns; ended_at: 0 while the build runs. error: "" unless the build failed or was cancelled. steps, found:
-    the number of steps, and how many of them were in the cache."""
+    """A running or finished build.
+
+    Attributes:
+        started_at: UTC nanoseconds.
+        ended_at: UTC nanoseconds; 0 while the build runs.
+        error: "" unless the build failed or was cancelled.
+        steps: The number of finished steps.
+        found: How many of them were found in the cache.
+    """
 
     reference: str
     build_id: str
@@ -58,17 +65,17 @@ class Builds:
             )
             return
         if isinstance(event, BuildsForgotten):
-            for each in self.all():
-                if each.reference in event.references and each.ended_at:
-                    del self._builds[each.build_id]
+            for other in self.all():
+                if other.reference in event.references and other.ended_at:
+                    del self._builds[other.build_id]
             return
         build = self._builds.get(recorded.key)
         if build is None:
             return
         match event:
             case BuildStepDone():
-                found = build.found + bool(event.found or event.step.made_at)
-                self._builds[recorded.key] = replace(build, steps=build.steps + 1, found=found)
+                cache_hits = build.found + bool(event.found or event.step.made_at)
+                self._builds[recorded.key] = replace(build, steps=build.steps + 1, found=cache_hits)
                 return
             case BuildFinished():
                 self._builds[recorded.key] = replace(build, ended_at=event.at)
@@ -76,7 +83,7 @@ class Builds:
                 self._builds[recorded.key] = replace(build, ended_at=event.at, error=event.error)
             case BuildCancelled():
                 self._builds[recorded.key] = replace(build, ended_at=event.at, error=event.why, is_cancelled=True)
-        ended = [one.build_id for one in self._builds.values() if one.ended_at]
+        ended = [other.build_id for other in self._builds.values() if other.ended_at]
         for build_id in ended[:-KEPT]:
             del self._builds[build_id]
 
@@ -84,7 +91,7 @@ class Builds:
         return self._builds.get(build_id)
 
     def all(self) -> tuple[PastBuild, ...]:
-        """Oldest first."""
+        """Return all builds, oldest first."""
         return tuple(self._builds.values())
 
     def dump(self) -> object:
@@ -92,7 +99,7 @@ class Builds:
 
     def restore(self, dumped: bytes) -> None:
         self.reset()
-        self._builds |= {one.build_id: one for one in msgspec.msgpack.decode(dumped, type=list[PastBuild])}
+        self._builds |= {build.build_id: build for build in msgspec.msgpack.decode(dumped, type=list[PastBuild])}
 
     def reset(self) -> None:
         self._builds.clear()

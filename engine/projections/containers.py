@@ -18,6 +18,8 @@ from engine.projections.states import States
 
 
 class Containers(States[ContainerState]):
+    """The containers by id, with indexes of their names and links."""
+
     def __init__(self) -> None:
         super().__init__(DECIDER, ContainerState)
         self._ids: dict[str, str] = {}
@@ -31,20 +33,20 @@ class Containers(States[ContainerState]):
 
     def changed(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
         self.revision += 1
-        old = before.name if before is not None else ""
-        new = after.name if after is not None else ""
-        if old != new:
-            if old and self._ids.get(old) == key:
-                del self._ids[old]
-            if new:
-                self._ids[new] = key
-        was, now = (state.links if state is not None else () for state in (before, after))
-        if was != now:
-            for link in was:
+        old_name = before.name if before is not None else ""
+        new_name = after.name if after is not None else ""
+        if old_name != new_name:
+            if old_name and self._ids.get(old_name) == key:
+                del self._ids[old_name]
+            if new_name:
+                self._ids[new_name] = key
+        old_links, new_links = (state.links if state is not None else () for state in (before, after))
+        if old_links != new_links:
+            for link in old_links:
                 self._linking.get(link.container_id, {}).pop(key, None)
-            for link in now:
+            for link in new_links:
                 self._linking.setdefault(link.container_id, {})[key] = None
-            for link in was:
+            for link in old_links:
                 if not self._linking.get(link.container_id, True):
                     del self._linking[link.container_id]
 
@@ -60,17 +62,19 @@ class Containers(States[ContainerState]):
         return tuple(sorted(f"{owner.name}/{link.alias}" for owner, link in self.linking_to(container_id)))
 
     def network_owner(self, state: ContainerState) -> ContainerID:
-        """Return the container that made this one's network namespace, and has its /etc/hosts, hostname and
-        resolv.conf: itself, or the end of a chain of `--network container:`. That one may have been removed."""
-        while (donor_id := namespace_owners(state.host).get(Kind.NETWORK)) and (donor := self.get(donor_id)):
-            state = donor
-        return ContainerID(donor_id or state.container_id)
+        """Return the container that owns this one's network namespace, /etc/hosts, hostname and resolv.conf.
+
+        That is the container itself, or the end of a chain of `--network container:`, which may have been removed.
+        """
+        while (owner_id := namespace_owners(state.host).get(Kind.NETWORK)) and (owner := self.get(owner_id)):
+            state = owner
+        return ContainerID(owner_id or state.container_id)
 
     def find(self, reference: str) -> ContainerState:
         """Find by id, name or unique prefix. Raises Rejected: NOT_FOUND, or INVALID for an ambiguous prefix."""
         state = self.get(reference)
         if state is None:
-            key = self._named(reference.removeprefix("/"))
+            key = self._id_by_name(reference.removeprefix("/"))
             state = self.get(key) if key is not None else self.by_prefix(reference)
         if state is None:
             raise Rejected(Reason.NOT_FOUND, f"No such container: {reference}")
@@ -80,7 +84,7 @@ class Containers(States[ContainerState]):
         """Return the container with exactly this name."""
         return self.get(self._ids.get(name.removeprefix("/"), ""))
 
-    def _named(self, name: str) -> str | None:
+    def _id_by_name(self, name: str) -> str | None:
         """Return the id for a container's own name, or for a name that a link gives it."""
         owner_name, slash, alias = name.partition("/")
         owner = self.get(self._ids.get(owner_name, "")) if slash else None

@@ -24,7 +24,7 @@ class ProjectionDispatcher:
         self._followers: dict[type[Event], tuple[Handler, ...]] = {}
 
     def dispatch(self, recorded: Recorded, after: Any) -> None:
-        """after: the state of the event's stream after it."""
+        """Pass an event, and the state of its stream after it, to the projections that follow it."""
         event = type(recorded.event)
         followers = self._followers.get(event)
         if followers is None:

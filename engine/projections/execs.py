@@ -8,6 +8,8 @@ from engine.projections.states import States
 
 
 class Execs(States[ExecState]):
+    """The execs by id, with an index by container."""
+
     def __init__(self) -> None:
         super().__init__(DECIDER, ExecState)
         self._by_container: dict[str, dict[str, None]] = {}

@@ -19,6 +19,8 @@ _HEX_PREFIX = regexp.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
 
 
 class Images(States[ImageState]):
+    """The images by id, with indexes of their references and of the OCI indexes that they belong to."""
+
     def __init__(self) -> None:
         super().__init__(DECIDER, ImageState)
         self._by_reference: dict[str, str] = {}
@@ -39,10 +41,11 @@ class Images(States[ImageState]):
                 del self._by_reference[reference]
         for reference in new - old:
             self._by_reference[reference] = key
-        was, now = before.indexes.keys() if before else set(), after.indexes.keys() if after else set()
-        for index in was - now:
+        old_indexes = before.indexes.keys() if before else set()
+        new_indexes = after.indexes.keys() if after else set()
+        for index in old_indexes - new_indexes:
             self._by_index[index].discard(key)
-        for index in now - was:
+        for index in new_indexes - old_indexes:
             self._by_index.setdefault(index, set()).add(key)
 
     def lookup(self, text: str) -> ImageState | None:
@@ -64,21 +67,25 @@ class Images(States[ImageState]):
 
     def _described_by(self, digest: str) -> ImageState | None:
         """Find an image by the digest of its index or manifest, which buildx writes to `--iidfile` if there is one."""
-        found = self.of_index(digest) or [
+        matches = self.of_index(digest) or [
             state
             for state in self
             if (state.manifest is not None and state.manifest.digest == digest)
             or any(name.endswith(f"@{digest}") for name in state.repository_digests)
         ]
-        return max(found, key=lambda state: bool(state.references), default=None)
+        return max(matches, key=lambda state: bool(state.references), default=None)
 
     def find(self, text: str) -> ImageState:
-        """Like `lookup`, but raises Rejected: NOT_FOUND with the message that makes the CLI pull, INVALID if the text
-        is neither a name nor an id."""
+        """Like `lookup`, for an image that must exist.
+
+        Raises:
+            Rejected: NOT_FOUND, with the message that makes the CLI pull; INVALID if the text is neither a name nor an
+                id.
+        """
         state = self.lookup(text)
         if state is None:
-            shown = text if _ID.fullmatch(text) else parse(text).with_default_tag().familiar
-            raise Rejected(Reason.NOT_FOUND, f"No such image: {shown}")
+            name = text if _ID.fullmatch(text) else parse(text).with_default_tag().familiar
+            raise Rejected(Reason.NOT_FOUND, f"No such image: {name}")
         return state
 
     def owner(self, reference: str) -> str:
@@ -87,12 +94,14 @@ class Images(States[ImageState]):
 
     def of_index(self, index: str) -> list[ImageState]:
         """Return the local images of an index, oldest first."""
-        found = [self.get(key) for key in self._by_index.get(index, ())]
-        return sorted((state for state in found if state is not None), key=lambda state: state.added_at)
+        states = [self.get(key) for key in self._by_index.get(index, ())]
+        return sorted((state for state in states if state is not None), key=lambda state: state.added_at)
 
     def index_of(self, state: ImageState, text: str) -> Digest:
-        """Return the index that the user's reference to an image stands for, or "". An id stands for the image's index
-        if there is exactly one."""
+        """Return the index that a user's reference to an image stands for, or "".
+
+        An id stands for the image's index if there is exactly one.
+        """
         reference = self._parsed(text)
         if reference is not None:
             name = str(reference.with_default_tag())
@@ -103,23 +112,22 @@ class Images(States[ImageState]):
                 return digest if digest in state.indexes else NO_DIGEST
         return next(iter(state.indexes)) if len(state.indexes) == 1 else NO_DIGEST
 
-    def for_platform(self, text: str, wanted: Platform) -> ImageState:
-        """Like `find`, but chooses among the local images of the index: the one for the platform, or for one of its
-        fallbacks."""
+    def for_platform(self, text: str, platform: Platform) -> ImageState:
+        """Like `find`, but choose the index's local image for the platform, or for one of its fallbacks."""
         state = self.find(text)
         index = self.index_of(state, text)
-        here = [state, *(self.of_index(index) if index else ())]
+        local_images = [state, *(self.of_index(index) if index else ())]
         platforms: dict[Platform, ImageState] = {
-            one.platform.normalized: one for one in reversed(here) if one.platform is not None
+            local.platform.normalized: local for local in reversed(local_images) if local.platform is not None
         }
-        for candidate in fallbacks(wanted):
-            found = platforms.get(candidate)
-            if found is not None and found.status is ImageStatus.READY:
-                return found
+        for candidate in fallbacks(platform):
+            image = platforms.get(candidate)
+            if image is not None and image.status is ImageStatus.READY:
+                return image
         raise Rejected(
             Reason.NOT_FOUND,
             f"image with reference {text} was found but its platform ({state.platform}) does not match the specified "
-            f"platform ({wanted})",
+            f"platform ({platform})",
         )
 
     def last_base(self, reference: Reference, platform: Platform) -> tuple[ImageState, BaseImage] | None:
@@ -146,14 +154,14 @@ class Images(States[ImageState]):
 
     def repositories_of(self, state: ImageState) -> list[str]:
         """Return the repositories that the image was pulled from or pushed to, alone or in an index, sorted."""
-        of_indexes = (
+        index_sources = (
             source
             for index in state.indexes
-            for part in self.of_index(index)
-            for source in part.sources
+            for member in self.of_index(index)
+            for source in member.sources
             if source.endswith(f"@{index}")
         )
-        return sorted({source.partition("@")[0] for source in (*state.sources, *of_indexes)})
+        return sorted({source.partition("@")[0] for source in (*state.sources, *index_sources)})
 
     def is_part(self, state: ImageState) -> bool:
         """Whether the image has no name of its own and belongs to an index that has one."""

@@ -8,6 +8,8 @@ from engine.projections.states import States
 
 
 class Networks(States[NetworkState]):
+    """The node's networks by id."""
+
     def __init__(self) -> None:
         super().__init__(DECIDER, NetworkState)
 
@@ -20,8 +22,11 @@ class Networks(States[NetworkState]):
         return next((state for state in self if state.settings.name == name), None)
 
     def lookup(self, reference: str) -> NetworkState | None:
-        """Find by id, name or unique prefix. Returns None if there is none. Raises Rejected(INVALID) for an ambiguous
-        prefix."""
+        """Find by id, name or unique prefix; None if there is no match.
+
+        Raises:
+            Rejected: INVALID, for an ambiguous prefix.
+        """
         state = self.get(reference) or self.named(reference) or self.by_prefix(reference)
         return state if state is not None and state.status is not NetworkStatus.FAILED else None
 

@@ -19,8 +19,7 @@ PREFIX_LENGTH_MIN = 1
 
 
 class States(Generic[S]):
-    """A projection (base.Projection) of key -> state. A stream that has ended is dropped after the call of
-    `changed`."""
+    """A projection (base.Projection) from keys to states. An ended stream is dropped when `changed` is called."""
 
     def __init__(self, decider: Decider[S], state_type: type[S]) -> None:
         self._decider = decider
@@ -75,8 +74,7 @@ class States(Generic[S]):
         return list(self._states.items())
 
     def dump_of(self, states: Mapping[str, Mapping[str, object]]) -> object:
-        """Return what `dump` would return for these states, by aggregate and key. They may be encoded already
-        (`msgspec.Raw`)."""
+        """Return what `dump` would return for these states, by aggregate and key. They may be `msgspec.Raw`."""
         return list(states[self._decider.name].items())
 
     def restore(self, dumped: bytes) -> None:
@@ -109,7 +107,7 @@ class States(Generic[S]):
         """Return the state whose key has this prefix. Raises Rejected(INVALID) if there are several."""
         if len(prefix) < PREFIX_LENGTH_MIN:
             return None
-        found = [key for key in self._states if key.startswith(prefix)]
-        if len(found) > 1:
+        matches = [key for key in self._states if key.startswith(prefix)]
+        if len(matches) > 1:
             raise AmbiguousPrefixError(Reason.INVALID, f"multiple IDs found with provided prefix: {prefix}")
-        return self._states[found[0]] if found else None
+        return self._states[matches[0]] if matches else None

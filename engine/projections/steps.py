@@ -16,7 +16,13 @@ from engine.aggregates.image.image import ImageRemoved
 
 
 class KeptStep(msgspec.Struct, frozen=True, kw_only=True):
-    """created_at, used_at: ns. uses: how often the result was reused."""
+    """The cached result of a build step.
+
+    Attributes:
+        created_at: UTC nanoseconds.
+        used_at: UTC nanoseconds.
+        uses: How often the result was reused.
+    """
 
     step: Step
     created_at: int
@@ -35,7 +41,7 @@ class Steps:
     event_types = (BuildStepDone, BuildFinished, BuildFailed, BuildCancelled, ResultsDiscarded, ImageRemoved)
 
     def __init__(self) -> None:
-        self._kept: dict[str, KeptStep] = {}
+        self._by_key: dict[str, KeptStep] = {}
         self._by_part: dict[str, str] = {}
         self._of_build: dict[str, set[str]] = {}
         """Keys of the steps of builds in progress."""
@@ -45,18 +51,18 @@ class Steps:
         event = recorded.event
         if isinstance(event, BuildStepDone):
             self._of_build.setdefault(recorded.key, set()).add(event.step.key)
-            before = self._kept.get(event.step.key)
+            before = self._by_key.get(event.step.key)
             if before is not None and event.found:
                 self._put(msgspec.structs.replace(before, used_at=event.at, uses=before.uses + 1))
             elif not event.found:
                 self._put(KeptStep(step=event.step, created_at=event.at, used_at=event.at))
         elif isinstance(event, ResultsDiscarded):
             for part in event.parts:
-                self._kept.pop(self._by_part.pop(part, ""), None)
-            gone = set(event.parts)
-            for step in [kept.step for kept in self._kept.values() if not kept.step.parts]:  # merges
-                if not all(map(gone.isdisjoint, step.outputs)):
-                    del self._kept[step.key]
+                self._by_key.pop(self._by_part.pop(part, ""), None)
+            discarded = set(event.parts)
+            for step in [cached.step for cached in self._by_key.values() if not cached.step.parts]:  # merges
+                if not all(map(discarded.isdisjoint, step.outputs)):
+                    del self._by_key[step.key]
         elif isinstance(event, BuildFinished | BuildFailed | BuildCancelled):
             keys = frozenset(self._of_build.pop(recorded.key, ()))
             if isinstance(event, BuildFinished):
@@ -64,30 +70,29 @@ class Steps:
         elif isinstance(event, ImageRemoved):
             self._of_image.pop(recorded.key, None)
 
-    def _put(self, kept: KeptStep) -> None:
-        """Store a result. It replaces an older one with the same key, whose parts then have no key and can be
-        discarded."""
-        before = self._kept.get(kept.step.key)
+    def _put(self, cached: KeptStep) -> None:
+        """Store a result. The snapshots of an older one with the same key then have no key, and can be discarded."""
+        before = self._by_key.get(cached.step.key)
         for part in before.step.parts if before is not None else ():
             self._by_part.pop(part, None)
-        self._kept[kept.step.key] = kept
-        for part in kept.step.parts:
-            self._by_part[part] = kept.step.key
+        self._by_key[cached.step.key] = cached
+        for part in cached.step.parts:
+            self._by_part[part] = cached.step.key
 
     def get(self, key: str) -> KeptStep | None:
-        return self._kept.get(key)
+        return self._by_key.get(key)
 
     def of_part(self, part: str) -> KeptStep | None:
         """Return the step that wrote a part, or None if its result was dropped."""
-        return self._kept.get(self._by_part.get(part, ""))
+        return self._by_key.get(self._by_part.get(part, ""))
 
     def outdated(self, is_source: Callable[[str], bool]) -> tuple[str, ...]:
         """Return the parts of results that lie on a part which is neither a result nor a source any more."""
         return tuple(
             part
-            for kept in self._kept.values()
-            if not all(self.of_part(below) or is_source(below) for tree in kept.step.outputs for below in tree)
-            for part in kept.step.parts
+            for cached in self._by_key.values()
+            if not all(self.of_part(below) or is_source(below) for tree in cached.step.outputs for below in tree)
+            for part in cached.step.parts
         )
 
     def of_image(self, image_id: str) -> frozenset[str]:
@@ -100,18 +105,17 @@ class Steps:
 
     def all(self) -> tuple[KeptStep, ...]:
         """Return all results, oldest first."""
-        return tuple(self._kept.values())
+        return tuple(self._by_key.values())
 
     def dump(self) -> object:
-        return (list(self._kept.values()), dict(self._of_build), dict(self._of_image))
+        return (list(self._by_key.values()), dict(self._of_build), dict(self._of_image))
 
     def restore(self, dumped: bytes) -> None:
         self.reset()
-        found = msgspec.msgpack.decode(dumped, type=_Dumped)
-        for kept in found[0]:
-            self._put(kept)
-        self._of_build, self._of_image = found[1], found[2]
+        cached_steps, self._of_build, self._of_image = msgspec.msgpack.decode(dumped, type=_Dumped)
+        for cached in cached_steps:
+            self._put(cached)
 
     def reset(self) -> None:
-        for each in (self._kept, self._by_part, self._of_build, self._of_image):
-            each.clear()
+        for index in (self._by_key, self._by_part, self._of_build, self._of_image):
+            index.clear()

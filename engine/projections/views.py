@@ -16,7 +16,7 @@ from engine.projections.volumes import Volumes
 
 
 class Views(msgspec.Struct, frozen=True, kw_only=True):
-    """`events` is the feed of `/events`."""
+    """All projections of a node's own log. `events` is the feed of `/events`."""
 
     containers: Containers
     images: Images

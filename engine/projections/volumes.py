@@ -8,6 +8,8 @@ from engine.projections.states import States
 
 
 class Volumes(States[VolumeState]):
+    """The node's volumes by name."""
+
     def __init__(self) -> None:
         super().__init__(DECIDER, VolumeState)
 

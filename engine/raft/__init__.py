@@ -1,2 +1,1 @@
-"""Raft: the consensus algorithm of a cluster's managers. core, log, progress, quorum, confchange and messages are
-pure."""
+"""Raft for a swarm's managers: the pure algorithm in `core`, and the node that stores and applies its entries."""

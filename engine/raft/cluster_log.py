@@ -58,8 +58,12 @@ class Calls(Protocol):
     """Sends a call to another manager, whose `ClusterLog.answer` makes the reply."""
 
     async def call(self, manager: PeerID, request: bytes) -> bytes:
-        """Return the reply. Raises NotLeaderError if the request was certainly not delivered, another DriverError if
-        that is unknown."""
+        """Return the other manager's reply.
+
+        Raises:
+            NotLeaderError: The request was certainly not delivered.
+            DriverError: It is unknown whether it was delivered.
+        """
         ...
 
 
@@ -71,16 +75,22 @@ class Rules(Protocol):
         ...
 
     def check(self, command: Command) -> None:
-        """Raises Rejected. The projections have the events of all earlier commands that concern the rules."""
+        """Raise Rejected if the command breaks a rule.
+
+        The projections have the events of all earlier commands that concern the rules.
+        """
         ...
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
     """One manager's place in its cluster.
 
-    id: the manager's Raft id, which no other manager of this cluster has ever used. found: create a new cluster if the
-    directory has none. draw(n): returns a random number below n, for election timeouts. compaction: returns the
-    current settings. rules: checked when this manager leads.
+    Attributes:
+        id: Its Raft id, which no other manager of this cluster has ever used.
+        draw: Returns a random number below its argument, for election timeouts.
+        bootstrap: Create a new cluster if the directory has none.
+        compaction: Returns the current settings.
+        rules: Checked when this manager leads.
     """
 
     id: PeerID
@@ -102,8 +112,13 @@ class _Request(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True):
-    """first, position: of the first and last event; first is 0 if there are none. refusal: the leader's error message,
-    with its reason or kind."""
+    """The reply to a `_Request`.
+
+    Attributes:
+        first: The position of the first event; 0 if there are none.
+        position: The position of the last event.
+        refusal: The leader's error message, which comes with a `reason` or a `kind`.
+    """
 
     first: int = 0
     position: int = 0
@@ -119,8 +134,10 @@ _REPLY = msgspec.msgpack.Decoder(_Reply)
 
 
 class ClusterClock:
-    """The leader's clock. It is never behind an event of an earlier leader, whose clock may have been ahead: it is also
-    a projection that keeps the time of the last event."""
+    """The leader's clock, which is never behind an event of an earlier leader, whose clock may have been ahead.
+
+    For this it is also a projection that keeps the time of the last event.
+    """
 
     name = "cluster-clock"
     kinds: frozenset[str] = frozenset()
@@ -128,11 +145,11 @@ class ClusterClock:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._last_ns = 0
-        self._given_ns = 0
+        self._returned_ns = 0
 
     def now_ns(self) -> int:
-        self._given_ns = max(self._clock.now_ns(), self._last_ns + 1, self._given_ns + 1)
-        return self._given_ns
+        self._returned_ns = max(self._clock.now_ns(), self._last_ns + 1, self._returned_ns + 1)
+        return self._returned_ns
 
     def apply(self, recorded: Recorded) -> None:
         self._last_ns = max(self._last_ns, recorded.time_ns)
@@ -166,7 +183,9 @@ class ClusterLog:
         self._calls: dict[trio.CancelScope, None] = {}
         self._stopped = False
         self._rules_lock = trio.Lock()
-        self._types = {f"{each.name}.{command.__name__}": command for each in deciders for command in each.commands}
+        self._types = {
+            f"{decider.name}.{command.__name__}": command for decider in deciders for command in decider.commands
+        }
         self._names = {command: name for name, command in self._types.items()}
         cluster_clock = ClusterClock(clock)
         self.application = Application(
@@ -194,7 +213,7 @@ class ClusterLog:
             draw=self._me.draw,
             options=self._me.options,
         )
-        self._snapshots = Snapshots(self.node, recorder, file, self._ask_for_piece, self._me.compaction)
+        self._snapshots = Snapshots(self.node, recorder, file, self._fetch_piece, self._me.compaction)
         return self.node
 
     @contextlib.asynccontextmanager
@@ -234,12 +253,20 @@ class ClusterLog:
     # -- commands ------------------------------------------------------------------------------------------------------
 
     async def execute(self, *commands: Command, cause: Cause, term: int | None = None) -> Committed:
-        """Like `Application.execute`, on the manager that leads. When it returns, the events are in this manager's
-        projections. term: for duties of the leader of this term only. Such commands are never sent to another manager;
-        NotLeaderError is raised when the term has ended.
+        """Like `Application.execute`, on the manager that leads.
 
-        Raises Rejected, and DriverError UNAVAILABLE if there is no leader for 20 s (nothing was appended) or if the
-        outcome is unknown.
+        Returns when this manager's projections have the events.
+
+        Args:
+            *commands: One transaction.
+            cause: Recorded with every event.
+            term: For duties of the leader of this term only. Such commands are never sent to another manager.
+
+        Raises:
+            Rejected: A rule refuses a command.
+            NotLeaderError: `term` has ended.
+            OutcomeUnknownError: The commands may or may not take effect.
+            DriverError: UNAVAILABLE, if there is no leader for 20 s. Nothing was appended.
         """
         proposed = False
         with self._deadline():
@@ -251,15 +278,15 @@ class ClusterLog:
                         return await self._execute_here(commands, cause, term)
                     if self.node.leader not in (NOBODY, self.id):
                         proposed = True
-                        return await self._execute_there(self.node.leader, commands, cause)
+                        return await self._execute_on_leader(self.node.leader, commands, cause)
                 except NotLeaderError:
                     if term is not None:
                         raise
                     proposed = False
                 with trio.move_on_after(RETRY_S):
                     await changed.wait()
-        words = STOPPED if self._stopped else NO_LEADER
-        raise OutcomeUnknownError if proposed else DriverError("change the swarm", words, kind=ErrorKind.UNAVAILABLE)
+        message = STOPPED if self._stopped else NO_LEADER
+        raise OutcomeUnknownError if proposed else DriverError("change the swarm", message, kind=ErrorKind.UNAVAILABLE)
 
     async def _execute_here(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Committed:
         decided_in = self.node.term
@@ -284,29 +311,34 @@ class ClusterLog:
             return await self.application.execute(*commands, cause=cause, term=term)
 
     async def _confirm(self, term: int) -> None:
-        """A result without events is a read. It is valid only if this manager still led at that time. Raises
-        NotLeaderError."""
+        """Raise NotLeaderError unless this manager still leads in the term. A result without events is a read."""
         await self.node.read_index()
         refusal = self.node.refusal(term)
         if refusal is not None:
             raise refusal
 
-    async def _execute_there(self, leader: PeerID, commands: Sequence[Command], cause: Cause) -> Committed:
-        named = tuple((self._names[type(one)], msgspec.Raw(msgspec.msgpack.encode(one))) for one in commands)
-        reply = await self._ask(leader, _Request(named, cause))
+    async def _execute_on_leader(self, leader: PeerID, commands: Sequence[Command], cause: Cause) -> Committed:
+        named = tuple(
+            (self._names[type(command)], msgspec.Raw(msgspec.msgpack.encode(command))) for command in commands
+        )
+        reply = await self._forward(leader, _Request(named, cause))
         if not reply.leads:
             raise NotLeaderError("change the swarm", reply.refusal, retriable=True)
         if reply.reason is not None:
             raise Rejected(reply.reason, reply.refusal)
         if reply.kind is not None:
             raise DriverError("change the swarm", reply.refusal, kind=reply.kind)
-        recorded = await self._applied(reply.first or reply.position, reply.position)
+        recorded = await self._wait_until_applied(reply.first or reply.position, reply.position)
         return Committed(recorded=recorded if reply.first else (), position=reply.position)
 
-    async def _ask(self, leader: PeerID, request: _Request) -> _Reply:
-        """Return the leader's reply. Raises NotLeaderError, and OutcomeUnknownError, also after another manager has led
-        for a
-        second: a connection to a machine without power does not fail by itself."""
+    async def _forward(self, leader: PeerID, request: _Request) -> _Reply:
+        """Return the leader's reply.
+
+        Raises:
+            NotLeaderError: The request was not delivered.
+            OutcomeUnknownError: The connection failed, or another manager has led for a second. A connection to a
+                machine without power does not fail by itself.
+        """
         outcome: _Reply | DriverError = OutcomeUnknownError()
 
         async def watch() -> None:
@@ -329,43 +361,43 @@ class ClusterLog:
         return outcome
 
     async def _call(self, manager: PeerID, request: _Request) -> _Reply:
-        """Raises like `Calls.call`."""
+        """Send a request and decode the reply. Raises like `Calls.call`."""
         try:
             return _REPLY.decode(await self._me.calls.call(manager, msgspec.msgpack.encode(request)))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise DriverError("ask another manager", f"its reply can not be read: {error}") from error
 
-    async def _ask_for_piece(self, manager: PeerID, request: PieceRequest) -> Piece:
+    async def _fetch_piece(self, manager: PeerID, request: PieceRequest) -> Piece:
         reply = await self._call(manager, _Request((), Cause(actor="reactor:cluster", correlation="snapshot"), request))
         if reply.piece is None:
             raise DriverError("fetch a segment", reply.refusal)
         return reply.piece
 
-    async def _applied(self, first: int, last: int) -> tuple[Recorded, ...]:
+    async def _wait_until_applied(self, first: int, last: int) -> tuple[Recorded, ...]:
         """Return these events when they are in this manager's projections."""
-        found: list[Recorded] = []
+        applied: list[Recorded] = []
         if not last:
             return ()
         async with contextlib.aclosing(cast(Any, self.application.pump.subscribe(first - 1))) as events:
             async for recorded in events:
-                found.append(recorded)
+                applied.append(recorded)
                 if recorded.position >= last:
                     break
-        return tuple(found)
+        return tuple(applied)
 
     async def answer(self, request: bytes) -> bytes:
         """Return the reply to another manager's call. Raises msgspec.MsgspecError if it is not a valid request."""
-        asked = _REQUEST.decode(request)
-        if asked.piece is not None:
-            return msgspec.msgpack.encode(await self._piece(asked.piece))
-        unknown = [name for name, _ in asked.commands if name not in self._types]
+        decoded = _REQUEST.decode(request)
+        if decoded.piece is not None:
+            return msgspec.msgpack.encode(await self._piece(decoded.piece))
+        unknown = [name for name, _ in decoded.commands if name not in self._types]
         if unknown:
-            words = f"the leader runs another version, which has no {unknown[0]}: upgrade all managers"
-            return msgspec.msgpack.encode(_Reply(refusal=words, kind=ErrorKind.NOT_IMPLEMENTED))
-        commands = [msgspec.msgpack.decode(raw, type=self._types[name]) for name, raw in asked.commands]
+            message = f"the leader runs another version, which has no {unknown[0]}: upgrade all managers"
+            return msgspec.msgpack.encode(_Reply(refusal=message, kind=ErrorKind.NOT_IMPLEMENTED))
+        commands = [msgspec.msgpack.decode(raw, type=self._types[name]) for name, raw in decoded.commands]
         reply = _Reply(refusal=OutcomeUnknownError().message, kind=ErrorKind.UNAVAILABLE)
         with self._deadline():
-            reply = await self._reply(commands, asked.cause)
+            reply = await self._reply(commands, decoded.cause)
         return msgspec.msgpack.encode(reply)
 
     async def _reply(self, commands: Sequence[Command], cause: Cause) -> _Reply:
@@ -373,8 +405,8 @@ class ClusterLog:
             await self.node.changed.wait()
         try:
             committed = await self._execute_here(commands, cause, None)
-        except Rejected as no:
-            return _Reply(refusal=no.message, reason=no.reason)
+        except Rejected as rejection:
+            return _Reply(refusal=rejection.message, reason=rejection.reason)
         except NotLeaderError as error:
             return _Reply(leads=False, refusal=error.message)
         except DriverError as error:
@@ -392,8 +424,11 @@ class ClusterLog:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def read_index(self) -> None:
-        """Return when this manager's state has everything that was committed on any manager at the time of the call.
-        Raises DriverError UNAVAILABLE if the swarm has no leader for 20 s."""
+        """Return when this manager's state has everything that was committed anywhere at the time of the call.
+
+        Raises:
+            DriverError: UNAVAILABLE, if the swarm has no leader for 20 s.
+        """
         with trio.move_on_after(CALL_S):
             await self.node.read_index()
             return
@@ -407,17 +442,22 @@ class ClusterLog:
     # -- membership: on the leader, one manager at a time --------------------------------------------------------------
 
     async def add_learner(self, peer: PeerID) -> None:
-        """A new manager gets the log and does not count yet."""
+        """Add a member that gets the log but does not vote yet."""
         await self.node.change(Change(ChangeKind.ADD_LEARNER, peer))
 
     async def promote(self, peer: PeerID) -> None:
-        """Make a learner a voter. Wait for `node.caught_up(peer)` first, because a voter that is behind can block the
-        cluster."""
+        """Make a learner a voter.
+
+        Wait for `node.caught_up(peer)` first, because a voter that is behind can block the cluster.
+        """
         await self.node.change(Change(ChangeKind.ADD_VOTER, peer))
 
     async def remove(self, peer: PeerID) -> None:
-        """The member is gone for good; its number is never used again. A leader hands over first, and NotLeaderError is
-        raised. Only if nobody takes over, it removes itself."""
+        """Remove a member permanently. Its id is never used again.
+
+        A leader that removes itself hands over first, and NotLeaderError is raised. Only if nobody takes over does it
+        commit its own removal.
+        """
         if peer == self.id:
             await self.node.hand_over()
         await self.node.change(Change(ChangeKind.REMOVE, peer))

@@ -1,9 +1,10 @@
-"""Creates a new cluster from one surviving manager, after the majority is permanently lost (`swarm init
---force-new-cluster`).
+"""Creates a new cluster from one surviving manager, after the majority is permanently lost.
+
+This is `swarm init --force-new-cluster`.
 
 Owns: the remaining members, and events whose commit is uncertain: all of them are kept, because they may include
-acknowledged ones. Does not know: how other managers are informed. The caller records the values of `Fork`, and
-gives the new history a name by which managers of the old one are refused.
+acknowledged ones. Does not know: how other managers are informed. The caller records the values of `Fork`, and gives
+the new history a name by which managers of the old one are refused.
 """
 
 from __future__ import annotations
@@ -21,8 +22,14 @@ from engine.raft.storage import ClusterRecorder
 
 
 class Fork(msgspec.Struct, frozen=True, kw_only=True):
-    """position, seal: the end of the old history. uncertain_from: the first event that was not known to be committed;
-    position + 1 if all were. lost: the removed members."""
+    """Where the new history leaves the old one.
+
+    Attributes:
+        position: The last event of the old history.
+        chain_hash: The log's chain hash there.
+        uncertain_from: The first event that was not known to be committed; position + 1 if all were.
+        lost: The removed members.
+    """
 
     position: int
     chain_hash: bytes

@@ -74,8 +74,8 @@ class OutcomeUnknownError(DriverError):
     """It is unknown whether the events are committed."""
 
     def __init__(self) -> None:
-        words = "the swarm lost its leader during this request: whether it was carried out is not known"
-        super().__init__("change the swarm", words, kind=ErrorKind.UNAVAILABLE)
+        message = "the swarm lost its leader during this request: whether it was carried out is not known"
+        super().__init__("change the swarm", message, kind=ErrorKind.UNAVAILABLE)
 
     def again(self) -> OutcomeUnknownError:
         return OutcomeUnknownError()
@@ -85,8 +85,7 @@ class State(Protocol):
     """The state to which committed entries are applied."""
 
     def follow(self, rows: Sequence[EventRow], mark_applied: Callable[[], None]) -> None:
-        """Apply the events of an entry that another member proposed, and call `mark_applied` before notifying
-        subscribers."""
+        """Apply the events of an entry that another member proposed; call `mark_applied` before subscribers wake."""
         ...
 
     def abandon_queue(self, error: DriverError) -> None:
@@ -116,8 +115,14 @@ class _Proposal(msgspec.Struct, frozen=True):
 
 
 class Node:
-    """Runs in a nursery (`run`); the transport calls `receive` and `lost`. recorder: opened, with or without a
-    history."""
+    """Drives the Raft core with a disk, a transport and a clock.
+
+    Start `run` in a nursery. The transport calls `receive`, `lost` and `hung_up`.
+
+    Args:
+        recorder: Already open, with or without a history.
+        draw: Returns a random number below its argument.
+    """
 
     def __init__(
         self,
@@ -147,7 +152,7 @@ class Node:
         self._proposals: dict[int, _Proposal] = {}
         self._deciding_term = 0
         """The term in which this member may decide; 0 if it may not."""
-        self._reads = ReadWaits(self._ask_for_index, draw(1 << 48))
+        self._reads = ReadWaits(self._request_read_index, draw(1 << 48))
         self._campaign_in = 0
         """Ticks until an early election; 0 if none is planned."""
         self._offer: InstallSnapshot | None = None
@@ -241,7 +246,7 @@ class Node:
         if refusal is not None:
             settle(refusal)
             return
-        rows = [(str(one.originator_id), one.originator_version, one.topic, one.state) for one in events]
+        rows = [(str(event.originator_id), event.originator_version, event.topic, event.state) for event in events]
         try:
             self._propose(encode_rows(rows), (), finish)
         except NotLeaderError as error:
@@ -252,26 +257,30 @@ class Node:
     def _propose(self, data: bytes, changes: Sequence[Change], settle: Settle) -> None:
         try:
             index = self._raft.propose(data, changes)
-        except ProposalDroppedError as dropped:
-            raise NotLeaderError("append to the cluster's log", str(dropped), retriable=True) from dropped
+        except ProposalDroppedError as error:
+            raise NotLeaderError("append to the cluster's log", str(error), retriable=True) from error
         self._proposals[index] = _Proposal(self._raft.term, settle)
         self._wake.set()
 
     # -- reading and membership ----------------------------------------------------------------------------------------
 
     async def read_index(self) -> None:
-        """Return when this member's state has everything that was committed anywhere at the time of the call. Waits for
-        a leader; the caller sets the deadline."""
+        """Return when this member's state has everything that was committed anywhere at the time of the call.
+
+        Waits for a leader; the caller sets the deadline.
+        """
         await self._reads.wait()
 
-    def _ask_for_index(self, key: int) -> None:
+    def _request_read_index(self, key: int) -> None:
         self._raft.read_index(key)
         self._wake.set()
 
     async def change(self, *changes: Change) -> None:
-        """Change the membership, on the leader. Return when the change is in effect here. One voter at a time.
+        """On the leader, change the membership by at most one voter. Returns when the change is in effect here.
 
-        Raises NotLeaderError if nothing has changed, DriverError INVALID for an impossible change.
+        Raises:
+            NotLeaderError: Nothing has changed.
+            DriverError: INVALID, for an impossible change.
         """
         done = trio.Event()
         outcome: list[DriverError | None] = []
@@ -282,15 +291,18 @@ class Node:
 
         try:
             self._propose(b"", changes, finish)
-        except InvalidChangeError as refused:
-            raise DriverError("change the managers", str(refused), kind=ErrorKind.INVALID) from refused
+        except InvalidChangeError as invalid:
+            raise DriverError("change the managers", str(invalid), kind=ErrorKind.INVALID) from invalid
         await done.wait()
         if outcome[0] is not None:
             raise outcome[0]
 
     async def hand_over(self) -> bool:
-        """Transfer leadership to the voter with the most complete log, before this member stops or is demoted. Return
-        whether there is another leader."""
+        """Transfer leadership to the voter with the most complete log, before this member stops or is demoted.
+
+        Returns:
+            Whether this member no longer leads.
+        """
         raft = self._raft
         others = [peer for peer in raft.configuration.voters if peer != self.id]
         if not raft.leads or not others:
@@ -312,7 +324,8 @@ class Node:
 
     def open_offer(self) -> InstallSnapshot | None:
         """Return the leader's snapshot whose segments this member must fetch. An offer that needs none is answered."""
-        offer, log = self._offer, self._raft.log
+        offer = self._offer
+        log = self._raft.log
         if offer is not None:
             index = offer.snapshot.index
             if offer.term < self.term or index <= log.committed or log.term(index) == offer.snapshot.term:
@@ -322,7 +335,8 @@ class Node:
 
     async def install(self, offer: InstallSnapshot, segments: Sequence[SegmentEntry]) -> bool:
         """Accept an offer whose segments are on disk. Return True when it is applied, and False if it is outdated."""
-        self._fetched, self._installed = segments, trio.Event()
+        self._fetched = segments
+        self._installed = trio.Event()
         self._step(offer)
         if self._raft.log.snapshot is not offer.snapshot:
             return False
@@ -340,7 +354,7 @@ class Node:
                 self._offer = message
                 self.offered.set()
                 self.offered = trio.Event()
-        elif not isinstance(message, Append) or self._agrees(message):
+        elif not isinstance(message, Append) or self._history_matches(message):
             self._step(message)
 
     def _step(self, message: AnyMessage) -> None:
@@ -357,9 +371,11 @@ class Node:
             self._campaign_in = 2  # the request or its reply may be among them
 
     def hung_up(self, peer: PeerID) -> None:
-        """A member has closed its connection. If it leads, it has probably died, so the voters do not wait for their
-        timeouts. They campaign in the order of their numbers, which avoids a split vote. If the leader lives, the
-        pre-vote fails and nothing changes."""
+        """Handle a connection that a member has closed.
+
+        If that member leads, it has probably died, so the voters do not wait for their timeouts. They campaign in the
+        order of their ids, which avoids a split vote. If the leader is alive, the pre-vote fails and nothing changes.
+        """
         self.lost(peer)
         if peer == self.leader and self._options.pre_vote:
             self._raft.forget_leader()
@@ -367,12 +383,15 @@ class Node:
             self._campaign_in = 1 + 2 * len(earlier)
             self._wake.set()
 
-    def _agrees(self, message: Append) -> bool:
-        """Return whether the events before a leader's entries are the same here. If not, one of the logs is damaged;
-        this member stops, so that it neither becomes the leader nor spreads the damage."""
+    def _history_matches(self, message: Append) -> bool:
+        """Return whether the events before a leader's entries are the same here.
+
+        If not, one of the logs is damaged. This member then stops, so that it neither becomes the leader nor spreads
+        the damage.
+        """
         index = message.previous_index
-        own = self._recorder.chain_hash_of(index, message.previous_term) if message.chain_hash else b""
-        if not own or own == message.chain_hash:
+        local_hash = self._recorder.chain_hash_of(index, message.previous_term) if message.chain_hash else b""
+        if not local_hash or local_hash == message.chain_hash:
             return True
         self._damage = LogDamaged(
             "follow the leader",
@@ -397,7 +416,7 @@ class Node:
                     # Other tasks run first, so that their commands and messages are part of the next write.
                     await trio.lowlevel.checkpoint()
                     while self._raft.has_ready and self._damage is None:
-                        await self._do(self._raft.ready())
+                        await self._process_ready(self._raft.ready())
                     if self._quiet_ticks >= QUIET_TICKS and self._hard_state.commit > self._written_commit:
                         await self._write(())
                     self._note_status()
@@ -426,9 +445,9 @@ class Node:
             self._note_status()  # also while the other task waits for the disk
             self._wake.set()
 
-    async def _do(self, ready: Ready) -> None:
+    async def _process_ready(self, ready: Ready) -> None:
         if ready.messages:
-            self._transport.send([self._sealed(message) for message in ready.messages])
+            self._transport.send([self._with_chain_hash(message) for message in ready.messages])
             # The network comes first, so that other disks work at the same time as this one
             if ready.must_sync:
                 await trio.lowlevel.checkpoint()
@@ -475,7 +494,7 @@ class Node:
             if index in self._proposals:
                 self._proposals.pop(index).settle(None)
 
-    def _sealed(self, message: AnyMessage) -> AnyMessage:
+    def _with_chain_hash(self, message: AnyMessage) -> AnyMessage:
         if not isinstance(message, Append) or not message.entries:
             return message
         return msgspec.structs.replace(
@@ -507,7 +526,7 @@ class Node:
     def _apply(self, entry: Entry) -> None:
         # Terms only increase along the log, so proposals of an earlier term that are not before this entry can no
         # longer be committed.
-        for index in [index for index, one in self._proposals.items() if one.term < entry.term]:
+        for index in [index for index, proposal in self._proposals.items() if proposal.term < entry.term]:
             error = NotLeaderError("append to the cluster's log", "another manager leads now", retriable=True)
             self._proposals.pop(index).settle(error)
         mark_applied = partial(self._recorder.mark_applied, entry.index)

@@ -22,7 +22,7 @@ class LazyNotices:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._held: dict[PeerID, Append] = {}
+        self._delayed: dict[PeerID, Append] = {}
         self._timer = trio.CancelScope()
 
     async def run(self) -> None:
@@ -34,21 +34,21 @@ class LazyNotices:
             self.flush()
 
     def send(self, messages: Sequence[AnyMessage]) -> None:
-        now: list[AnyMessage] = []
+        immediate: list[AnyMessage] = []
         for message in messages:
-            held = self._held.pop(message.to, None)
+            delayed = self._delayed.pop(message.to, None)
             if not isinstance(message, Append):
-                now += (message,) if held is None else (held, message)
+                immediate += (message,) if delayed is None else (delayed, message)
             elif message.entries:
-                now.append(message)
+                immediate.append(message)
             else:
-                self._held[message.to] = message
-        deadline = min(self._timer.deadline, trio.current_time() + WAIT_S) if self._held else math.inf
+                self._delayed[message.to] = message
+        deadline = min(self._timer.deadline, trio.current_time() + WAIT_S) if self._delayed else math.inf
         if deadline != self._timer.deadline:
             self._timer.deadline = deadline
-        self._transport.send(now)
+        self._transport.send(immediate)
 
     def flush(self) -> None:
         """Send the notices now, because a follower's client waits for one."""
-        held, self._held = self._held, {}
-        self._transport.send(tuple(held.values()))
+        delayed, self._delayed = self._delayed, {}
+        self._transport.send(tuple(delayed.values()))

@@ -13,22 +13,27 @@ READ_TICKS = 5
 
 
 class ReadWaits:
-    """ask(key): requests an index. first_key: random, so that a reply to an earlier process matches no request."""
+    """Batches the callers of `Node.read_index`.
 
-    def __init__(self, ask: Callable[[int], None], first_key: int) -> None:
-        self._ask = ask
+    Args:
+        request: Requests a read index under a key.
+        first_key: Random, so that a reply to an earlier process matches no request.
+    """
+
+    def __init__(self, request: Callable[[int], None], first_key: int) -> None:
+        self._request = request
         self._key = first_key
         self._ticks = 0
         self._index: int | None = None
-        self._asked: trio.Event | None = None
-        self._gathering: trio.Event | None = None
+        self._current_batch: trio.Event | None = None
+        self._next_batch: trio.Event | None = None
 
     async def wait(self) -> None:
         """Return when an index that was requested after this call has been applied."""
-        if self._gathering is None:
-            self._gathering = trio.Event()
-        done = self._gathering
-        self._ask_for_the_next()
+        if self._next_batch is None:
+            self._next_batch = trio.Event()
+        done = self._next_batch
+        self._start_next_batch()
         await done.wait()
 
     def tick(self) -> None:
@@ -38,21 +43,22 @@ class ReadWaits:
 
     def repeat(self) -> None:
         """Send the request again if it has no reply. A late reply to an earlier attempt is as good."""
-        if self._asked is not None and self._index is None:
+        if self._current_batch is not None and self._index is None:
             self._ticks = 0
-            self._ask(self._key)
+            self._request(self._key)
 
     def answer(self, replies: Sequence[ReadIndex], applied: int) -> None:
-        if self._asked is None:
+        if self._current_batch is None:
             return
-        self._index = next((one.index for one in replies if one.key == self._key), self._index)
+        self._index = next((reply.index for reply in replies if reply.key == self._key), self._index)
         if self._index is not None and self._index <= applied:
-            self._asked.set()
-            self._asked = None
-            self._ask_for_the_next()
+            self._current_batch.set()
+            self._current_batch = None
+            self._start_next_batch()
 
-    def _ask_for_the_next(self) -> None:
-        if self._asked is None and self._gathering is not None:
-            self._asked, self._gathering, self._index = self._gathering, None, None
+    def _start_next_batch(self) -> None:
+        if self._current_batch is None and self._next_batch is not None:
+            self._current_batch, self._next_batch = self._next_batch, None
+            self._index = None
             self._key += 1
             self.repeat()

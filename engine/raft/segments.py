@@ -1,6 +1,6 @@
 """The segment files of a cluster's log: written from this manager's rows, or taken from another manager. Blocking.
 
-Owns the checks of a foreign file. Nothing in it is trusted: the seals are computed again from the events' bytes.
+Owns the checks of a foreign file. Nothing in it is trusted: the chain hashes are computed again from the events' bytes.
 Managers need not cut their logs at the same positions, so a file may have to be trimmed to fit.
 Does not know: when a segment is due, who has one, the manifest (snapshots.py, storage.py).
 """
@@ -30,8 +30,14 @@ class DivergedError(SegmentError):
 
 
 def archive_events(archive: Archive, upto: int) -> SegmentEntry:
-    """Write the segment that follows the archive, up to the commit with the position `upto` at most. A later commit
-    must exist. Raises SegmentError for damaged rows, OSError, sqlite3.Error."""
+    """Write the segment that follows the archive, at most up to the commit that contains position `upto`.
+
+    A later commit must exist.
+
+    Raises:
+        SegmentError: The rows are damaged.
+        OSError, sqlite3.Error: A file cannot be read or written.
+    """
     with worker.opened(archive.folder.with_name("events.db")) as connection:
         size = 0
         for position, length in connection.execute(_SIZES, (archive.floor, upto)):
@@ -46,33 +52,45 @@ def archive_events(archive: Archive, upto: int) -> SegmentEntry:
 
 
 def adopt(archive: Archive, path: Path, after: int, upto: int, chain_hashes: Mapping[int, bytes]) -> SegmentEntry:
-    """Write a file's commits after one position, and at most up to another, as a segment beside the archive.
+    """Write some commits of another manager's file as a segment in the archive's folder.
 
-    seals: the known seals by position, among them those of `after` and `upto`. Raises DivergedError if the file
-    contradicts one, SegmentError if it is damaged or lacks the position after `after`, and OSError.
+    Args:
+        archive: This manager's archive.
+        path: The file.
+        after: The position after which commits are taken.
+        upto: The last position at which a taken commit may begin.
+        chain_hashes: The known chain hashes by position, among them those of `after` and `upto`.
+
+    Raises:
+        DivergedError: The file contradicts a known hash.
+        SegmentError: The file is damaged, or lacks the position that follows `after`.
+        OSError: A file cannot be read or written.
     """
-    wanted: list[Commit] = []
-    for before, commit, behind in _proven(SegmentFile(path, FOREIGN_BYTES_MAX)):
-        found = {commit.first - 1: before, commit.last: behind}
-        for position, known in chain_hashes.items():
-            if commit.first - 1 <= position <= commit.last and found.get(position) != known:
+    commits: list[Commit] = []
+    for hash_before, commit, hash_after in _verified_commits(SegmentFile(path, FOREIGN_BYTES_MAX)):
+        computed = {commit.first - 1: hash_before, commit.last: hash_after}
+        for position, expected in chain_hashes.items():
+            if commit.first - 1 <= position <= commit.last and computed.get(position) != expected:
                 raise DivergedError(f"the seal at position {position} differs")
         if after < commit.first <= upto:
-            wanted.append(commit)
-    if not wanted or wanted[0].first != after + 1:
+            commits.append(commit)
+    if not commits or commits[0].first != after + 1:
         raise SegmentError(f"the segment does not have position {after + 1}")
     try:
-        return worker.write_segment(archive, wanted, chain_hashes[after], Level.EVERYTHING)
+        return worker.write_segment(archive, commits, chain_hashes[after], Level.EVERYTHING)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise SegmentError(f"an event can not be read: {error}") from error
 
 
-def _proven(file: SegmentFile) -> Iterator[tuple[bytes, Commit, bytes]]:
-    """Yield each commit between the seals before and after it. Raises SegmentError."""
-    index, length = file.index, file.path.stat().st_size
+def _verified_commits(file: SegmentFile) -> Iterator[tuple[bytes, Commit, bytes]]:
+    """Yield each commit between the chain hashes before and after it. Raises SegmentError."""
+    index = file.index
+    length = file.path.stat().st_size
     if not index.blocks or not 0 < index.first <= index.last < 1 << 62:
         raise SegmentError("the segment has no positions")
-    position, before, size = index.first - 1, index.blocks[0].chain_hash, 0
+    position = index.first - 1
+    hash_before = index.blocks[0].chain_hash
+    size = 0
     for place in index.blocks:
         if not 0 <= place.offset < place.offset + place.length <= length:
             raise SegmentError("a block is outside the segment")
@@ -80,13 +98,13 @@ def _proven(file: SegmentFile) -> Iterator[tuple[bytes, Commit, bytes]]:
             size += sum(len(row[4]) + chain.HASH_BYTES for row in commit.rows)
             if size > FOREIGN_BYTES_MAX:
                 raise SegmentError(f"the segment has more than {FOREIGN_BYTES_MAX} bytes of events")
-            whole = commit.first == position + 1 <= commit.last == position + len(commit.rows)
-            if not whole or any(row[0] != at for at, row in enumerate(commit.rows, commit.first)):
+            is_complete = commit.first == position + 1 <= commit.last == position + len(commit.rows)
+            if not is_complete or any(row[0] != expected for expected, row in enumerate(commit.rows, commit.first)):
                 raise SegmentError(f"events are missing after position {position}")
-            behind = chain.next_hash(before, commit.first, commit.last, commit.leaves)
-            yield before, commit, behind
-            position, before = commit.last, behind
-    if (position, before) != (index.last, index.chain_hash):
+            hash_after = chain.next_hash(hash_before, commit.first, commit.last, commit.leaves)
+            yield hash_before, commit, hash_after
+            position, hash_before = commit.last, hash_after
+    if (position, hash_before) != (index.last, index.chain_hash):
         raise SegmentError("the events are not those that were sealed")
 
 
@@ -97,7 +115,7 @@ def fetched_earlier(archive: Archive, first: int) -> list[Path]:
 
 def tidy(archive: Archive) -> None:
     """Delete all files that the manifest does not name."""
-    named = {segment.name for segment in archive.segments}
+    needed_names = {segment.name for segment in archive.segments}
     for path in archive.folder.glob("*"):
-        if path.name not in named:
+        if path.name not in needed_names:
             path.unlink(missing_ok=True)

@@ -20,7 +20,7 @@ def head_of(segment: SegmentEntry) -> bytes:
 
 
 def decode_head(snapshot: Snapshot) -> tuple[int, bytes]:
-    """Return the position and the seal at the end of a snapshot."""
+    """Return the position and the chain hash at the end of a snapshot."""
     return int.from_bytes(snapshot.data[:POSITION_BYTES], "big"), snapshot.data[POSITION_BYTES:]
 
 

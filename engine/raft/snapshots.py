@@ -1,9 +1,10 @@
-"""Raft's snapshots are the sealed segments of the log (docs/decisions/0021-snapshots-are-segments.md).
+"""Raft's snapshots are the archived segments of the log (docs/decisions/0021-snapshots-are-segments.md).
 
 One task per manager does two things, never both at once:
 
     compact   write a segment -> add it to the manifest -> the core forgets its entries -> delete its rows
-    catch up  the leader names a position and its seal -> fetch segments from any manager -> the node installs them
+    catch up  the leader names a position and its chain hash -> fetch segments from any manager -> the node installs
+    them
 
 Files have no effect until the manifest names them, so each step can be interrupted. Fetched segments stay on disk, and
 the next attempt continues after them. Does not know: file formats (segments.py), connections.
@@ -31,8 +32,8 @@ from engine.raft.node import Node
 from engine.raft.snapshot_rows import decode_head
 from engine.raft.storage import ClusterRecorder
 
-LOOK_S = 1.0
-AGAIN_S = 5.0
+INTERVAL_S = 1.0
+RETRY_S = 5.0
 PIECE_BYTES = 256 << 10
 PIECE_S = 10.0
 SEGMENT_EVENTS_MIN = 16
@@ -41,8 +42,12 @@ _LOGGER = logging.getLogger("ishmael.raft")
 
 
 class Compaction(msgspec.Struct, frozen=True, kw_only=True):
-    """segment_events: the size of a segment. kept_entries: this many of the newest entries are not sealed, so that a
-    slightly slower follower needs no snapshot."""
+    """When a manager archives its log.
+
+    Attributes:
+        segment_events: The approximate number of events in a segment.
+        kept_entries: This many of the newest entries stay, so that a slightly slower follower needs no snapshot.
+    """
 
     segment_events: int = 10_000
     kept_entries: int = 500
@@ -56,14 +61,19 @@ class PieceRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True):
-    """size, digest: length and SHA-256 of the whole file, as its manager's manifest has them."""
+    """A part of a segment's file.
+
+    Attributes:
+        size: The length of the whole file, from its manager's manifest.
+        digest: The SHA-256 of the whole file, from the same manifest.
+    """
 
     size: int
     digest: bytes
     data: bytes
 
 
-Ask = Callable[[PeerID, PieceRequest], Awaitable[Piece]]
+FetchPiece = Callable[[PeerID, PieceRequest], Awaitable[Piece]]
 """Returns the result of `Snapshots.piece` on another manager. Raises DriverError."""
 
 
@@ -71,20 +81,26 @@ class Snapshots:
     """Compacts one manager's log, serves its segments, and fetches those that it lacks."""
 
     def __init__(
-        self, node: Node, recorder: ClusterRecorder, file: LogFile, ask: Ask, policy: Callable[[], Compaction]
+        self,
+        node: Node,
+        recorder: ClusterRecorder,
+        file: LogFile,
+        fetch_piece: FetchPiece,
+        policy: Callable[[], Compaction],
     ) -> None:
         self._node = node
         self._recorder = recorder
         self._archive = recorder.archive
         self._file = file
-        self._ask = ask
+        self._fetch_piece = fetch_piece
         self._policy = policy
 
     async def run(self) -> None:
         """Run until cancelled. Raises LogDamaged if this log's history is not the leader's."""
         last_warning = ""
         while True:
-            pause_s, offered = LOOK_S, self._node.offered
+            pause_s = INTERVAL_S
+            offered = self._node.offered
             try:
                 offer = self._node.open_offer()
                 await (self._compact() if offer is None else self._catch_up(offer))
@@ -93,12 +109,14 @@ class Snapshots:
             except (DriverError, SegmentError, OSError, sqlite3.Error) as error:
                 if str(error) != last_warning:
                     _LOGGER.warning("cannot seal or fetch the swarm's history, and will try again: %s", error)
-                pause_s, last_warning = AGAIN_S, str(error)
+                pause_s = RETRY_S
+                last_warning = str(error)
             with trio.move_on_after(pause_s):
                 await offered.wait()
 
     async def _compact(self) -> None:
-        recorder, policy = self._recorder, self._policy()
+        recorder = self._recorder
+        policy = self._policy()
         events = max(policy.segment_events, SEGMENT_EVENTS_MIN)
         while (upto := self._archive.floor + events) < recorder.position:
             if upto > recorder.last_archivable(policy.kept_entries):
@@ -110,8 +128,10 @@ class Snapshots:
             await trio.to_thread.run_sync(segments.tidy, self._archive)
 
     async def piece(self, request: PieceRequest) -> Piece:
-        """Answer another manager. Raises DriverError if this one has not sealed the position."""
-        segment = next((one for one in self._archive.segments if one.first <= request.position <= one.last), None)
+        """Answer another manager. Raises DriverError if this one has not archived the position."""
+        segment = next(
+            (entry for entry in self._archive.segments if entry.first <= request.position <= entry.last), None
+        )
         if segment is None or not 0 <= request.offset < segment.size:
             raise DriverError("read a segment", f"position {request.position} is not sealed", kind=ErrorKind.NOT_FOUND)
         try:
@@ -123,31 +143,34 @@ class Snapshots:
     # -- catching up ---------------------------------------------------------------------------------------------------
 
     async def _catch_up(self, offer: InstallSnapshot) -> None:
-        """Followers are asked first, because the leader has other work. If their history does not lead to the leader's
-        seal, the leader's own segments show whose log differs."""
+        """Fetch and install the segments of a leader's offer.
+
+        Followers are asked first, because the leader has other work. If their history does not lead to the leader's
+        chain hash, the leader's own segments show whose log differs.
+        """
         followers = [peer for peer in offer.snapshot.configuration.voters if peer not in (self._node.id, offer.sender)]
         try:
-            fetched = await self._gather(offer, [*followers, offer.sender])
+            fetched = await self._fetch_segments(offer, [*followers, offer.sender])
         except segments.DivergedError:
             await trio.to_thread.run_sync(segments.tidy, self._archive)
             try:
-                fetched = await self._gather(offer, [offer.sender])
+                fetched = await self._fetch_segments(offer, [offer.sender])
             except segments.DivergedError as error:
-                words = f"the log is damaged: {error} from that of the leader"
-                raise LogDamaged("follow the leader", words) from error
+                message = f"the log is damaged: {error} from that of the leader"
+                raise LogDamaged("follow the leader", message) from error
         if await self._node.install(offer, fetched):
             _LOGGER.info("this manager has fetched the swarm's history up to position %d", self._archive.floor)
             await trio.to_thread.run_sync(segments.tidy, self._archive)
 
-    async def _gather(self, offer: InstallSnapshot, sources: list[PeerID]) -> Sequence[SegmentEntry]:
+    async def _fetch_segments(self, offer: InstallSnapshot, sources: list[PeerID]) -> Sequence[SegmentEntry]:
         """Return the segments from the end of the archive to the offered position. Their files are on disk."""
         upto, chain_hash = decode_head(offer.snapshot)
-        known = {self._recorder.position: self._recorder.chain_hash, upto: chain_hash}
-        after, before = self._archive.floor, self._archive.chain_hash
+        known_hashes = {self._recorder.position: self._recorder.chain_hash, upto: chain_hash}
+        after, hash_before = self._archive.floor, self._archive.chain_hash
         fetched: list[SegmentEntry] = []
         while after < upto:
-            fetched.append(await self._next_segment(sources, after, upto, {**known, after: before}))
-            after, before = fetched[-1].last, fetched[-1].chain_hash
+            fetched.append(await self._next_segment(sources, after, upto, {**known_hashes, after: hash_before}))
+            after, hash_before = fetched[-1].last, fetched[-1].chain_hash
         return fetched
 
     async def _next_segment(
@@ -174,11 +197,12 @@ class Snapshots:
     async def _download(self, source: PeerID, position: int) -> Path:
         """Return a temporary file whose digest was checked. Raises DriverError, SegmentError and OSError."""
         self._archive.folder.mkdir(mode=0o700, exist_ok=True)
-        path, digest = self._archive.folder / "download", hashlib.sha256()
+        path = self._archive.folder / "download"
+        digest = hashlib.sha256()
         with path.open("wb") as file:
             while True:
                 with trio.move_on_after(PIECE_S) as waiting:
-                    piece = await self._ask(source, PieceRequest(position, file.tell()))
+                    piece = await self._fetch_piece(source, PieceRequest(position, file.tell()))
                 if waiting.cancelled_caught:
                     raise SegmentError("it does not answer")
                 if (

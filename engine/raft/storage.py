@@ -7,7 +7,7 @@ not know: the leader, and the meaning of events.
 Rows are written to `stored_events` when their entry is appended. `position` is the last committed one, and readers do
 not see later ones; `tail` is the last appended one. An entry's data is msgpack of its rows, (stream, version, name,
 data) each. It is rebuilt from them when a follower needs an old entry. The snapshot is the end of the archive: entries
-before it are deleted, and its data is the position and the seal there.
+before it are deleted, and its data is the position and the chain hash there.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def decode_rows(data: bytes) -> list[EventRow]:
 
 
 class _End(msgspec.Struct, frozen=True):
-    """The end of an entry: its number and term, the position of the last event, and the seal there."""
+    """The end of an entry: its number and term, the position of the last event, and the chain hash there."""
 
     entry: int
     term: int
@@ -86,8 +86,8 @@ class ClusterRecorder(LogRecorder):
     """The end of the appended entries."""
 
     def construct_create_table_statements(self) -> list[str]:
-        own = (_CREATE_ENTRIES, _CREATE_CHANGES, _CREATE_STATE, _CREATE_SNAPSHOT)
-        return [*super().construct_create_table_statements(), *own]
+        statements = (_CREATE_ENTRIES, _CREATE_CHANGES, _CREATE_STATE, _CREATE_SNAPSHOT)
+        return [*super().construct_create_table_statements(), *statements]
 
     # -- opening -------------------------------------------------------------------------------------------------------
 
@@ -96,26 +96,26 @@ class ClusterRecorder(LogRecorder):
         self.hard_state = self._load_state()
         saved = self._rows("SELECT snapshot FROM raft_snapshot")
         self.snapshot = msgspec.msgpack.decode(saved[0][0], type=Snapshot) if saved else Snapshot(0, 0, Configuration())
-        last = self._ask("SELECT MAX(entry) FROM entries")[0] or 0
+        last = self._first_row("SELECT MAX(entry) FROM entries")[0] or 0
         self.tail = self._end_of(last)
         self._applied = self._end_of(self.hard_state.commit)
         """The last committed entry that readers see."""
         self._unapplied = {entry: self._end_of(entry) for entry in range(self._applied.entry + 1, last + 1)}
         self.position, self.chain_hash = self._applied.position, self._applied.chain_hash
 
-    def _ask(self, statement: str, *parameters: object) -> tuple[int, ...]:
+    def _first_row(self, statement: str, *parameters: object) -> tuple[int, ...]:
         """Return the first row; zeros if there is none."""
-        found: list[tuple[int, ...]] = self._rows(statement, *parameters)
-        return found[0] if found else (0, 0, 0)
+        rows: list[tuple[int, ...]] = self._rows(statement, *parameters)
+        return rows[0] if rows else (0, 0, 0)
 
     def _load_state(self) -> HardState:
-        term, vote, committed = self._ask("SELECT term, vote, committed FROM raft_state")
+        term, vote, committed = self._first_row("SELECT term, vote, committed FROM raft_state")
         return HardState(term, PeerID(vote), committed)
 
     def _end_of(self, entry: int) -> _End:
         if not entry:
             return _End(0, 0, 0, chain.GENESIS)
-        term, position, _ = self._ask("SELECT term, last, 0 FROM entries WHERE entry=?", entry)
+        term, position, _ = self._first_row("SELECT term, last, 0 FROM entries WHERE entry=?", entry)
         chain_hash = self.chain_hash_at(position)
         assert chain_hash is not None, f"entry {entry} does not end with a commit"
         return _End(entry, term, position, chain_hash)
@@ -126,8 +126,7 @@ class ClusterRecorder(LogRecorder):
         return self.tail.entry == 0
 
     def bootstrap(self, me: PeerID) -> None:
-        """Create a cluster with one member. Its first entry records this, and every later member receives it.
-        Blocking."""
+        """Create a cluster with one member. Its first entry records this, and every later member receives it."""
         assert self.is_new, "this log has a history"
         change = Change(ChangeKind.ADD_VOTER, me)
         self.write((Entry(1, 1, b"", (change,)),), HardState(1, NOBODY, 1))
@@ -158,10 +157,10 @@ class ClusterRecorder(LogRecorder):
         return log
 
     def _term_of(self, entry: int) -> int:
-        return self._ask("SELECT term FROM entries WHERE entry=?", entry)[0]
+        return self._first_row("SELECT term FROM entries WHERE entry=?", entry)[0]
 
     def _position_of(self, entry: int) -> int:
-        return self._ask("SELECT last FROM entries WHERE entry=?", entry)[0]
+        return self._first_row("SELECT last FROM entries WHERE entry=?", entry)[0]
 
     def _entry_of(self, position: int) -> int:
         """Return the committed entry that has a position after the snapshot."""
@@ -170,10 +169,11 @@ class ClusterRecorder(LogRecorder):
     # -- writing -------------------------------------------------------------------------------------------------------
 
     def write(self, entries: Sequence[Entry], hard_state: HardState) -> None:
-        """Append entries, replacing those with the same numbers, and write the hard state. On disk when it returns.
+        """Append entries, replacing those with the same indexes, and write the hard state. On disk when it returns.
 
-        Raises DriverError DISK_FULL or SYSTEM, and LogDamaged if the events do not match the existing ones; then
-        nothing has changed.
+        Raises:
+            DriverError: DISK_FULL or SYSTEM. Nothing has changed.
+            LogDamaged: The events conflict with existing ones. Nothing has changed.
         """
         try:
             self._write(entries, hard_state)
@@ -183,19 +183,21 @@ class ClusterRecorder(LogRecorder):
             raise
 
     def _write(self, entries: Sequence[Entry], hard_state: HardState) -> None:
-        tail, ends = self.tail, {}
+        tail = self.tail
+        ends = {}
         with self._transaction("append to the cluster's log") as cursor:
             if entries and entries[0].index <= tail.entry:
-                tail = self._take_back(cursor, entries[0].index)
+                tail = self._truncate(cursor, entries[0].index)
             for entry in entries:
                 assert entry.index == tail.entry + 1, "entries would leave a gap"
                 tail = ends[entry.index] = self._append(cursor, entry, tail)
             cursor.execute(_SAVE_STATE, (hard_state.term, hard_state.vote, hard_state.commit))
         if entries:
-            for taken in range(entries[0].index, self.tail.entry + 1):
-                self._unapplied.pop(taken, None)
+            for replaced in range(entries[0].index, self.tail.entry + 1):
+                self._unapplied.pop(replaced, None)
             self._unapplied.update(ends)
-        self.tail, self.hard_state = tail, hard_state
+        self.tail = tail
+        self.hard_state = hard_state
 
     def _append(self, cursor: sqlite3.Cursor, entry: Entry, tail: _End) -> _End:
         events = [Stored(*row) for row in decode_rows(entry.data)]
@@ -207,7 +209,7 @@ class ClusterRecorder(LogRecorder):
         cursor.execute("INSERT INTO entries VALUES (?,?,?,?)", (entry.index, entry.term, end.position, changes))
         return end
 
-    def _take_back(self, cursor: sqlite3.Cursor, entry: int) -> _End:
+    def _truncate(self, cursor: sqlite3.Cursor, entry: int) -> _End:
         """Delete an entry that another leader replaced, and all later ones. Return the new end of the log."""
         assert entry > self._applied.entry, "a committed entry would change"
         end = self._unapplied.get(entry - 1, self._applied)
@@ -230,14 +232,14 @@ class ClusterRecorder(LogRecorder):
         """Write the commit index. Otherwise the next start could find projections ahead of the log."""
         applied = self._applied
         assert self.position >= position
-        with translated("checkpoint the log"), contextlib.closing(sqlite3.connect(self._path, timeout=5)) as other:
-            with other:
-                other.execute("UPDATE raft_state SET committed=MAX(committed, ?)", (applied.entry,))
+        with translated("checkpoint the log"), contextlib.closing(sqlite3.connect(self._path, timeout=5)) as connection:
+            with connection:
+                connection.execute("UPDATE raft_state SET committed=MAX(committed, ?)", (applied.entry,))
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def last_archivable(self, kept_entries: int) -> int:
-        """Return the last position that may be sealed. The last commit stays, because each start checks it."""
+        """Return the last position that may be archived. The last commit stays, because each start checks it."""
         return self._position_of(max(min(self.applied - kept_entries, self._entry_of(self.position) - 1), 0))
 
     def compact(self, segment: SegmentEntry) -> Snapshot:
@@ -261,25 +263,42 @@ class ClusterRecorder(LogRecorder):
         return False
 
     def install(self, segments: Sequence[SegmentEntry], snapshot: Snapshot, hard_state: HardState) -> None:
-        """Replace all entries with a leader's snapshot, in one transaction. segments: from the end of the archive to
-        that of the snapshot. Readers see the new events after `mark_archived_applied`. Raises DriverError; then call it
-        again."""
+        """Replace all entries with a leader's snapshot, in one transaction. After a DriverError, call it again.
+
+        `segments` reach from the end of the archive to that of the snapshot. Readers see their events after
+        `mark_archived_applied`.
+        """
         end = _End(snapshot.index, snapshot.term, *snapshot_rows.decode_head(snapshot))
         if self.archive.floor < end.position:
             self.archive.use((*self.archive.segments, *segments))  # first, so that readers never miss the rows
         with self._transaction("install a snapshot") as cursor:
             snapshot_rows.replace_log(cursor, snapshot, segments)
             cursor.execute(_SAVE_STATE, (hard_state.term, hard_state.vote, end.entry))
-        self.snapshot, self.tail, self._unapplied = snapshot, end, {end.entry: end}
+        self.snapshot = snapshot
+        self.tail = end
+        self._unapplied = {end.entry: end}
 
     def unapplied_archived(self) -> Iterator[tuple[list[EventRow], int, bytes]]:
-        """Yield the installed events that readers do not see yet, in runs of whole commits, each with the position and
-        the seal at its end. Blocking. Raises LogDamaged."""
-        after, chain_hash, floor = self.position, self.chain_hash, self.archive.floor
+        """Yield the installed events that readers do not see yet, in runs of whole commits.
+
+        Yields:
+            The events of a run, and the position and the chain hash at its end.
+
+        Raises:
+            LogDamaged: A segment cannot be read.
+        """
+        after = self.position
+        chain_hash = self.chain_hash
+        floor = self.archive.floor
         rows: list[EventRow] = []
         try:
-            commits = (one for file, place in self.archive.places(after + 1, floor) for one in file.commits(place))
-            for commit in (one for one in commits if one.first > after):
+            commits = (
+                commit
+                for file, place in self.archive.places(after + 1, floor)
+                for commit in file.commits(place)
+                if commit.first > after
+            )
+            for commit in commits:
                 rows += [row[1:] for row in commit.rows]
                 chain_hash = chain.next_hash(chain_hash, commit.first, commit.last, commit.leaves)
                 if len(rows) >= RUN_EVENTS or commit.last == floor:
@@ -295,20 +314,23 @@ class ClusterRecorder(LogRecorder):
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return entries first..last as they were appended; fewer if they have more than `bytes_max` bytes, but at
-        least one. 0: no limit. Blocking."""
-        found: list[Entry] = []
-        size, position = 0, self._position_of(first - 1)
+        """Return the entries from `first` to `last` as they were appended, or at least the first of them.
+
+        There are fewer if they have more than `bytes_max` bytes; 0 means no limit.
+        """
+        entries: list[Entry] = []
+        size = 0
+        position = self._position_of(first - 1)
         rows = self._rows(_SELECT_ENTRIES, first, last, MANY_ENTRIES if bytes_max else -1)
         for entry, term, end, changes in rows:
             events = self._appended_between(position, end)
             data = encode_rows(events) if events else b""
             size += len(data)
-            if found and bytes_max and size > bytes_max:
+            if entries and bytes_max and size > bytes_max:
                 break
-            found.append(Entry(term, entry, data, _CHANGES.decode(changes) if changes else ()))
+            entries.append(Entry(term, entry, data, _CHANGES.decode(changes) if changes else ()))
             position = end
-        return tuple(found)
+        return tuple(entries)
 
     def _appended_between(self, after: int, last: int) -> list[EventRow]:
         """Return the events after a position up to another one, whether they are committed or not."""
@@ -319,7 +341,7 @@ class ClusterRecorder(LogRecorder):
         ]
 
     def chain_hash_of(self, entry: int, term: int) -> bytes:
-        """Return the seal of all events up to an entry of a term; empty if another entry, or none, is on disk."""
+        """Return the chain hash of all events up to an entry of a term; empty if another entry, or none, is on disk."""
         if entry < self.snapshot.index:
             return b""
         if entry == self._applied.entry:

@@ -1,4 +1,4 @@
-"""The port between a Raft node and the other members."""
+"""The interface between a Raft node and the other members."""
 
 from __future__ import annotations
 

@@ -1,2 +1,1 @@
-"""The archive: older events in sealed, compressed segments beside the log, with the code that reads, writes and thins
-them."""
+"""The archive: older events in compressed segment files, and the code that reads, writes and thins them."""

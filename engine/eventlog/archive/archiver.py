@@ -38,17 +38,24 @@ from engine.eventlog.archive.store import Archive, SegmentEntry
 SEGMENT_EVENTS = 16_384
 INTERVAL_S = 20.0
 DAY_NS = 86_400 * 1_000_000_000
-JUMP_NS, DOUBTED_S = 3_600 * 1_000_000_000, 86_400.0
+JUMP_NS = 3_600 * 1_000_000_000
+JUMP_IGNORED_S = 86_400.0
 """A jump of the clock by more than JUMP_NS is ignored for DOUBTED_S."""
 
-_OURS = ("segment", "segment.new", "states", "states.new")
+_ARCHIVE_SUFFIXES = ("segment", "segment.new", "states", "states.new")
 _LOGGER = logging.getLogger("ishmael.archive")
 T = TypeVar("T")
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """kept_events: at least this many events stay in events.db, and up to one segment more. low_days: the age after
-    which low-retention events are removed; 0 keeps them. bytes_max: of all segments together, 0 for no limit."""
+    """When events are archived, and when they are removed from the archive.
+
+    Attributes:
+        kept_events: At least this many events stay in events.db, and up to one segment more.
+        low_days: The age after which low-retention events are removed; 0 keeps them.
+        bytes_max: The limit for all segments together; 0 for none.
+        segment_events: The approximate number of events in a segment.
+    """
 
     kept_events: int = 32_768
     low_days: int = 30
@@ -57,7 +64,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Log(Protocol):
-    """The parts of the log that the keeper uses. They run between two groups of commands."""
+    """The parts of the log that the archiver uses. They run between two groups of commands."""
 
     @property
     def position(self) -> int: ...
@@ -66,8 +73,7 @@ class Log(Protocol):
     def archive(self) -> Archive: ...
 
     async def add_segment(self, *segments: SegmentEntry) -> None:
-        """Add segments to the manifest, replacing those with the same first position, and record the change in the
-        log."""
+        """Add segments to the manifest, or replace those with the same first position, and record the change."""
         ...
 
     async def delete_archived_rows(self) -> bool:
@@ -82,30 +88,40 @@ segments. Raises SegmentError."""
 
 
 class SteadyTime:
-    """Wall time for decisions that cannot be undone. A jump forward counts only after it has lasted for a day, because
-    events that retention removed do not come back when the clock is corrected."""
+    """Wall time for decisions that cannot be undone.
+
+    A jump forward counts only after it has lasted for a day, because events that retention removed do not come back
+    when the clock is corrected.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._known: tuple[int, float] | None = None
+        self._accepted: tuple[int, float] | None = None
         """The last accepted time, by the wall clock and by trio's clock."""
         self._jumped_at = 0.0
 
     def now_ns(self) -> int:
-        wall, steady = self._clock.now_ns(), trio.current_time()
-        if self._known is not None:
-            expected = self._known[0] + int((steady - self._known[1]) * 1e9)
-            if wall > expected + JUMP_NS:
-                self._jumped_at = self._jumped_at or steady
-                if steady - self._jumped_at < DOUBTED_S:
-                    return expected
-        self._known, self._jumped_at = (wall, steady), 0.0
-        return wall
+        wall_ns = self._clock.now_ns()
+        monotonic_s = trio.current_time()
+        if self._accepted is not None:
+            expected_ns = self._accepted[0] + int((monotonic_s - self._accepted[1]) * 1e9)
+            if wall_ns > expected_ns + JUMP_NS:
+                self._jumped_at = self._jumped_at or monotonic_s
+                if monotonic_s - self._jumped_at < JUMP_IGNORED_S:
+                    return expected_ns
+        self._accepted = (wall_ns, monotonic_s)
+        self._jumped_at = 0.0
+        return wall_ns
 
 
 class Archiver:
-    """deciders: the aggregates whose states are saved with segments. work: runs the worker; None runs it in a process
-    of its own."""
+    """Moves old events to the archive and applies retention.
+
+    Args:
+        path: The log's events.db.
+        work: Runs the worker; None runs it in a subprocess.
+        deciders: The aggregates whose states are saved with segments.
+    """
 
     def __init__(
         self,
@@ -122,8 +138,8 @@ class Archiver:
         self._clock = clock
         self._work = work or run_worker
         self._deciders = deciders
-        self._steady = SteadyTime(clock)
-        self._restated = False
+        self._steady_time = SteadyTime(clock)
+        self._snapshots_checked = False
         self._warned = False
         self._last_warning = ""
 
@@ -140,35 +156,39 @@ class Archiver:
 
     async def run_once(self) -> None:
         """Do everything that is due now."""
-        await trio.to_thread.run_sync(self._tidy)
+        await trio.to_thread.run_sync(self._delete_unused_files)
         while await self._log.delete_archived_rows():
             pass
-        await self._restate()
+        await self._refresh_snapshots()
         policy = self._policy
         while self._log.position - self._log.archive.floor >= policy.kept_events + policy.segment_events:
-            made = await self._work([str(self._path), "--events", str(policy.segment_events)])
-            if not isinstance(made, SegmentEntry):
+            segment = await self._work([str(self._path), "--events", str(policy.segment_events)])
+            if not isinstance(segment, SegmentEntry):
                 break
-            await self._log.add_segment(made)
+            await self._log.add_segment(segment)
             while await self._log.delete_archived_rows():
                 pass
         await self._thin_old()
         await self._thin_to_size()
         self._log.archive.drop_cache()
 
-    async def _restate(self) -> None:
-        """Once after a start: write the state snapshots again if an upgrade made them useless, and record the archive
-        if the log has no record of it."""
-        if not self._restated and await trio.to_thread.run_sync(states.outdated, self._log.archive, self._deciders):
-            made = await self._work([str(self._path), "--states"])
-            if isinstance(made, list):
-                await self._log.add_segment(*made)
-        self._restated = True
+    async def _refresh_snapshots(self) -> None:
+        """Once after a start, rewrite the state snapshots if an upgrade has invalidated them.
+
+        This also records the manifest if the log has no record of it.
+        """
+        if not self._snapshots_checked and await trio.to_thread.run_sync(
+            states.outdated, self._log.archive, self._deciders
+        ):
+            segments = await self._work([str(self._path), "--states"])
+            if isinstance(segments, list):
+                await self._log.add_segment(*segments)
+        self._snapshots_checked = True
 
     async def _thin_old(self) -> None:
         if not self._policy.low_days:
             return
-        before_ns = self._steady.now_ns() - self._policy.low_days * DAY_NS
+        before_ns = self._steady_time.now_ns() - self._policy.low_days * DAY_NS
         for segment in self._log.archive.segments:
             if segment.thinned >= Level.LOW:
                 continue
@@ -177,57 +197,67 @@ class Archiver:
             await self._thin(segment, Level.LOW)
 
     async def _thin_to_size(self) -> None:
-        """Remove events until the size is within the limit. All segments are thinned to one level before the next level
-        is applied, the oldest first."""
+        """Remove events until the archive is within its size limit.
+
+        All segments are thinned to one level, the oldest first, before the next level is applied.
+        """
         for level in (Level.LOW, Level.LIVES):
             for segment in self._log.archive.segments:
-                if not self._policy.bytes_max or self._bytes() <= self._policy.bytes_max:
+                if not self._policy.bytes_max or self._archive_bytes() <= self._policy.bytes_max:
                     self._warned = False
                     return
                 if segment.thinned < level:
                     await self._thin(segment, level)
-        if self._policy.bytes_max and self._bytes() > self._policy.bytes_max and not self._warned:
+        if self._policy.bytes_max and self._archive_bytes() > self._policy.bytes_max and not self._warned:
             self._warned = True
             _LOGGER.warning(
                 "the archive has %d bytes, more than history-max-size allows: the remaining events belong to existing "
                 "objects, or are needed to verify the log",
-                self._bytes(),
+                self._archive_bytes(),
             )
 
     async def _thin(self, segment: SegmentEntry, level: Level) -> None:
-        made = await self._work([str(self._path), "--thin", str(segment.first), "--level", str(int(level))])
-        assert isinstance(made, SegmentEntry)
-        await self._log.add_segment(made)
+        thinned = await self._work([str(self._path), "--thin", str(segment.first), "--level", str(int(level))])
+        assert isinstance(thinned, SegmentEntry)
+        await self._log.add_segment(thinned)
 
-    def _bytes(self) -> int:
+    def _archive_bytes(self) -> int:
         return sum(segment.size for segment in self._log.archive.segments)
 
-    def _tidy(self) -> None:
-        """Delete files that the manifest does not name, and state snapshots that are no longer needed. Called before
-        the other steps, because readers may still use a segment that the last run replaced."""
+    def _delete_unused_files(self) -> None:
+        """Delete files that the manifest does not name, and state snapshots that are no longer needed.
+
+        Called before the other steps, because readers may still use a segment that the last run replaced.
+        """
         archive = self._log.archive
-        named = {segment.name for segment in archive.segments}
-        named |= {segment.states_name for segment in set(archive.segments).difference(superfluous(archive.segments))}
+        needed_names = {segment.name for segment in archive.segments}
+        needed_names |= {
+            segment.states_name for segment in set(archive.segments).difference(superfluous(archive.segments))
+        }
         with contextlib.suppress(FileNotFoundError):
             for path in archive.folder.iterdir():
-                if path.name not in named and path.name.split(".", 1)[-1] in _OURS:
+                if path.name not in needed_names and path.name.split(".", 1)[-1] in _ARCHIVE_SUFFIXES:
                     path.unlink(missing_ok=True)
 
 
 async def run_worker(arguments: list[str]) -> WorkerResult:
-    """Run the worker in a process of its own, with the lowest priority. It dies with the engine, because the next
-    engine's worker writes the same temporary file."""
-    theirs, ours = os.pipe()
-    command = [sys.executable, "-m", "engine.eventlog.archive.worker", *arguments, f"--lifeline={theirs}"]
-    home = Path(__file__).parents[3]
+    """Run the worker in a subprocess with a low priority.
+
+    It dies with the engine, because the next engine's worker writes the same temporary file.
+    """
+    read_end, write_end = os.pipe()
+    command = [sys.executable, "-m", "engine.eventlog.archive.worker", *arguments, f"--lifeline={read_end}"]
+    package_parent = Path(__file__).parents[3]
     try:
-        done = await trio.run_process(
-            command, capture_stdout=True, capture_stderr=True, check=False, cwd=home, pass_fds=(theirs,)
+        process = await trio.run_process(
+            command, capture_stdout=True, capture_stderr=True, check=False, cwd=package_parent, pass_fds=(read_end,)
         )
     finally:
-        os.close(theirs)
-        os.close(ours)
-    if done.returncode:
-        raise SegmentError(done.stderr.decode(errors="replace").strip() or f"the worker ended with {done.returncode}")
-    made: WorkerResult = msgspec.json.decode(done.stdout, type=WorkerResult)
-    return made
+        os.close(read_end)
+        os.close(write_end)
+    if process.returncode:
+        raise SegmentError(
+            process.stderr.decode(errors="replace").strip() or f"the worker ended with {process.returncode}"
+        )
+    result: WorkerResult = msgspec.json.decode(process.stdout, type=WorkerResult)
+    return result

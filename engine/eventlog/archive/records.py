@@ -8,34 +8,40 @@ from engine.aggregates.system.segment import RecordSegment, SegmentChange
 from engine.eventlog.archive.store import SegmentEntry, manifest_hash
 
 
-def changed(known: Sequence[SegmentEntry], new: Iterable[SegmentEntry]) -> list[SegmentEntry]:
-    """Return the manifest with new segments, which are added at its end or replace those with the same first
-    position."""
-    after = {each.first: each for each in known}
-    after.update({each.first: each for each in new})
-    return [after[first] for first in sorted(after)]
+def _merged(current: Sequence[SegmentEntry], new: Iterable[SegmentEntry]) -> list[SegmentEntry]:
+    """Return the manifest with new segments, which follow the others or replace one with the same first position."""
+    by_first = {segment.first: segment for segment in current}
+    by_first.update({segment.first: segment for segment in new})
+    return [by_first[first] for first in sorted(by_first)]
 
 
-def records(known: Sequence[SegmentEntry], new: Sequence[SegmentEntry], *, recorded: bool) -> list[RecordSegment]:
-    """Return the commands that record a change of the manifest. recorded: whether the log has a record of the known
-    manifest; if not, its segments are recorded as found."""
-    manifest = manifest_hash(changed(known, new))
-    before = {each.first: each for each in known}
-    found = [] if recorded else [each for each in known if _missing(each) or each is known[-1]]
-    wanted = [(each, SegmentChange.FOUND, _missing(each)) for each in found]
-    for each in new:
-        old = before.get(each.first)
+def records(current: Sequence[SegmentEntry], new: Sequence[SegmentEntry], *, recorded: bool) -> list[RecordSegment]:
+    """Return the commands that record a change of the manifest.
+
+    Args:
+        current: The manifest before the change.
+        new: The segments that are added or replaced.
+        recorded: Whether the log has a record of the current manifest. If not, its segments are recorded as found.
+    """
+    manifest = manifest_hash(_merged(current, new))
+    by_first = {segment.first: segment for segment in current}
+    unrecorded = (
+        [] if recorded else [segment for segment in current if _removed_count(segment) or segment is current[-1]]
+    )
+    changes = [(segment, SegmentChange.FOUND, _removed_count(segment)) for segment in unrecorded]
+    for segment in new:
+        old = by_first.get(segment.first)
         if old is None:
-            wanted.append((each, SegmentChange.SEALED, 0))
-        elif old.events != each.events or old.thinned != each.thinned:
-            wanted.append((each, SegmentChange.THINNED, old.events - each.events))
-        elif old != each:
-            wanted.append((each, SegmentChange.RESTATED, 0))
+            changes.append((segment, SegmentChange.SEALED, 0))
+        elif old.events != segment.events or old.thinned != segment.thinned:
+            changes.append((segment, SegmentChange.THINNED, old.events - segment.events))
+        elif old != segment:
+            changes.append((segment, SegmentChange.RESTATED, 0))
     return [
-        RecordSegment(first=each.first, last=each.last, change=change, removed=removed, manifest=manifest)
-        for each, change, removed in wanted
+        RecordSegment(first=segment.first, last=segment.last, change=change, removed=removed, manifest=manifest)
+        for segment, change, removed in changes
     ]
 
 
-def _missing(each: SegmentEntry) -> int:
-    return each.last - each.first + 1 - each.events
+def _removed_count(segment: SegmentEntry) -> int:
+    return segment.last - segment.first + 1 - segment.events

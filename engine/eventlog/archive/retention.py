@@ -21,7 +21,13 @@ from engine.eventlog.codec import EventCodec, LogError, topic_of
 
 
 class Level(enum.IntEnum):
-    """How much was removed from a segment. LIVES: also all events of removed containers, networks and transfers."""
+    """How much was removed from a segment.
+
+    Attributes:
+        EVERYTHING: Nothing was removed.
+        LOW: Events with low retention were removed.
+        LIVES: So were all events of removed containers, networks and transfers.
+    """
 
     EVERYTHING = 0
     LOW = 1
@@ -32,31 +38,31 @@ MORTAL = frozenset({"container", "exec", "network", "refusal", "transfer"})
 """Kinds with random ids: an ended stream never continues."""
 
 
-def forgettable(rows: Sequence[Row], deciders: Iterable[Decider[Any]], level: Level) -> set[int]:
+def removable_positions(rows: Sequence[Row], deciders: Iterable[Decider[Any]], level: Level) -> set[int]:
     """Return the positions that a level removes from a segment with these rows."""
     if level is Level.EVERYTHING:
         return set()
     by_kind = {decider.name: decider for decider in deciders}
-    low = {topic_of(event) for decider in by_kind.values() for event in decider.events if _is_low(event)}
+    low_topics = {topic_of(event) for decider in by_kind.values() for event in decider.events if _is_low(event)}
     codec = EventCodec(event for decider in by_kind.values() for event in decider.events)
     streams: dict[str, list[Row]] = {}
     for row in rows:
         streams.setdefault(row[1], []).append(row)
-    skip_if_vanished: set[int] = set()
-    for stream, own in streams.items():
-        ended = _is_whole_life(stream, own, by_kind, codec)
-        wholly_low = all(row[3] in low for row in own)
-        if ended and (wholly_low or level is Level.LIVES):
-            skip_if_vanished.update(row[0] for row in own)
-        elif not wholly_low:
-            skip_if_vanished.update(row[0] for row in own[:-1] if row[3] in low and _changes_nothing(row))
-    return skip_if_vanished
+    removable: set[int] = set()
+    for stream, stream_rows in streams.items():
+        ended = _begins_and_ends(stream, stream_rows, by_kind, codec)
+        all_low = all(row[3] in low_topics for row in stream_rows)
+        if ended and (all_low or level is Level.LIVES):
+            removable.update(row[0] for row in stream_rows)
+        elif not all_low:
+            removable.update(row[0] for row in stream_rows[:-1] if row[3] in low_topics and _changes_nothing(row))
+    return removable
 
 
-def without(commits: Iterable[Commit], skip_if_vanished: Collection[int]) -> Iterable[Commit]:
+def without(commits: Iterable[Commit], removed: Collection[int]) -> Iterable[Commit]:
     """Yield the commits without the removed rows. Their leaves are unchanged."""
     for commit in commits:
-        rows = [row for row in commit.rows if row[0] not in skip_if_vanished]
+        rows = [row for row in commit.rows if row[0] not in removed]
         yield commit if len(rows) == len(commit.rows) else commit._replace(rows=rows)
 
 
@@ -68,15 +74,15 @@ def _changes_nothing(row: Row) -> bool:
     return row[3].partition("@")[0].endswith(".noted")
 
 
-def _is_whole_life(stream: str, own: Sequence[Row], deciders: Mapping[str, Decider[Any]], codec: EventCodec) -> bool:
+def _begins_and_ends(stream: str, rows: Sequence[Row], deciders: Mapping[str, Decider[Any]], codec: EventCodec) -> bool:
     """Whether the stream begins and ends in this segment."""
     kind, _, key = stream.partition(":")
     decider = deciders.get(kind)
-    if decider is None or kind not in MORTAL or own[0][2] != 1 or own[-1][2] != len(own):
+    if decider is None or kind not in MORTAL or rows[0][2] != 1 or rows[-1][2] != len(rows):
         return False
     state = decider.initial(key)
     try:
-        for row in own:
+        for row in rows:
             state = decider.evolve(state, codec.decode(row[3], row[4])[2])
     except LogError:
         return False  # An event from a newer engine, which this version must not remove.

@@ -3,9 +3,9 @@
     magic | block ... | index | trailer
 
 A block is a zstd frame with columns of about 4,096 events. An event that retention removed is represented by its leaf,
-so that all seals can still be computed. The leaves of the other events are computed from their bytes. Their first four
-bytes (the *mark*) are stored to identify a damaged event. The index has the offset, positions, times and streams of
-each block, and the seal before it. The trailer has the offset of the index, and the magic again.
+so that all chain hashes can still be computed. The leaves of the other events are computed from their bytes. Their
+first four bytes (the *mark*) are stored to identify a damaged event. The index has the offset, positions, times and
+streams of each block, and the chain hash before it. The trailer has the offset of the index, and the magic again.
 
 Does not know: which segments exist (store.py), what may be removed (retention.py), what an event means.
 """
@@ -38,7 +38,7 @@ LEVEL = 12
 """zstd's level. On a log of containers, level 12 takes four times as long as level 3 and saves a third of the size."""
 
 _TRAILER = struct.Struct(">QI8s")
-_DAMAGE = (OSError, ValueError, IndexError, OverflowError, RecursionError, struct.error, msgspec.MsgspecError)
+_DAMAGE_ERRORS = (OSError, ValueError, IndexError, OverflowError, RecursionError, struct.error, msgspec.MsgspecError)
 """What reading a damaged or forged file can raise."""
 T = TypeVar("T")
 
@@ -51,8 +51,12 @@ class SegmentError(LogError):
 
 
 class Commit(NamedTuple):
-    """Positions first..last, appended in one transaction. rows: those that still exist, in order. leaves: of all
-    events."""
+    """The events that were appended in one transaction, at positions `first` to `last`.
+
+    Attributes:
+        rows: Those that still exist, in order.
+        leaves: The concatenated leaf hashes of all its events, including removed ones.
+    """
 
     first: int
     last: int
@@ -61,8 +65,13 @@ class Commit(NamedTuple):
 
 
 class Proof(NamedTuple):
-    """The data to verify a block, without its rows. events: the number of existing ones. commits: (first, last,
-    leaves), in order. records: the rows of one requested aggregate."""
+    """The data to verify a block, without its rows.
+
+    Attributes:
+        events: The number of events that still exist.
+        commits: (first, last, leaves) of each commit, in order.
+        records: The rows of one requested aggregate.
+    """
 
     events: int
     commits: Sequence[tuple[int, int, bytes]]
@@ -70,8 +79,12 @@ class Proof(NamedTuple):
 
 
 class BlockPlace(msgspec.Struct, frozen=True, array_like=True):
-    """The location and contents of a block. seal: the log's before the block. streams: sorted 32-bit hashes,
-    big-endian."""
+    """The index entry of a block: its location in the file, and a summary of its events.
+
+    Attributes:
+        chain_hash: The log's chain hash before the block.
+        streams: The sorted CRC-32s of its streams' names, four big-endian bytes each.
+    """
 
     offset: int
     length: int
@@ -85,7 +98,12 @@ class BlockPlace(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Index(msgspec.Struct, frozen=True, array_like=True):
-    """seal: the log's after the segment. events: how many still exist; last - first + 1 minus the removed ones."""
+    """The index of a segment.
+
+    Attributes:
+        events: The number of events that still exist.
+        chain_hash: The log's chain hash after the segment.
+    """
 
     first: int
     last: int
@@ -95,8 +113,16 @@ class Index(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Columns(msgspec.Struct, frozen=True, array_like=True):
-    """sizes: number of events of each commit. present: positions of the existing events, as differences. streams,
-    topics: indexes into the tables before them. leaves: of the removed events, in order. marks: of the others."""
+    """The stored form of a block.
+
+    Attributes:
+        sizes: The number of events of each commit.
+        present: The positions of the existing events, each as the difference from the previous one.
+        streams: Indexes into `stream_names`.
+        topics: Indexes into `topic_names`.
+        leaves: The leaves of the removed events, in order.
+        marks: The first bytes of the other events' leaves.
+    """
 
     first: int
     sizes: tuple[int, ...]
@@ -122,8 +148,15 @@ class _Names(msgspec.Struct, frozen=True, array_like=True):
 
 
 def encode(commits: Iterable[Commit], chain_hash: bytes) -> tuple[bytes, Index]:
-    """Return the file's bytes and its index. commits: consecutive, at least one. seal: the log's before them."""
-    parts, places, offset = [MAGIC], [], len(MAGIC)
+    """Return the bytes of a segment file, and its index.
+
+    Args:
+        commits: Consecutive commits; at least one.
+        chain_hash: The log's chain hash before them.
+    """
+    parts = [MAGIC]
+    places = []
+    offset = len(MAGIC)
     for group in _blocks(commits):
         data = _compressed(msgspec.msgpack.encode(_columns(group)))
         places.append(_place(group, offset, len(data), chain_hash))
@@ -141,8 +174,13 @@ def encode(commits: Iterable[Commit], chain_hash: bytes) -> tuple[bytes, Index]:
 
 
 class SegmentFile:
-    """A segment opened for reading. Blocking; thread-safe. Raises SegmentError for damage. bytes_max: of one
-    decompressed block, for a file from another machine; 0 for no limit."""
+    """A segment that is opened for reading.
+
+    Its methods block, are thread-safe, and raise SegmentError for damage.
+
+    Args:
+        bytes_max: The limit for one decompressed block of a file from another machine; 0 for none.
+    """
 
     def __init__(self, path: Path, bytes_max: int = 0) -> None:
         self.path = path
@@ -155,29 +193,29 @@ class SegmentFile:
                     raise SegmentError(f"{path} does not end as a segment")
                 file.seek(offset)
                 self.index = msgspec.msgpack.decode(_decompressed(file.read(length), path, bytes_max), type=Index)
-        except _DAMAGE as error:
+        except _DAMAGE_ERRORS as error:
             raise SegmentError(f"{path} can not be read: {error}") from error
 
-    def commits(self, place: BlockPlace, *, trusting: bool = False) -> list[Commit]:
-        """Return the commits of a block, in order. trusting: without leaves, for callers that need only rows."""
+    def commits(self, place: BlockPlace, *, skip_leaves: bool = False) -> list[Commit]:
+        """Return the commits of a block, in order. `skip_leaves` saves the hashing if only rows are needed."""
         with self._columns(place) as columns:
             if self._bytes_max:
                 _check_sizes(columns, self._bytes_max)
-            return list(_commits(columns, trusting))
+            return list(_commits(columns, skip_leaves))
 
     def proof(self, place: BlockPlace, kind: str) -> Proof:
         """Return the data to verify a block, with the rows of one aggregate only."""
         prefix = f"{kind}:"
         with self._columns(place) as columns:
             _check_place(place, columns)
-            has = any(name.startswith(prefix) for name in columns.stream_names)
-            records = [row for row in _rows(columns) if row[1].startswith(prefix)] if has else []
-            return Proof(len(columns.present), _proven(columns), records)
+            has_kind = any(name.startswith(prefix) for name in columns.stream_names)
+            records = [row for row in _rows(columns) if row[1].startswith(prefix)] if has_kind else []
+            return Proof(len(columns.present), _spans_with_leaves(columns), records)
 
     def suspects(self, place: BlockPlace) -> list[int]:
         """Return the positions whose bytes do not match their marks."""
         with self._columns(place) as columns:
-            return self._unlike_marks(columns)
+            return self._mark_mismatches(columns)
 
     def streams(self, place: BlockPlace) -> tuple[str, ...]:
         """Return the names of the streams that have events in a block. Much quicker than its rows."""
@@ -195,13 +233,13 @@ class SegmentFile:
                 file.seek(place.offset)
                 data = _decompressed(file.read(place.length), self.path, self._bytes_max)
             yield msgspec.msgpack.decode(data, type=kind)
-        except _DAMAGE as error:
+        except _DAMAGE_ERRORS as error:
             raise SegmentError(f"{self.path}: positions {place.first} to {place.last}: {error}") from error
 
     @staticmethod
-    def _unlike_marks(columns: _Columns) -> list[int]:
-        marks = [columns.marks[at : at + MARK_BYTES] for at in range(0, len(columns.marks), MARK_BYTES)]
-        rows = [row for commit in _commits(columns, True) for row in commit.rows]
+    def _mark_mismatches(columns: _Columns) -> list[int]:
+        marks = [columns.marks[start : start + MARK_BYTES] for start in range(0, len(columns.marks), MARK_BYTES)]
+        rows = [row for commit in _commits(columns, skip_leaves=True) for row in commit.rows]
         return [row[0] for row, mark in zip(rows, marks, strict=True) if leaf_of(row)[:MARK_BYTES] != mark]
 
 
@@ -241,11 +279,11 @@ def _columns(group: Sequence[Commit]) -> _Columns:
         for commit in group
         for position, leaf in enumerate(chain.split_leaves(commit.leaves), commit.first)
     }
-    before = [group[0].first - 1, *(row[0] for row in rows)]
+    previous_positions = [group[0].first - 1, *(row[0] for row in rows)]
     return _Columns(
         first=group[0].first,
         sizes=tuple(commit.last - commit.first + 1 for commit in group),
-        present=tuple(row[0] - previous for row, previous in zip(rows, before, strict=False)),
+        present=tuple(row[0] - previous for row, previous in zip(rows, previous_positions, strict=False)),
         stream_names=tuple(stream_names),
         streams=tuple(stream_names[row[1]] for row in rows),
         versions=tuple(row[2] for row in rows),
@@ -297,15 +335,15 @@ def _check_place(place: BlockPlace, columns: _Columns) -> None:
         raise ValueError("the index does not say when the block's events were recorded")
 
 
-def _commits(columns: _Columns, trusting: bool) -> Iterator[Commit]:
+def _commits(columns: _Columns, skip_leaves: bool) -> Iterator[Commit]:
     rows = _rows(columns)
-    proven = _proven(columns) if not trusting else [(first, last, b"") for first, last in _spans(columns)]
-    at = 0
-    for first, last, leaves in proven:
-        begin = at
-        while at < len(rows) and rows[at][0] <= last:
-            at += 1
-        yield Commit(first, last, rows[begin:at], leaves)
+    spans = _spans_with_leaves(columns) if not skip_leaves else [(first, last, b"") for first, last in _spans(columns)]
+    end = 0
+    for first, last, leaves in spans:
+        start = end
+        while end < len(rows) and rows[end][0] <= last:
+            end += 1
+        yield Commit(first, last, rows[start:end], leaves)
 
 
 def _spans(columns: _Columns) -> list[tuple[int, int]]:
@@ -313,7 +351,7 @@ def _spans(columns: _Columns) -> list[tuple[int, int]]:
     return [(before + 1, last) for before, last in itertools.pairwise(ends)]
 
 
-def _proven(columns: _Columns) -> list[tuple[int, int, bytes]]:
+def _spans_with_leaves(columns: _Columns) -> list[tuple[int, int, bytes]]:
     """Return the positions and leaves of each commit."""
     leaves = _leaves(columns)
     if len(leaves) != sum(columns.sizes):
@@ -323,28 +361,33 @@ def _proven(columns: _Columns) -> list[tuple[int, int, bytes]]:
 
 
 def _leaves(columns: _Columns) -> list[bytes]:
-    """Return the leaves of all positions in order, including removed events. Makes no rows, so that a verification
-    spends most of its time on hashing."""
+    """Return the leaves of all positions in order, including removed events.
+
+    Builds no rows, so that a verification spends most of its time on hashing.
+    """
     streams = [name.encode() for name in columns.stream_names]
     topics = [name.encode() for name in columns.topic_names]
-    skip_if_vanished, known = chain.split_leaves(columns.leaves), 0
-    states, start = columns.states, 0
+    removed_leaves = chain.split_leaves(columns.leaves)
+    consumed = 0
+    states = columns.states
+    start = 0
     leaves: list[bytes] = []
     columns_of_rows = zip(
         columns.present, columns.streams, columns.versions, columns.topics, columns.lengths, strict=True
     )
     for distance, stream, version, topic, length in columns_of_rows:
         if distance > 1:
-            leaves += skip_if_vanished[known : known + distance - 1]
-            known += distance - 1
+            leaves += removed_leaves[consumed : consumed + distance - 1]
+            consumed += distance - 1
         leaves.append(chain.leaf(streams[stream], version, topics[topic], states[start : start + length]))
         start += length
-    return [*leaves, *skip_if_vanished[known:]]
+    return [*leaves, *removed_leaves[consumed:]]
 
 
 def _rows(columns: _Columns) -> list[Row]:
     rows: list[Row] = []
-    position, start = columns.first - 1, 0
+    position = columns.first - 1
+    start = 0
     names, topics, states = columns.stream_names, columns.topic_names, columns.states
     columns_of_rows = zip(
         columns.present, columns.streams, columns.versions, columns.topics, columns.lengths, strict=True
@@ -367,8 +410,8 @@ class _Hashes:
         self._numbers = struct.unpack(f">{len(packed) // 4}I", packed)
 
     def __contains__(self, number: int) -> bool:
-        at = bisect_left(self._numbers, number)
-        return at < len(self._numbers) and self._numbers[at] == number
+        index = bisect_left(self._numbers, number)
+        return index < len(self._numbers) and self._numbers[index] == number
 
 
 @functools.lru_cache(maxsize=1024)

@@ -1,9 +1,10 @@
-"""State snapshots of segments: the states of all living streams at the end of a segment, so that a fold can start there
-instead of at position 1.
+"""State snapshots of segments: the states of all live streams at the end of a segment.
 
-A snapshot can be deleted: it is derived, as views.db is. It is used only if the log recorded its hash, and for each
-aggregate only if the same code made its states. Otherwise the states are folded from the previous snapshot. Does not
-know: what states mean.
+A fold can start there instead of at position 1. A snapshot can be deleted: it is derived, as views.db is. It is used
+only if the log recorded its hash, and for each aggregate only if the same code made its states. Otherwise the states
+are folded from the previous snapshot.
+
+Does not know: what states mean.
 """
 
 from __future__ import annotations
@@ -23,12 +24,18 @@ from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.codec import EventCodec, UnknownEventError
 from engine.eventlog.fingerprint import fingerprint_of
 
-NEWEST_KEPT, EVERY_KEPT = 4, 4
+NEWEST_KEPT = 4
+EVERY_KEPT = 4
 """The newest NEWEST_KEPT segments keep their snapshots; of the older ones, every fourth does."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """fingerprints: of the code that made the states, by aggregate."""
+    """The contents of a `.states` file.
+
+    Attributes:
+        fingerprints: Of the code that made the states, by aggregate.
+        states: Encoded states, by aggregate and key.
+    """
 
     position: int
     chain_hash: bytes = msgspec.field(name="seal")
@@ -44,8 +51,12 @@ class AggregateSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LiveStates:
-    """The states of all living streams of some aggregates, by stream, in the order in which the streams of an aggregate
-    began. since: the position up to which each aggregate is folded already."""
+    """Folds the live streams of some aggregates.
+
+    Attributes:
+        states: By stream, in the order in which the streams of an aggregate began.
+        since: The position up to which each aggregate was restored from a snapshot.
+    """
 
     def __init__(self, deciders: Iterable[Decider[object]]) -> None:
         self.deciders = {decider.name: decider for decider in deciders}
@@ -54,11 +65,11 @@ class LiveStates:
         self.states: dict[str, object] = {}
         self.since = dict.fromkeys(self.deciders, 0)
 
-    def use(self, kind: str, kept: AggregateSnapshot) -> None:
+    def use(self, kind: str, snapshot: AggregateSnapshot) -> None:
         """Start from a snapshot's states of one aggregate. Raises msgspec.MsgspecError."""
         decoder = msgspec.msgpack.Decoder(type(self.deciders[kind].initial("")))
-        self.states.update({f"{kind}:{key}": decoder.decode(state) for key, state in kept.states.items()})
-        self.since[kind] = kept.position
+        self.states.update({f"{kind}:{key}": decoder.decode(state) for key, state in snapshot.states.items()})
+        self.since[kind] = snapshot.position
 
     def fold(self, rows: Iterable[Row]) -> None:
         """Fold more rows. Events that this version does not know are skipped. Raises LogError for damage."""
@@ -82,48 +93,56 @@ class LiveStates:
 
 
 def live_states_at(archive: Archive, deciders: Sequence[Decider[object]], position: int) -> LiveStates:
-    """Return the living states of some aggregates at a position, at most the end of the archive. Blocking; raises
-    LogError."""
-    living = LiveStates(deciders)
-    for kind, kept in snapshots_before(archive, deciders, position).items():
+    """Return the live states of some aggregates at a position, at most the end of the archive. Blocking.
+
+    Raises:
+        LogError: A segment is damaged.
+    """
+    live_states = LiveStates(deciders)
+    for kind, snapshot in snapshots_before(archive, deciders, position).items():
         with contextlib.suppress(msgspec.MsgspecError):
-            living.use(kind, kept)
-    living.fold(archive.rows(min(living.since.values(), default=0) + 1, position))
-    living.position = min(position, archive.floor)
-    return living
+            live_states.use(kind, snapshot)
+    live_states.fold(archive.rows(min(live_states.since.values(), default=0) + 1, position))
+    live_states.position = min(position, archive.floor)
+    return live_states
 
 
 def snapshots_before(
     archive: Archive, deciders: Sequence[Decider[object]], position: int
 ) -> dict[str, AggregateSnapshot]:
     """Return the newest valid snapshot of each aggregate at or before a position. Blocking."""
-    wanted = {decider.name: fingerprint_of(decider) for decider in deciders}
-    found: dict[str, AggregateSnapshot] = {}
+    fingerprints = {decider.name: fingerprint_of(decider) for decider in deciders}
+    snapshots: dict[str, AggregateSnapshot] = {}
     for segment in reversed(archive.segments):
-        if len(found) == len(wanted):
+        if len(snapshots) == len(fingerprints):
             break
         snapshot = read(archive, segment) if segment.last <= position else None
         if snapshot is not None:
-            for kind in wanted.keys() - found.keys():
-                if snapshot.fingerprints.get(kind) == wanted[kind]:
-                    found[kind] = AggregateSnapshot(position=segment.last, states=snapshot.states.get(kind, {}))
-    return found
+            for kind in fingerprints.keys() - snapshots.keys():
+                if snapshot.fingerprints.get(kind) == fingerprints[kind]:
+                    snapshots[kind] = AggregateSnapshot(position=segment.last, states=snapshot.states.get(kind, {}))
+    return snapshots
 
 
 def outdated(archive: Archive, deciders: Sequence[Decider[object]]) -> bool:
-    """Whether the newest segment's snapshot was made by other code, so that reading the past would fold many events.
-    Blocking."""
+    """Return whether the newest segment lacks a snapshot from this code, so that reading the past is slow. Blocking."""
     if not archive.segments:
         return False
-    kept = snapshots_before(archive, deciders, archive.floor)
-    return any(decider.name not in kept or kept[decider.name].position < archive.floor for decider in deciders)
+    snapshots = snapshots_before(archive, deciders, archive.floor)
+    return any(
+        decider.name not in snapshots or snapshots[decider.name].position < archive.floor for decider in deciders
+    )
 
 
-def save(living: LiveStates, segment: SegmentEntry, folder: Path, deciders: Sequence[Decider[object]]) -> SegmentEntry:
-    """Write the snapshot of a segment's end beside it. Returns the segment with the snapshot's hash. The file need not
-    be durable, because it can be made again."""
+def save(
+    live_states: LiveStates, segment: SegmentEntry, folder: Path, deciders: Sequence[Decider[object]]
+) -> SegmentEntry:
+    """Write the snapshot of a segment's end, and return the segment with the snapshot's hash.
+
+    The file need not be durable, because it can be made again.
+    """
     states: dict[str, dict[str, object]] = {}
-    for stream, state in living.states.items():
+    for stream, state in live_states.states.items():
         kind, _, key = stream.partition(":")
         states.setdefault(kind, {})[key] = state
     encode = msgspec.msgpack.encode
@@ -134,11 +153,11 @@ def save(living: LiveStates, segment: SegmentEntry, folder: Path, deciders: Sequ
         "states": states,
     }
     data = zstandard.ZstdCompressor(level=9, write_checksum=True).compress(encode(document))
-    made = msgspec.structs.replace(segment, states=hashlib.sha256(data).digest())
-    temporary = folder / f"{made.states_name}.new"
+    updated = msgspec.structs.replace(segment, states=hashlib.sha256(data).digest())
+    temporary = folder / f"{updated.states_name}.new"
     temporary.write_bytes(data)
-    os.replace(temporary, folder / made.states_name)
-    return made
+    os.replace(temporary, folder / updated.states_name)
+    return updated
 
 
 def superfluous(segments: Sequence[SegmentEntry]) -> list[SegmentEntry]:

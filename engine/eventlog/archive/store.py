@@ -1,7 +1,7 @@
 """Reads the segments of one log as if their rows were still in events.db.
 
 Owns: the manifest (a table in events.db that lists the segments and their positions), and lookups in segments. Does not
-know: how a segment is made, the rows that are not sealed.
+know: how a segment is made, the rows that are not archived.
 
 The manifest is authoritative. A file that it does not name is ignored; a named file that is missing or has another hash
 is damage. The log records each change of the manifest with its hash (records.py). Segments are opened only when old
@@ -43,7 +43,7 @@ _SELECT = (
     "SELECT first, last, events, size, seal, segments.digest, thinned, ifnull(segment_states.digest, x'')"
     " FROM segments LEFT JOIN segment_states USING (first) ORDER BY first"
 )
-_SELECT_OLD = "SELECT first, last, events, size, seal, digest, thinned, x'' FROM segments ORDER BY first"
+_SELECT_WITHOUT_STATES = "SELECT first, last, events, size, seal, digest, thinned, x'' FROM segments ORDER BY first"
 """For a file that only release 0.1.0 has written."""
 
 
@@ -57,9 +57,16 @@ _SELECT_NEWEST_RECORD = (
 
 
 class SegmentEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """A segment in the manifest. events: how many still exist. size: of the file in bytes. seal: the log's after the
-    segment. digest: SHA-256 of the file. thinned: what retention removed so far (a level of retention.py). states:
-    SHA-256 of the state snapshot, empty if there is none."""
+    """A segment in the manifest.
+
+    Attributes:
+        events: The number of events that still exist.
+        size: Of the file, in bytes.
+        chain_hash: The log's chain hash after the segment.
+        digest: The SHA-256 of the file.
+        thinned: What retention has removed so far, as a `retention.Level`.
+        states: The SHA-256 of the state snapshot; empty if there is none.
+    """
 
     first: int
     last: int
@@ -81,7 +88,7 @@ class SegmentEntry(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.first:012d}-{self.last:012d}-{self.states.hex()[:12]}.states"
 
     @classmethod
-    def of(cls, row: Sequence[object]) -> SegmentEntry:
+    def from_row(cls, row: Sequence[object]) -> SegmentEntry:
         """Convert a row of the manifest. Raises SegmentError."""
         try:
             return msgspec.convert(dict(zip(cls.__struct_encode_fields__, row, strict=True)), cls)
@@ -94,13 +101,18 @@ class SegmentEntry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def manifest(connection: sqlite3.Connection) -> list[SegmentEntry]:
-    """Return the segments in a log's file; empty for files from before segments existed. Raises SegmentError,
-    sqlite3.Error."""
+    """Return the segments that a log's file lists; none if it has no such table.
+
+    Raises:
+        SegmentError: A row is damaged.
+        sqlite3.Error: The file cannot be read.
+    """
     statement = "SELECT name FROM sqlite_master WHERE name IN ('segments', 'segment_states')"
     tables = len(connection.execute(statement).fetchall())
-    return (
-        [SegmentEntry.of(row) for row in connection.execute(_SELECT if tables == 2 else _SELECT_OLD)] if tables else []
-    )
+    if not tables:
+        return []
+    rows = connection.execute(_SELECT if tables == 2 else _SELECT_WITHOUT_STATES)
+    return [SegmentEntry.from_row(row) for row in rows]
 
 
 def manifest_hash(segments: Iterable[SegmentEntry]) -> str:
@@ -111,8 +123,10 @@ def manifest_hash(segments: Iterable[SegmentEntry]) -> str:
 
 
 def recorded_manifest_hash(connection: sqlite3.Connection) -> str | None:
-    """Return the last recorded hash of the manifest; None if the log has none, or if the record is unreadable. The
-    newest record is never in the archive, because archiving it writes a newer one. Raises sqlite3.Error."""
+    """Return the last hash of the manifest that the log has recorded; None if there is no readable record.
+
+    The newest record is never in the archive, because archiving it writes a newer one.
+    """
     row = connection.execute(_SELECT_NEWEST_RECORD).fetchone()
     try:
         event = RECORD_CODEC.decode(row[0].decode(), row[1])[2] if row is not None else None
@@ -122,13 +136,15 @@ def recorded_manifest_hash(connection: sqlite3.Connection) -> str | None:
 
 
 def is_recorded(connection: sqlite3.Connection, segments: Sequence[SegmentEntry]) -> bool:
-    """Whether the log's newest record matches this manifest. An empty manifest needs no record. Raises
-    sqlite3.Error."""
+    """Return whether the log's newest record matches this manifest. An empty manifest needs no record."""
     return not segments or recorded_manifest_hash(connection) == manifest_hash(segments)
 
 
 class Archive:
-    """Rows of sealed positions. Blocking; thread-safe. Raises SegmentError if a segment is damaged or missing."""
+    """The rows of archived positions.
+
+    Its methods block, are thread-safe, and raise SegmentError if a segment is damaged or missing.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -141,12 +157,12 @@ class Archive:
 
     @property
     def floor(self) -> int:
-        """The last sealed position; 0 if nothing is sealed."""
+        """The last archived position; 0 if nothing is archived."""
         return self.segments[-1].last if self.segments else 0
 
     @property
     def chain_hash(self) -> bytes:
-        """The log's seal at the floor."""
+        """The log's chain hash at the floor."""
         return self.segments[-1].chain_hash if self.segments else chain.GENESIS
 
     def read_manifest(self, connection: sqlite3.Connection) -> None:
@@ -162,7 +178,8 @@ class Archive:
                 raise SegmentError(f"the list of segments is damaged: {segment.first} where {expected} should be")
             expected = segment.last + 1
         with self._lock:
-            self.segments, self.recorded = tuple(segments), recorded
+            self.segments = tuple(segments)
+            self.recorded = recorded
             names = {segment.name for segment in segments}
             self._files = {name: file for name, file in self._files.items() if name in names}
 
@@ -172,12 +189,12 @@ class Archive:
     def file(self, segment: SegmentEntry) -> SegmentFile:
         """Return the opened segment. Raises SegmentError."""
         with self._lock:
-            found = self._files.get(segment.name)
-        if found is None:
-            found = SegmentFile(self.path(segment))
+            file = self._files.get(segment.name)
+        if file is None:
+            file = SegmentFile(self.path(segment))
             with self._lock:
-                self._files[segment.name] = found
-        return found
+                self._files[segment.name] = file
+        return file
 
     def places(self, first: int, last: int) -> Iterator[tuple[SegmentFile, BlockPlace]]:
         """Yield the blocks with positions from first to last, in order."""
@@ -199,9 +216,10 @@ class Archive:
         """Like `rows`, in lists of some thousand rows. No list is empty."""
         for file, place in self.places(first, min(last, self.floor)):
             rows = self._rows(file, place)
-            whole = first <= place.first and place.last <= last
-            if found := rows if whole else [row for row in rows if first <= row[0] <= last]:
-                yield found
+            is_inside = first <= place.first and place.last <= last
+            selected = rows if is_inside else [row for row in rows if first <= row[0] <= last]
+            if selected:
+                yield selected
 
     def rows_backwards(self, last: int) -> Iterator[Row]:
         """Yield rows backwards, from a position to the first."""
@@ -212,21 +230,24 @@ class Archive:
                     yield from (row for row in reversed(self._rows(file, place)) if row[0] <= last)
 
     def streams(self) -> Iterator[str]:
-        """The names of all streams; one that is long comes several times."""
+        """Yield the names of all streams, once for each block in which they have events."""
         for file, place in self.places(1, self.floor):
             yield from file.streams(place)
 
     def rows_of(self, stream: str, after_version: int, last: int) -> Iterator[Row]:
-        """Yield the rows of a stream after a version and up to a position, in order. Blocks are read from the newest
-        back to the one with that version, so that a long history is not read for recent events."""
-        found: list[list[Row]] = []
+        """Yield the rows of a stream after a version and up to a position, in order.
+
+        Blocks are read from the newest back to the one with that version, so that recent events of a long history are
+        cheap.
+        """
+        batches: list[list[Row]] = []
         for file, place in reversed(list(self.places(1, min(last, self.floor)))):
             if has_stream(place, stream):
-                own = [row for row in self._rows(file, place) if row[1] == stream and row[0] <= last]
-                found.append([row for row in own if row[2] > after_version])
-                if own and own[0][2] <= after_version + 1:
+                stream_rows = [row for row in self._rows(file, place) if row[1] == stream and row[0] <= last]
+                batches.append([row for row in stream_rows if row[2] > after_version])
+                if stream_rows and stream_rows[0][2] <= after_version + 1:
                     break
-        for rows in reversed(found):
+        for rows in reversed(batches):
             yield from rows
 
     def stream_backwards(self, stream: str, last: int) -> Iterator[Row]:
@@ -236,7 +257,7 @@ class Archive:
                 yield from (row for row in reversed(self._rows(file, place)) if row[1] == stream and row[0] <= last)
 
     def chain_hash_at(self, position: int) -> bytes | None:
-        """Return the seal of the commit that ended at a sealed position; None if there is no such commit."""
+        """Return the chain hash of the commit that ended at a archived position; None if there is no such commit."""
         for segment in self.segments:
             if segment.last == position:
                 return segment.chain_hash
@@ -260,7 +281,7 @@ class Archive:
             if rows is not None:
                 self._blocks.move_to_end(key)
                 return rows
-        rows = [row for commit in file.commits(place, trusting=True) for row in commit.rows]
+        rows = [row for commit in file.commits(place, skip_leaves=True) for row in commit.rows]
         with self._lock:
             self._blocks[key] = rows
             while len(self._blocks) > BLOCKS_CACHED:

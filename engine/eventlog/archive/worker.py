@@ -24,20 +24,28 @@ from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Decider
 from engine.concurrency.lifeline import die_with_engine
 from engine.eventlog.archive import states
-from engine.eventlog.archive.retention import Level, forgettable, without
+from engine.eventlog.archive.retention import Level, removable_positions, without
 from engine.eventlog.archive.segment import Commit, SegmentError, encode, leaf_of
 from engine.eventlog.archive.store import FOLDER, Archive, SegmentEntry
 from engine.eventlog.codec import LogError
 
 Deciders = Sequence[Decider[Any]]
-Made = SegmentEntry | list[SegmentEntry] | None
+WorkerResult = SegmentEntry | list[SegmentEntry] | None
 """The program's result: one segment, or all segments whose state snapshots were written again."""
 
 
 def archive_next(log: Path, events: int, deciders: Deciders = ALL_DECIDERS) -> SegmentEntry | None:
-    """Write the next segment of about this many events. It has only whole commits, and never the newest one. Returns
-    None if there are not enough events. Raises SegmentError if the rows are not what the chain recorded, OSError,
-    sqlite3.Error."""
+    """Write the next segment, with about this many events.
+
+    It has only whole commits, and never the newest one.
+
+    Returns:
+        The segment; None if there are not enough events.
+
+    Raises:
+        SegmentError: The rows are not what the chain recorded.
+        OSError, sqlite3.Error: A file cannot be read or written.
+    """
     with opened(log) as connection:
         archive = _archive(log, connection)
         commits = list(next_commits(connection, archive.floor, events))
@@ -45,41 +53,47 @@ def archive_next(log: Path, events: int, deciders: Deciders = ALL_DECIDERS) -> S
         return None
     segment = write_segment(archive, commits, archive.chain_hash, Level.EVERYTHING)
     with contextlib.suppress(OSError):
-        living = states.live_states_at(archive, deciders, archive.floor)
-        living.fold(row for commit in commits for row in commit.rows)
-        segment = states.save(living, segment, archive.folder, deciders)
+        live_states = states.live_states_at(archive, deciders, archive.floor)
+        live_states.fold(row for commit in commits for row in commit.rows)
+        segment = states.save(live_states, segment, archive.folder, deciders)
     return segment
 
 
 def restate(log: Path, deciders: Deciders = ALL_DECIDERS) -> list[SegmentEntry]:
-    """Write the state snapshots of segments again with the current code. Returns these segments. Raises LogError,
-    OSError."""
+    """Rewrite the state snapshots with the current code, and return the segments that have one.
+
+    Raises:
+        LogError: A segment is damaged.
+        OSError: A snapshot cannot be written.
+    """
     with opened(log) as connection:
         archive = _archive(log, connection)
     superfluous = frozenset(states.superfluous(archive.segments))
-    living = states.LiveStates(deciders)
-    made = []
+    live_states = states.LiveStates(deciders)
+    updated = []
     for segment in archive.segments:
-        living.fold(archive.rows(segment.first, segment.last))
+        live_states.fold(archive.rows(segment.first, segment.last))
         if segment not in superfluous:
-            made.append(states.save(living, segment, archive.folder, deciders))
-    return made
+            updated.append(states.save(live_states, segment, archive.folder, deciders))
+    return updated
 
 
 def thin(log: Path, first: int, level: Level, deciders: Deciders = ALL_DECIDERS) -> SegmentEntry:
-    """Write the segment with this first position again, without the events that a level removes. Raises as
-    `archive_next`."""
+    """Rewrite the segment that begins at `first` without the events that a level removes.
+
+    Raises like `archive_next`.
+    """
     with opened(log) as connection:
         archive = _archive(log, connection)
     segment = next(segment for segment in archive.segments if segment.first == first)
     file = archive.file(segment)
     commits = [commit for place in file.index.blocks for commit in file.commits(place)]
     rows = [row for commit in commits for row in commit.rows]
-    left = without(commits, forgettable(rows, deciders, level))
-    made = write_segment(archive, left, file.index.blocks[0].chain_hash, level)
-    if made.chain_hash != segment.chain_hash:
+    remaining = without(commits, removable_positions(rows, deciders, level))
+    thinned = write_segment(archive, remaining, file.index.blocks[0].chain_hash, level)
+    if thinned.chain_hash != segment.chain_hash:
         raise SegmentError(f"{file.path} is not what was sealed: it is left as it is")
-    return msgspec.structs.replace(made, states=segment.states)
+    return msgspec.structs.replace(thinned, states=segment.states)
 
 
 def write_segment(archive: Archive, commits: Iterable[Commit], chain_hash: bytes, level: Level) -> SegmentEntry:
@@ -112,8 +126,11 @@ def write_segment(archive: Archive, commits: Iterable[Commit], chain_hash: bytes
 
 
 def next_commits(connection: sqlite3.Connection, floor: int, events: int) -> Iterator[Commit]:
-    """Return commits after the archive's end with at least this many events in all; none if there are fewer. Each
-    commit is compared with its leaves, because damaged rows must not be sealed."""
+    """Yield the commits after the archive's end, with at least this many events in all; none if there are fewer.
+
+    Raises:
+        SegmentError: A commit does not match its leaves. Damaged rows must not be archived.
+    """
     newest = connection.execute("SELECT MAX(first) FROM chain").fetchone()[0] or 0
     statement = "SELECT first, last, leaves FROM chain WHERE first>? AND first<? ORDER BY first"
     spans: list[tuple[int, int, bytes]] = []
@@ -129,10 +146,10 @@ def next_commits(connection: sqlite3.Connection, floor: int, events: int) -> Ite
     )
     rows = connection.execute(statement, (floor, spans[-1][1])).fetchall()
     for first, last, leaves in spans:
-        own = rows[first - floor - 1 : last - floor]
-        if b"".join(leaf_of(row) for row in own) != leaves:
+        commit_rows = rows[first - floor - 1 : last - floor]
+        if b"".join(leaf_of(row) for row in commit_rows) != leaves:
             raise SegmentError(f"positions {first} to {last} are not what was recorded: they are not sealed")
-        yield Commit(first, last, own, leaves)
+        yield Commit(first, last, commit_rows, leaves)
 
 
 def _archive(log: Path, connection: sqlite3.Connection) -> Archive:
@@ -143,6 +160,7 @@ def _archive(log: Path, connection: sqlite3.Connection) -> Archive:
 
 @contextlib.contextmanager
 def opened(log: Path) -> Iterator[sqlite3.Connection]:
+    """Open a log's file read-only, in one transaction."""
     connection = sqlite3.connect(f"file:{quote(str(log))}?mode=ro", uri=True)
     try:
         connection.execute("BEGIN")
@@ -170,17 +188,17 @@ def main() -> int:
         die_with_engine(arguments.lifeline)
     os.nice(10)
     try:
-        made: Made = None
+        result: WorkerResult = None
         if arguments.states:
-            made = restate(arguments.log)
+            result = restate(arguments.log)
         elif arguments.thin:
-            made = thin(arguments.log, arguments.thin, Level(arguments.level))
+            result = thin(arguments.log, arguments.thin, Level(arguments.level))
         else:
-            made = archive_next(arguments.log, arguments.events)
+            result = archive_next(arguments.log, arguments.events)
     except (LogError, OSError, sqlite3.Error) as error:
         sys.stderr.write(f"{error}\n")
         return 1
-    sys.stdout.buffer.write(msgspec.json.encode(made))
+    sys.stdout.buffer.write(msgspec.json.encode(result))
     return 0
 
 

@@ -28,26 +28,32 @@ LONG_EVENTS = 256
 
 
 class Folds:
-    """Committed folds. If the cache is full, those of ended streams are dropped first, then the least recently used
-    ones."""
+    """A cache of committed folds.
+
+    If it is full, the folds of ended streams are dropped first, then the least recently used ones.
+
+    Args:
+        load_current: Returns the newest fold of a stream, if a projection has it.
+        load_snapshot: Returns an older fold of a stream, if one was saved.
+        load_tail: Returns the events of a stream after a version.
+        on_long_load: Called with a fold that took many events to load.
+    """
 
     def __init__(
         self,
         deciders: Mapping[str, Decider[Any]],
         *,
         capacity: int,
-        load_known: LoadSnapshot,
+        load_current: LoadSnapshot,
         load_snapshot: LoadSnapshot,
         load_tail: LoadTail,
-        long_load: Callable[[str, Fold], None],
+        on_long_load: Callable[[str, Fold], None],
     ) -> None:
-        """load_known: returns the newest fold of a stream, if a projection has it. load_snapshot: returns an older one,
-        from which load_tail continues. long_load: called with a fold that took many events to load."""
         self._deciders = deciders
         self._capacity = capacity
-        self._load_known = load_known
+        self._load_current = load_current
         self._load_snapshot = load_snapshot
-        self._long_load = long_load
+        self._on_long_load = on_long_load
         self._load_tail = load_tail
         self._cached: OrderedDict[str, Fold] = OrderedDict()
 
@@ -55,8 +61,10 @@ class Folds:
         return len(self._cached)
 
     def get(self, stream: str, *, begins: bool = False) -> Fold:
-        """Return the committed fold; the initial state at version 0 for a stream without events. begins: the stream is
-        known to have none."""
+        """Return the committed fold; the initial state at version 0 for a stream without events.
+
+        With `begins`, the caller knows that the stream has no events, and the log is not read.
+        """
         fold = self._cached.get(stream)
         if fold is None:
             if begins:
@@ -68,7 +76,7 @@ class Folds:
         return fold
 
     def put(self, stream: str, fold: Fold, *, ended: bool) -> None:
-        """ended: whether the stream has ended, see `ended`."""
+        """Cache a committed fold."""
         self._cached[stream] = fold
         # An ended stream is used once or twice more (`wait`, a second `rm`). One without events may never be used
         # again, or at every start (ports of a host that publishes none). Both are the first to be dropped.
@@ -86,9 +94,9 @@ class Folds:
         return Fold(self._deciders[kind_of(stream)].initial(key_of(stream)), 0)
 
     def _load(self, stream: str) -> Fold:
-        known = self._load_known(stream)
-        if known is not None:
-            return known
+        current = self._load_current(stream)
+        if current is not None:
+            return current
         decider = self._deciders[kind_of(stream)]
         fold = self._load_snapshot(stream) or self._initial(stream)
         state, version = fold.state, fold.version
@@ -97,7 +105,7 @@ class Folds:
             state, version = decider.evolve(state, recorded.event), recorded.version
         loaded = Fold(state, version)
         if len(tail) >= LONG_EVENTS:
-            self._long_load(stream, loaded)
+            self._on_long_load(stream, loaded)
         return loaded
 
 

@@ -1,8 +1,8 @@
 """Saves derived state in views.db, and restores it at the next start.
 
-Owns: the list of projections (with one of its own, for living streams), the state snapshots to save, and the check that
+Owns: the list of projections (with one of its own, for live streams), the state snapshots to save, and the check that
 views.db belongs to this log and this code.
-Does not know: commands, commits, when a checkpoint is due (the application decides).
+Does not know: commands, commits, when a snapshot is due (the application decides).
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ _LOGGER = logging.getLogger("ishmael.log")
 
 
 class DerivedState:
-    """views.db for the application. `open`, `save` and `close` block; the other methods run on the event loop."""
+    """The projections and the state snapshots of streams, as views.db saves them.
+
+    `open`, `save` and `close` block; the other methods run on the event loop.
+    """
 
     def __init__(
         self,
@@ -45,19 +48,19 @@ class DerivedState:
     ) -> None:
         self._views = ViewStore(path)
         self._deciders = deciders
-        self._views_of = {kind: view for view in projections if isinstance(view, States) for kind in view.kinds}
+        self._states_by_kind = {kind: view for view in projections if isinstance(view, States) for kind in view.kinds}
         # Streams in a projection of states are known to be alive. Segments never need a recovery.
-        known = {*self._views_of, segment.KIND}
-        self._live = LiveStreams({kind: each for kind, each in deciders.items() if kind not in known})
+        tracked_kinds = {*self._states_by_kind, segment.KIND}
+        self._live = LiveStreams({kind: decider for kind, decider in deciders.items() if kind not in tracked_kinds})
         self._projections: tuple[Projection, ...] = (*projections, self._live)
         self._snapshot_from = snapshot_from
         self._fingerprints = {name: fingerprint_of(decider) for name, decider in deciders.items()}
         """Fingerprints of aggregates; those of projections are in `_views_fingerprints`."""
-        self._views_fingerprints = {each.name: self._fingerprint(each) for each in self._projections}
+        self._views_fingerprints = {projection.name: self._fingerprint(projection) for projection in self._projections}
         self._due: dict[str, Fold] = {}
         self._ended: set[str] = set()
         self.position = 0
-        """The position of the last checkpoint; after `open`, the lowest position of a restored projection."""
+        """The position of the last snapshot; after `open`, the lowest position of a restored projection."""
         self.restored: dict[str, int] = {}
         """The position at which each projection was restored at this start; 0 if it was folded from the beginning."""
 
@@ -73,18 +76,18 @@ class DerivedState:
     ) -> None:
         """Bring all projections to the end of the log."""
         self._views.open()
-        seen = self._views.head()
-        if seen is not None and head == 0 < seen.position:
+        saved_head = self._views.head()
+        if saved_head is not None and head == 0 < saved_head.position:
             # An empty file is valid. Without this check, a new log would start while objects of the lost one still
             # exist.
             raise LogError(
-                f"it is empty, and views.db has seen position {seen.position} of it (delete views.db to begin anew)"
+                f"it is empty, and views.db has seen position {saved_head.position} of it (delete views.db to begin anew)"
             )
-        if seen is not None and chain_hash_at(seen.position) != seen.chain_hash:
+        if saved_head is not None and chain_hash_at(saved_head.position) != saved_head.chain_hash:
             _LOGGER.error(
                 "views.db belongs to position %d of another log, this one ends at %d: the log was replaced or "
                 "lost its last events; all projections are rebuilt",
-                seen.position,
+                saved_head.position,
                 head,
             )
             self._views.clear()
@@ -92,23 +95,25 @@ class DerivedState:
             self._projections, self._views, fingerprints=self._views_fingerprints, chain_hash_at=chain_hash_at
         )
         self._restore_from(archive)
-        catch_up([(each, self.restored[each.name]) for each in self._projections], mapper, batches)
-        self._live.ask(lambda stream: folds.ended(stream, folds.get(stream).state))
+        catch_up([(projection, self.restored[projection.name]) for projection in self._projections], mapper, batches)
+        self._live.resolve_changed(lambda stream: folds.ended(stream, folds.get(stream).state))
         self.position = min(self.restored.values())
 
     def _restore_from(self, archive: Archive) -> None:
-        """Restore projections without a checkpoint from the archive's state snapshots."""
-        known: list[States[object] | LiveStreams] = [*self._views_of.values(), self._live]
-        lost = [view for view in known if not self.restored[view.name]]
-        kinds = frozenset[str]().union(*(view.kinds for view in lost))
+        """Restore projections without a snapshot from the archive's state snapshots."""
+        restorable: list[States[object] | LiveStreams] = [*self._states_by_kind.values(), self._live]
+        unrestored = [view for view in restorable if not self.restored[view.name]]
+        kinds = frozenset[str]().union(*(view.kinds for view in unrestored))
         if not kinds or not archive.segments:
             return
-        kept = snapshots_before(archive, [self._deciders[kind] for kind in kinds], archive.floor)
-        for view in lost:
-            own = {kind: kept[kind] for kind in view.kinds if kind in kept}
-            if own.keys() == view.kinds and len(positions := {each.position for each in own.values()}) == 1:
+        snapshots = snapshots_before(archive, [self._deciders[kind] for kind in kinds], archive.floor)
+        for view in unrestored:
+            view_snapshots = {kind: snapshots[kind] for kind in view.kinds if kind in snapshots}
+            positions = {snapshot.position for snapshot in view_snapshots.values()}
+            if view_snapshots.keys() == view.kinds and len(positions) == 1:
+                states = {kind: snapshot.states for kind, snapshot in view_snapshots.items()}
                 try:
-                    view.restore(msgspec.msgpack.encode(view.dump_of({k: each.states for k, each in own.items()})))
+                    view.restore(msgspec.msgpack.encode(view.dump_of(states)))
                     self.restored[view.name] = positions.pop()
                 except (msgspec.MsgspecError, LookupError, ValueError):
                     view.reset()
@@ -116,16 +121,18 @@ class DerivedState:
     def _fingerprint(self, projection: Projection) -> str:
         if projection is not self._live:
             return fingerprint_of(type(projection))
-        own = sorted(self._fingerprints[kind] for kind in self._live.kinds)
-        return "-".join((fingerprint_of(LiveStreams), hashlib.sha256("".join(own).encode()).hexdigest()))
+        decider_fingerprints = sorted(self._fingerprints[kind] for kind in self._live.kinds)
+        return "-".join(
+            (fingerprint_of(LiveStreams), hashlib.sha256("".join(decider_fingerprints).encode()).hexdigest())
+        )
 
     def close(self) -> None:
         self._views.close()
 
     def live(self, kind: str) -> tuple[str, ...]:
         """Return the keys of an aggregate's streams that have begun and not ended, sorted."""
-        view = self._views_of.get(kind)
-        return tuple(sorted(view.keys())) if view is not None else self._live.of(kind)
+        view = self._states_by_kind.get(kind)
+        return tuple(sorted(view.keys())) if view is not None else self._live.keys_of(kind)
 
     def load_snapshot(self, stream: str) -> Fold | None:
         """Return a stream's state snapshot; None if there is none from the same code."""
@@ -138,18 +145,18 @@ class DerivedState:
         except msgspec.MsgspecError:
             return None
 
-    def known_state(self, stream: str) -> object:
-        """Return the state of a living stream if a projection keeps it, else None."""
-        view = self._views_of.get(kind_of(stream))
+    def projected_state(self, stream: str) -> object:
+        """Return the state of a live stream if a projection keeps it, else None."""
+        view = self._states_by_kind.get(kind_of(stream))
         return view.get(key_of(stream)) if view is not None else None
 
     @property
     def has_due(self) -> bool:
-        """Whether state snapshots wait for the next checkpoint."""
+        """Whether state snapshots wait for the next snapshot."""
         return bool(self._due)
 
     def remember(self, stream: str, fold: Fold) -> None:
-        """Save the state of a stream with the next checkpoint, because loading it took long."""
+        """Save the state of a stream with the next snapshot, because loading it took long."""
         self._due[stream] = fold
 
     def note(self, kind: str, stream: str, fold: Fold, *, ended: bool) -> None:
@@ -170,7 +177,8 @@ class DerivedState:
         snapshots = Snapshots(
             head=head,
             views={
-                each.name: SavedState(0, self._views_fingerprints[each.name], each.dump()) for each in self._projections
+                projection.name: SavedState(0, self._views_fingerprints[projection.name], projection.dump())
+                for projection in self._projections
             },
             streams={
                 stream: SavedState(fold.version, self._fingerprints[kind_of(stream)], fold.state)
@@ -184,7 +192,7 @@ class DerivedState:
         return snapshots
 
     def save(self, snapshots: Snapshots) -> None:
-        """Write a checkpoint. If that fails, only the next start takes longer."""
+        """Write a snapshot. If that fails, only the next start takes longer."""
         try:
             self._views.save(snapshots)
         except sqlite3.Error as error:
@@ -192,11 +200,13 @@ class DerivedState:
 
 
 class LiveStreams:
-    """A projection of the streams of some aggregates that have begun and not ended. Recovery checks only these, so its
-    duration does not depend on the length of the log.
+    """A projection of the streams of some aggregates that have begun and not ended.
+
+    Recovery checks only these, so its duration does not depend on the length of the log.
 
     While it catches up with the log, it folds the streams that begin. Of older streams that change it keeps only the
-    names, and `ask` checks their states afterwards. Checking all streams of the log one by one would take too long.
+    names, and `resolve_changed` checks their states afterwards. Checking all streams of the log one by one would take
+    too long.
     """
 
     name = "live-streams"
@@ -206,34 +216,38 @@ class LiveStreams:
         self.deciders = deciders
         self._keys: dict[str, set[str]] = {kind: set() for kind in deciders}
         self._restored = False
-        self._moved: set[str] = set()
+        self._changed: set[str] = set()
         self._folding: dict[str, object] = {}
 
-    def of(self, kind: str) -> tuple[str, ...]:
+    def keys_of(self, kind: str) -> tuple[str, ...]:
         return tuple(sorted(self._keys[kind]))
 
     def note(self, stream: str, *, ended: bool) -> None:
         keys = self._keys[kind_of(stream)]
-        keys.discard(key_of(stream)) if ended else keys.add(key_of(stream))
+        if ended:
+            keys.discard(key_of(stream))
+        else:
+            keys.add(key_of(stream))
 
     def before(self, stream: str, version: int) -> object:
         if self._restored and version > 1:
-            self._moved.add(stream)
+            self._changed.add(stream)
             return None
         return self.deciders[kind_of(stream)].initial(key_of(stream))
 
     def settle(self, stream: str, state: object) -> None:
-        self._moved.discard(stream)
+        self._changed.discard(stream)
         self.note(stream, ended=state is None)
 
-    def ask(self, ended: Callable[[str], bool]) -> None:
-        for stream in self._moved:
+    def resolve_changed(self, ended: Callable[[str], bool]) -> None:
+        for stream in self._changed:
             self.note(stream, ended=ended(stream))
-        self._moved.clear()
+        self._changed.clear()
 
     def apply(self, recorded: Recorded) -> None:
         """Fold single events from the first one on; used for damaged logs."""
-        stream, decider = recorded.stream, self.deciders.get(recorded.kind)
+        stream = recorded.stream
+        decider = self.deciders.get(recorded.kind)
         if decider is None:
             return
         state = decider.evolve(self._folding.get(stream) or decider.initial(recorded.key), recorded.event)
@@ -248,8 +262,8 @@ class LiveStreams:
         return {kind: sorted(keys) for kind, keys in self._keys.items()}
 
     def dump_of(self, states: Mapping[str, Mapping[str, object]]) -> object:
-        """Return what `dump` would return for these living states, by aggregate and key."""
-        return {kind: list(own) for kind, own in states.items()}
+        """Return what `dump` would return for these live states, by aggregate and key."""
+        return {kind: list(by_key) for kind, by_key in states.items()}
 
     def restore(self, dumped: bytes) -> None:
         for kind, keys in msgspec.msgpack.decode(dumped, type=dict[str, list[str]]).items():
@@ -260,5 +274,5 @@ class LiveStreams:
         for keys in self._keys.values():
             keys.clear()
         self._restored = False
-        self._moved.clear()
+        self._changed.clear()
         self._folding.clear()

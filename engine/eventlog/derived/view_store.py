@@ -1,10 +1,9 @@
-"""views.db: checkpoints of projections, state snapshots of streams, and where the log ended when the file was
-written.
+"""views.db: snapshots of projections and of streams, and where the log ended when they were saved.
 
-A checkpoint only saves time. It is used if the same code made it, if it belongs to this log (the log's seal at its
+A snapshot only saves time. It is used if the same code made it, if it belongs to this log (the chain hash at its
 position is compared), and if its digest is right. Everything else is folded again from the log, so views.db may be
-deleted. Digests are keyed (HMAC) by `views.key` beside the file, so that a checkpoint cannot be forged without the key.
-`replay verify` compares checkpoints with the log itself.
+deleted. Digests are keyed (HMAC) by `views.key` beside the file, so that a snapshot cannot be forged without the key.
+`replay verify` compares snapshots with the log itself.
 """
 
 from __future__ import annotations
@@ -30,7 +29,12 @@ _DELETE_BATCH = 500
 
 
 class ProjectionSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """The checkpoint of one projection. seal: the log's at `position`. fingerprint: of the code that made it."""
+    """The saved state of one projection.
+
+    Attributes:
+        chain_hash: The log's chain hash at `position`.
+        fingerprint: Of the code that made the state.
+    """
 
     name: str
     position: int
@@ -47,7 +51,12 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedState(NamedTuple):
-    """A state to save in views.db. version: the stream's, 0 for a projection. fingerprint: of its code."""
+    """A state to save in views.db.
+
+    Attributes:
+        version: The stream's version; 0 for a projection.
+        fingerprint: Of the code that made the state.
+    """
 
     version: int
     fingerprint: str
@@ -55,8 +64,13 @@ class SavedState(NamedTuple):
 
 
 class Snapshots(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything to save in views.db, as of `head`. views: by projection. snapshots: by stream. ended: streams whose
-    snapshots are no longer needed."""
+    """Everything to save in views.db, as of `head`.
+
+    Attributes:
+        views: The states of projections, by name.
+        streams: The states of long streams, by stream.
+        ended: The streams whose snapshots are no longer needed.
+    """
 
     head: Head
     views: Mapping[str, SavedState]
@@ -97,7 +111,7 @@ class ViewStore:
         self._database = self._reader = None
 
     def views(self) -> dict[str, ProjectionSnapshot]:
-        """Return all undamaged checkpoints by name."""
+        """Return all undamaged snapshots by name."""
         rows = self._select("views")
         return {
             row["name"]: ProjectionSnapshot(
@@ -108,7 +122,7 @@ class ViewStore:
                 data=row["data"],
             )
             for row in rows
-            if _is_whole(row, _VIEWS) and self._digest(row["name"], row["position"], row["data"]) == row["digest"]
+            if _is_complete(row, _VIEWS) and self._digest(row["name"], row["position"], row["data"]) == row["digest"]
         }
 
     def snapshot(self, stream: str, fingerprint: str) -> tuple[int, bytes] | None:
@@ -117,13 +131,13 @@ class ViewStore:
             return None
         rows = self._select("state_snapshots", "stream = ? AND fingerprint = ?", stream, fingerprint)
         for row in rows:
-            if _is_whole(row, _SNAPSHOTS) and self._digest(stream, row["version"], row["data"]) == row["digest"]:
+            if _is_complete(row, _SNAPSHOTS) and self._digest(stream, row["version"], row["data"]) == row["digest"]:
                 return row["version"], row["data"]
         return None
 
     def head(self) -> Head | None:
         for row in self._select("head"):
-            if _is_whole(row, _HEAD):
+            if _is_complete(row, _HEAD):
                 return Head(position=row["position"], chain_hash=row["seal"])
         return None
 
@@ -155,7 +169,7 @@ class ViewStore:
         self._opened.table(table).insert_all(records, replace=True)
 
     def clear(self) -> None:
-        """Delete everything, because the log is not the one that these checkpoints belong to."""
+        """Delete everything, because the log is not the one that these snapshots belong to."""
         self.close()
         self._discard()
         self._open()
@@ -201,7 +215,7 @@ class ViewStore:
             return []
 
 
-def _is_whole(row: Mapping[str, object], columns: Mapping[str, type]) -> bool:
+def _is_complete(row: Mapping[str, object], columns: Mapping[str, type]) -> bool:
     """Whether all columns have values. After a power failure, SQLite can read an empty sector as a row of nulls."""
     return all(isinstance(row[name], kind) for name, kind in columns.items())
 
@@ -212,16 +226,18 @@ ChainHashAt = Callable[[int], bytes | None]
 def restore(
     projections: Sequence[Projection], store: ViewStore, *, fingerprints: Mapping[str, str], chain_hash_at: ChainHashAt
 ) -> dict[str, int]:
-    """Load the checkpoints of all projections. Returns the position of each, 0 if it is empty. fingerprints: by
-    projection."""
+    """Load the snapshots of all projections, and return the position of each; 0 for one that starts empty.
+
+    `fingerprints` has those of the current code, by projection.
+    """
     views = store.views()
     return {
-        projection.name: _restore_one(projection, views, fingerprints[projection.name], chain_hash_at)
+        projection.name: _restore_projection(projection, views, fingerprints[projection.name], chain_hash_at)
         for projection in projections
     }
 
 
-def _restore_one(
+def _restore_projection(
     projection: Projection, views: Mapping[str, ProjectionSnapshot], fingerprint: str, chain_hash_at: ChainHashAt
 ) -> int:
     view = views.get(projection.name)
@@ -234,8 +250,10 @@ def _restore_one(
 
 
 def _load_key(path: Path) -> bytes:
-    """Return the key of the digests; created on first use with mode 0600. A damaged key is replaced, which invalidates
-    all checkpoints. Raises OSError."""
+    """Return the key of the digests, which is created on first use with mode 0600.
+
+    A damaged key is replaced, which invalidates all snapshots.
+    """
     with contextlib.suppress(FileNotFoundError):
         key = path.read_bytes()
         if len(key) == KEY_BYTES:

@@ -1,7 +1,6 @@
-"""Executes commands: decides on the newest state, appends the events in one transaction (group commit), then updates
-projections and wakes subscribers, in that order.
+"""Executes commands: decides on the newest state, commits the events in groups, then updates all derived state.
 
-Owns: deciding, the order of updates after a commit, reading the log, and checkpoints of derived state.
+Owns: deciding, the order of updates after a commit, reading the log, and snapshots of derived state.
 Does not know: what a command means, how events become durable (committer.py), the kernel, HTTP.
 
 `execute` decides at once, without awaiting, on *pending* folds: the committed ones, overlaid with those of calls that
@@ -49,18 +48,22 @@ from engine.projections.dispatcher import ProjectionDispatcher
 S = TypeVar("S")
 _LOGGER = logging.getLogger("ishmael.log")
 _FIRST = itemgetter(0)
-_KEEPER = Cause(actor="reactor:archive", correlation="archive")
+_ARCHIVER_CAUSE = Cause(actor="reactor:archive", correlation="archive")
 MakeCommitter = Callable[[LogRecorder, LogFile], Committer]
 
 
 class LogOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Sizes and limits of the log.
 
-    folds: committed states kept in memory. snapshot_from: a stream with this many events gets a state snapshot at each
-    checkpoint after a change. snapshot_events, snapshot_s: a checkpoint is due after this many events, or this long
-    after the first. queue_calls: calls that may wait for the disk; more calls wait before they decide. queue_bytes: a
-    group with this many bytes takes no more calls; 0 for no limit. inline_events, inline_s: a group of at most this
-    many events is written on the event loop, as long as commits take less than this time.
+    Attributes:
+        folds: The number of committed states that are cached.
+        snapshot_from: The state of a stream with this many events is saved with the projections.
+        snapshot_events: Snapshots are due after this many events.
+        snapshot_s: Snapshots are due this long after the first unsaved event.
+        queue_calls: This many calls may wait for the disk; further calls wait before they decide.
+        queue_bytes: A group with this many bytes takes no more calls; 0 for no limit.
+        inline_events: A group of at most this many events is written on the event loop.
+        inline_s: All groups are written in a thread while commits take longer than this.
     """
 
     folds: int = 2048
@@ -81,8 +84,11 @@ class LogStorage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Committed(msgspec.Struct, frozen=True, kw_only=True):
-    """The events that a call appended, which are on disk now. position: of the last one, or the end of the log if there
-    are none."""
+    """The events that a call appended, which are on disk now.
+
+    Attributes:
+        position: Of the last one; the end of the log if there are none.
+    """
 
     recorded: tuple[Recorded, ...]
     position: int
@@ -130,10 +136,10 @@ class Application:
         self._folds = Folds(
             self._deciders,
             capacity=options.folds,
-            load_known=self._known,
+            load_current=self._projected_fold,
             load_snapshot=self._derived.load_snapshot,
             load_tail=self.history,
-            long_load=self._derived.remember,
+            on_long_load=self._derived.remember,
         )
         self.pump = Pump(read=self.read, fold=self._folds.get, ended=self._folds.ended, limiter=self._limiter)
         """Follows committed events: `subscribe(after)`, `until(decider, key, predicate)`."""
@@ -145,8 +151,13 @@ class Application:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Application]:
-        """Open the log, bring projections to its end, and write until the block is left. Then commit what waits and
-        save a checkpoint. Raises DriverError if the log cannot be used."""
+        """Open the log, bring the projections to its end, and write until the block is left.
+
+        At the end, waiting calls are committed and snapshots are saved.
+
+        Raises:
+            DriverError: The log cannot be used; LogDamaged if that is due to its contents.
+        """
         failure: Exception | None = None
         try:
             await trio.to_thread.run_sync(self._open, limiter=self._limiter)
@@ -225,12 +236,19 @@ class Application:
     ) -> Committed:
         """Decide all commands in order, and append their events as one transaction, or none of them.
 
-        Returns when the events are on disk and in all projections. Raises Rejected if a rule refuses a command, and
-        DriverError DISK_FULL or SYSTEM if the log cannot be written; nothing was appended then. The events that a
-        refusal depends on are on disk when it is raised, so that the client sees the reason. Cancelling a waiting
-        caller does not undo the decision.
-        term: in a cluster's log, decide only while this node leads in that term.
-        segments: entries of the archive's manifest, for the same transaction.
+        Returns when the events are on disk and in all projections. Cancelling a waiting caller does not undo the
+        decision.
+
+        Args:
+            *commands: Each is decided on the state that the earlier ones leave.
+            cause: Recorded with every event.
+            term: In a cluster's log, decide only while this node leads in that term.
+            segments: Entries of the archive's manifest, for the same transaction.
+
+        Raises:
+            Rejected: A rule refuses a command. The events on which that depends are on disk, so the client sees the
+                reason.
+            DriverError: DISK_FULL or SYSTEM, if the log cannot be written. Nothing was appended.
         """
         if self._writer.full:
             await self._writer.wait_for_room()
@@ -244,19 +262,19 @@ class Application:
                 if await self._refusal_stands(commands):
                     raise
         call.segments = segments
-        if call.shown:
-            self._decided += len(call.shown)
+        if call.events:
+            self._decided += len(call.events)
             self._pending.update(call.written)
-            basis: Group | None = self._writer.add(call)
+            group: Group | None = self._writer.add(call)
         else:
-            basis = self._writer.latest_on(call.folds)
-        if basis is None:
+            group = self._writer.latest_on(call.folds)
+        if group is None:
             await trio.lowlevel.checkpoint()
         else:
-            await basis.done.wait()
-            if basis.error is not None:
-                raise basis.error.again() from basis.error
-        recorded = tuple(map(_FIRST, call.shown))
+            await group.done.wait()
+            if group.error is not None:
+                raise group.error.again() from group.error
+        recorded = tuple(map(_FIRST, call.events))
         return Committed(recorded=recorded, position=recorded[-1].position if recorded else self.position)
 
     async def flush(self) -> None:
@@ -266,10 +284,10 @@ class Application:
 
     async def _refusal_stands(self, commands: Sequence[Command]) -> bool:
         """Wait until the events on which a refusal depends are durable. Return False if they were not appended."""
-        basis = self._writer.latest_on([self._by_command[type(command)].stream(command.key) for command in commands])
-        if basis is not None:
-            await basis.done.wait()
-        return basis is None or basis.error is None
+        group = self._writer.latest_on([self._by_command[type(command)].stream(command.key) for command in commands])
+        if group is not None:
+            await group.done.wait()
+        return group is None or group.error is None
 
     def _decide(self, commands: Sequence[Command], cause: Cause) -> Call:
         """Return the events of all commands. Works on its own copies of the folds, so Rejected changes nothing."""
@@ -287,7 +305,7 @@ class Application:
                 recorded = Recorded(
                     position=position, stream=stream, version=fold.version, time_ns=time_ns, cause=cause, event=event
                 )
-                call.shown.append((recorded, fold.state))
+                call.events.append((recorded, fold.state))
                 # Encoded before the call is queued, so that an event that cannot be stored fails only its own call.
                 call.stored.append(self._mapper.to_stored_event(recorded))
             call.folds[stream] = fold
@@ -313,9 +331,11 @@ class Application:
         return state
 
     def newest(self, decider: Decider[S], key: str) -> S:
-        """Return the state on which the next command is decided, including events that wait for the disk. Used to
-        compose transactions: commands that are passed to `execute` without an `await` in between are decided on the
-        same state."""
+        """Return the state on which the next command is decided, including events that wait for the disk.
+
+        Used to compose transactions: commands that are passed to `execute` without an `await` in between are decided on
+        the same state.
+        """
         state: S = self._newest(decider.stream(key)).state
         return state
 
@@ -338,39 +358,49 @@ class Application:
 
     @property
     def archive(self) -> Archive:
-        """The sealed segments of the log."""
+        """The archived segments of the log."""
         return self._recorder.archive
 
     async def add_segment(self, *segments: SegmentEntry) -> None:
-        """Add segments to the manifest. From then on, their positions are read from them. The same commit has an event
-        that records the change. One call at a time. Raises DriverError."""
+        """Add segments to the manifest, in one commit with the events that record the change.
+
+        From then on, their positions are read from them. Only one call may be in progress.
+
+        Raises:
+            DriverError: The log cannot be written, or is being closed.
+        """
         if self._closing:
             raise DriverError("seal history", "the log is being closed")
         archive = self.archive
-        wanted = records.records(archive.segments, segments, recorded=archive.recorded)
-        await self.execute(*wanted, cause=_KEEPER, segments=segments)
+        commands = records.records(archive.segments, segments, recorded=archive.recorded)
+        await self.execute(*commands, cause=_ARCHIVER_CAUSE, segments=segments)
 
     async def delete_archived_rows(self) -> bool:
         """Delete some rows of events.db that are in the archive. Returns whether there are more. Raises DriverError."""
         return await self._file.run(self._recorder.delete_archived_rows)
 
     def position_before(self, time_ns: int) -> int:
-        """Return the last position before a time, 0 if there is none. Assumes that the clock was never set back.
-        Blocks."""
+        """Return the last position before a time, 0 if there is none. Blocks.
+
+        Assumes that the clock was never set back.
+        """
         return position_before(self.read, self.position, time_ns)
 
-    def _known(self, stream: str) -> Fold | None:
-        """Return the fold of a stream that a projection keeps: only the version is read from the log, not all
-        events."""
-        state = self._derived.known_state(stream)
+    def _projected_fold(self, stream: str) -> Fold | None:
+        """Return the fold of a stream whose state a projection has. Only the version is read from the log."""
+        state = self._derived.projected_state(stream)
         return Fold(state, self._store.last_version(stream)) if state is not None else None
 
     # -- after a commit ------------------------------------------------------------------------------------------------
 
     def follow(self, rows: Sequence[tuple[str, int, str, bytes]], mark_applied: Callable[[], None]) -> None:
-        """Take committed events that another node decided: (stream, version, name, data) of each, in order.
-        `mark_applied` makes them visible to readers of the log. It is called after the folds that they change are
-        loaded."""
+        """Apply committed events that another node decided.
+
+        Args:
+            rows: (stream, version, topic, state) of each event, in order.
+            mark_applied: Makes the events visible to readers of the log. Called after the folds that they change are
+                loaded.
+        """
         call = Call()
         for notification in to_notifications((position, *row) for position, row in enumerate(rows, self.position + 1)):
             recorded = self._mapper.to_domain_event(notification)
@@ -379,33 +409,32 @@ class Application:
             assert version == fold.version + 1, f"{stream} has version {fold.version}, and its next event {version}"
             decider = self._deciders[recorded.kind]
             fold = call.written[stream] = Fold(decider.evolve(fold.state, recorded.event), version)
-            call.shown.append((recorded, fold.state))
+            call.events.append((recorded, fold.state))
         mark_applied()
         self._publish(Group(call))
 
     def abandon_queue(self, error: DriverError) -> None:
-        """This node may no longer decide. Calls that were decided but not passed to the committer fail with this error;
-        nothing of them was appended."""
+        """Fail the calls that were decided but not passed to the committer, because this node may no longer decide."""
         self._writer.refuse_queue(error)
         self._decided = self.position
         self._pending.clear()
 
     def _publish(self, group: Group) -> None:
         """All steps after the commit, in order, without awaiting."""
-        shown = [each for call in group.calls for each in call.shown]
-        position = shown[-1][0].position
+        events = [event for call in group.calls for event in call.events]
+        position = events[-1][0].position
         assert position == self._recorder.position, "events are not where they were decided to be"
         if self._decided < position:
             self._decided = position
         for call in group.calls:
             for stream, fold in call.written.items():
-                self._settle(stream, fold)
-        for recorded, state in shown:
+                self._commit_fold(stream, fold)
+        for recorded, state in events:
             self._dispatcher.dispatch(recorded, state)
-        self.pump.publish(shown)
+        self.pump.publish(events)
         self._housekeeper.note(position)
 
-    def _settle(self, stream: str, fold: Fold) -> None:
+    def _commit_fold(self, stream: str, fold: Fold) -> None:
         """A pending fold is now committed."""
         kind = kind_of(stream)
         ended = self._deciders[kind].terminal(fold.state)

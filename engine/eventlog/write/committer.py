@@ -1,7 +1,7 @@
-"""The commit port: makes a group of events durable.
+"""The interface that makes a group of events durable.
 
 `LocalCommitter` is for a node's own log, which needs only the disk. For the log of a cluster, the Raft node is the
-committer (engine/raft/cluster_log.py). Does not know: what events mean, who waits for them.
+committer (engine/raft/node.py). Does not know: what events mean, who waits for them.
 """
 
 from __future__ import annotations
@@ -24,12 +24,17 @@ class Committer(Protocol):
     """Commits one group at a time."""
 
     async def commit(self, events: Sequence[Stored], settle: Settle, segments: Sequence[SegmentEntry] = ()) -> None:
-        """Make the events durable at the log's next positions. `settle` is called before later events are applied.
-        segments: new entries of the archive's manifest, written in the same transaction."""
+        """Make the events durable at the log's next positions.
+
+        Args:
+            events: The events of one group.
+            settle: Called with the outcome, before later events are applied.
+            segments: New entries of the archive's manifest, for the same transaction.
+        """
         ...
 
     def refusal(self, term: int | None) -> DriverError | None:
-        """Return why this node may not decide now, or None if it may. term: only the leader of that term may decide."""
+        """Return why this node may not decide now, or None if it may. With a `term`, only its leader may decide."""
         ...
 
 

@@ -1,6 +1,6 @@
-"""Saves checkpoints and copies the write-ahead log in the background.
+"""Saves snapshots and checkpoints the write-ahead log in the background.
 
-Owns: the thresholds for both. Does not know: the contents of a checkpoint.
+Owns: the thresholds for both. Does not know: the contents of snapshots.
 """
 
 from __future__ import annotations
@@ -14,8 +14,13 @@ from engine.eventlog.write.log_file import LogFile
 
 
 class Housekeeper:
-    """events_max, delay_s: a checkpoint is due after this many events, or this long after the first. checkpoint: saves
-    one, and also copies pages."""
+    """The task that saves snapshots and checkpoints the write-ahead log when either is due.
+
+    Args:
+        events_max: Snapshots are due after this many events.
+        delay_s: Snapshots are due this long after the first unsaved event.
+        save_snapshots: Saves them, and also checkpoints the write-ahead log.
+    """
 
     def __init__(
         self,

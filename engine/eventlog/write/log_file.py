@@ -1,5 +1,4 @@
-"""Access to the log's file for writing: one writer at a time, on the event loop or in a thread, and the size of
-SQLite's write-ahead log.
+"""Serializes writes to the log's file, and limits the size of SQLite's write-ahead log.
 
 From time to time the pages of the write-ahead log are copied to the main file, and SQLite writes it from its beginning
 again. Does not know: what is written.
@@ -32,7 +31,7 @@ T = TypeVar("T")
 
 
 class LogFile:
-    """inline_events, inline_s: see LogOptions."""
+    """Runs one write at a time, on the event loop or in a thread. `LogOptions` describes the limits."""
 
     def __init__(self, recorder: LogRecorder, *, inline_events: int, inline_s: float) -> None:
         self._recorder = recorder
@@ -50,18 +49,17 @@ class LogFile:
         self._restart_at = 2 * WAL_COMMITS
         self._closed = False
 
-    async def write(self, verb: Callable[[Any], object], group: Any, events: int) -> None:
-        """Append a group of this many events with a blocking function, when no other write is in progress. Raises what
-        the function raises."""
+    async def write(self, append: Callable[[Any], object], group: Any, events: int) -> None:
+        """Call the blocking `append(group)` when no other write is in progress. `events` is the size of the group."""
         if self._busy:
             await self._wait()
         self._busy = True
         try:
             began = time.monotonic()
             if events <= self._inline_events and self._write_s < self._inline_s:
-                verb(group)
+                append(group)
             else:
-                await trio.to_thread.run_sync(verb, group, limiter=self._limiter)
+                await trio.to_thread.run_sync(append, group, limiter=self._limiter)
             # A moving average decides where the next group is written, so that one slow fsync changes little.
             self._write_s += (time.monotonic() - began - self._write_s) / 8
         finally:
@@ -85,7 +83,7 @@ class LogFile:
         self._free = trio.Event()
 
     @contextlib.asynccontextmanager
-    async def _turn(self) -> AsyncIterator[None]:
+    async def _exclusive(self) -> AsyncIterator[None]:
         if self._busy:
             await self._wait()
         self._busy = True
@@ -96,9 +94,12 @@ class LogFile:
             self._wake()
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Run another blocking function on the writer's connection, between two groups. Raises DriverError, also while
-        the log is being closed."""
-        async with self._turn():
+        """Run another blocking function on the writer's connection, between two groups.
+
+        Raises:
+            DriverError: The job failed, or the log is being closed.
+        """
+        async with self._exclusive():
             if self._closed:
                 raise DriverError("seal history", "the log is being closed")
             result = await trio.to_thread.run_sync(job, limiter=self._limiter)
@@ -137,7 +138,7 @@ class LogFile:
 
     async def restart_wal(self) -> None:
         """Restart the write-ahead log when no write is in progress."""
-        async with self._turn():
+        async with self._exclusive():
             try:
                 done = await trio.to_thread.run_sync(self._recorder.restart_wal, limiter=self._limiter)
             except DriverError as error:

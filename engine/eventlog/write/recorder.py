@@ -77,17 +77,17 @@ class LogRecorder(ArchiveAwareRecorder):
         self.position = 0
         """The last committed position."""
         self.chain_hash = chain.GENESIS
-        """The seal of the last commit."""
+        """The chain hash of the last commit."""
 
     def construct_create_table_statements(self) -> list[str]:
-        own = (chain.CREATE_TABLE, store.CREATE_TABLE, store.CREATE_STATES)
-        return [*super().construct_create_table_statements(), *own]
+        statements = (chain.CREATE_TABLE, store.CREATE_TABLE, store.CREATE_STATES)
+        return [*super().construct_create_table_statements(), *statements]
 
     def open(self) -> None:
         """Open the writer's connection and find the end of the log. Raises DriverError if the file cannot be used."""
         with log_errors("open the log"):
-            self._writer = self._connected()
-            self._reader = self._connected()
+            self._writer = self._connect()
+            self._reader = self._connect()
             for pragma in ("synchronous=FULL", "wal_autocheckpoint=0", f"journal_size_limit={WAL_KEPT_BYTES}"):
                 # The housekeeper copies pages to the main file in a thread, so that no commit has to wait for it.
                 self._writer.execute(f"PRAGMA {pragma}")
@@ -105,8 +105,8 @@ class LogRecorder(ArchiveAwareRecorder):
             self._writer = self._reader = None
         self._stack.close()
 
-    def _connected(self) -> sqlite3.Cursor:
-        """Return a connection that stays open as long as the log. Only one thread at a time may use it."""
+    def _connect(self) -> sqlite3.Cursor:
+        """Open a connection that lasts as long as the log, for one thread at a time."""
         connection = sqlite3.connect(
             self._path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_MS / 1000
         )
@@ -159,7 +159,7 @@ class LogRecorder(ArchiveAwareRecorder):
             self.position += len(stored_events)
             self.chain_hash = chain_hash
             if segments:
-                self._take_up_manifest()
+                self._reload_manifest()
             return list(range(first, self.position + 1))
 
     def _insert_commit(
@@ -181,8 +181,7 @@ class LogRecorder(ArchiveAwareRecorder):
 
     @contextlib.contextmanager
     def _transaction(self, operation: str) -> Iterator[sqlite3.Cursor]:
-        """A transaction on the writer's connection that appends no events. Raises DriverError; then nothing was
-        changed."""
+        """Run a transaction on the writer's connection. After a DriverError nothing has changed."""
         assert self._writer is not None, "the recorder is not open"
         with log_errors(operation):
             self._writer.execute("BEGIN")
@@ -226,7 +225,7 @@ class LogRecorder(ArchiveAwareRecorder):
         count_max = limit if desc and limit is not None else sys.maxsize
         floor = self.archive.floor
         # With the version before the range: if the table has it, the archive has no later one.
-        rows = self._looked_up(_SELECT_STREAM, stream, lowest - 1, highest, floor + 1, self.position, count_max)
+        rows = self._lookup(_SELECT_STREAM, stream, lowest - 1, highest, floor + 1, self.position, count_max)
         if floor and len(rows) < count_max and not (rows and rows[-1][0] <= lowest):
             with log_errors("read the log"):
                 for _, _, version, topic, state in self.archive.stream_backwards(stream, min(floor, self.position)):
@@ -238,7 +237,7 @@ class LogRecorder(ArchiveAwareRecorder):
         return events if desc else events[::-1][:limit]
 
     def chain_hash_at(self, position: int) -> bytes | None:
-        """Return the seal of the commit that ended at a position; None if there is no such commit."""
+        """Return the chain hash of the commit that ended at a position; None if there is no such commit."""
         if position == 0:
             return chain.GENESIS
         if position <= self.archive.floor:
@@ -249,10 +248,10 @@ class LogRecorder(ArchiveAwareRecorder):
         return rows[0][0] if rows else None
 
     def delete_archived_rows(self) -> bool:
-        """Delete some rows that are in the archive. Returns whether there are more. Called by the writer between two
-        groups. Blocking.
+        """Delete some rows that are in the archive, and return whether there may be more.
 
-        Deletes few rows at a time, because commands wait meanwhile. New rows reuse the space.
+        Called by the writer between two groups. It deletes few rows at a time, because commands wait meanwhile. New
+        rows reuse the space.
         """
         with self._transaction("delete sealed rows") as cursor:
             cursor.execute("SELECT MIN(rowid) FROM stored_events")
@@ -265,22 +264,25 @@ class LogRecorder(ArchiveAwareRecorder):
         return first <= floor
 
     def confirm(self, position: int) -> None:
-        """Ensure that the next start finds the log up to a position, before state derived from it is saved. Blocking,
-        any thread. Raises DriverError. Does nothing here, because every position is on disk."""
+        """Ensure that the next start finds the log up to a position, before state derived from it is saved.
+
+        May be called in any thread. Does nothing here, because every position is on disk.
+        """
 
     def wal_checkpoint(self) -> None:
-        """Copy committed pages from the write-ahead log to the main file, concurrent with the writer. Blocking, any
-        thread."""
+        """Copy committed pages from the write-ahead log to the main file. May run in any thread, beside the writer."""
         with log_errors("checkpoint the log"):
             with self.datastore.get_connection(commit=False) as connection:
                 connection.cursor().execute("PRAGMA wal_checkpoint(PASSIVE)")
 
     def restart_wal(self) -> bool:
-        """Copy the remaining pages and restart the write-ahead log. Returns False if a reader or a `wal_checkpoint`
-        prevents it; try again then. Blocking; called by the writer between two groups.
+        """Copy the remaining pages and restart the write-ahead log. Called by the writer between two groups.
 
         `wal_checkpoint` alone does not suffice: under constant load it is always a few commits behind, and the file
         would grow without limit.
+
+        Returns:
+            False if a reader or a `wal_checkpoint` prevents it; try again later.
         """
         assert self._writer is not None, "the recorder is not open"
         with log_errors("checkpoint the log"):
@@ -293,9 +295,8 @@ class LogRecorder(ArchiveAwareRecorder):
             finally:
                 cursor.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
 
-    def _looked_up(self, statement: str, *parameters: Any) -> list[Any]:
-        """Like `_rows`, for lookups of one stream, which commands wait for. Taking a connection from the pool takes
-        several times as long as the query."""
+    def _lookup(self, statement: str, *parameters: Any) -> list[Any]:
+        """Like `_rows`, but on the dedicated connection: taking one from the pool costs several times the query."""
         reader = self._reader
         assert reader is not None, "the recorder is not open"
         try:
@@ -311,9 +312,12 @@ class LogRecorder(ArchiveAwareRecorder):
                 cursor.row_factory = None
                 return cursor.execute(statement, parameters).fetchall()
 
-    def _take_up_manifest(self) -> None:
-        """Load the manifest after a commit that changed it. The events are on disk even if the manifest was damaged
-        from outside. Then the previous manifest stays in use, and `replay verify` reports the damage."""
+    def _reload_manifest(self) -> None:
+        """Load the manifest after a commit that changed it.
+
+        The events are on disk even if the manifest was damaged from outside. Then the previous manifest stays in use,
+        and `replay verify` reports the damage.
+        """
         try:
             self._load_archive()
         except (SegmentError, sqlite3.Error) as error:
@@ -324,8 +328,10 @@ class LogRecorder(ArchiveAwareRecorder):
         self.archive.read_manifest(self._writer.connection)
 
     def _check_manifest(self, connection: sqlite3.Connection) -> None:
-        """If the manifest is not the recorded one, report that and use it: its segments can still be verified, but some
-        may have been removed."""
+        """Report a manifest that is not the recorded one.
+
+        It is used anyway: its segments can still be verified, but some may have been removed.
+        """
         if not self.archive.recorded and store.recorded_manifest_hash(connection) is not None:
             _LOGGER.error("the list of segments is not the one that the log recorded: see `replay verify`")
 
@@ -342,16 +348,16 @@ class LogRecorder(ArchiveAwareRecorder):
             )
 
     def _check_tail(self) -> None:
-        """Check the last commit against its seal, because appending to a damaged log would hide the damage."""
-        row = self._rows("SELECT first, last, leaves, seal FROM chain ORDER BY first DESC LIMIT 2")
-        if not row:
+        """Check the last commit against its chain hash, because appending to a damaged log would hide the damage."""
+        commits = self._rows("SELECT first, last, leaves, seal FROM chain ORDER BY first DESC LIMIT 2")
+        if not commits:
             return
-        first, last, leaves, chain_hash = row[0]
-        previous = row[1][3] if len(row) > 1 else self.archive.chain_hash
+        first, last, leaves, chain_hash = commits[0]
+        previous_hash = commits[1][3] if len(commits) > 1 else self.archive.chain_hash
         # Selected as bytes, because SQLite's driver refuses damaged text.
         stored = self._rows(f"{_SELECT_BYTES} WHERE rowid>=? ORDER BY rowid", first)
-        actual = b"".join(chain.leaf(stream, version, topic, state) for stream, version, topic, state in stored)
-        if actual != leaves or chain.next_hash(previous, first, last, leaves) != chain_hash:
+        actual_leaves = b"".join(chain.leaf(stream, version, topic, state) for stream, version, topic, state in stored)
+        if actual_leaves != leaves or chain.next_hash(previous_hash, first, last, leaves) != chain_hash:
             raise DamageDetectedError.describing(
                 "open the log", f"the last commit, {first} to {last}, does not match its seal"
             )

@@ -22,10 +22,10 @@ from engine.eventlog.write.committer import Committer
 class Call:
     """One `execute` between its decision and its commit."""
 
-    __slots__ = ("folds", "segments", "shown", "stored", "written")
+    __slots__ = ("events", "folds", "segments", "stored", "written")
 
     def __init__(self) -> None:
-        self.shown: list[tuple[Recorded, Any]] = []  # each event with the state of its stream after it
+        self.events: list[tuple[Recorded, Any]] = []  # each event with the state of its stream after it
         self.stored: list[Stored] = []
         self.segments: Sequence[SegmentEntry] = ()  # new entries of the archive's manifest
         self.folds: dict[str, Fold] = {}  # the state after this call of each stream that it read
@@ -56,7 +56,12 @@ class Group:
 
 
 class Commits:
-    """How commits fare. observers: called with the seconds of each. failure: of the last one, "" if it succeeded."""
+    """The health of commits, for metrics and conditions.
+
+    Attributes:
+        observers: Called with the duration of each commit, in seconds.
+        failure: The error of the last commit; "" if it succeeded.
+    """
 
     def __init__(self) -> None:
         self.observers: list[Callable[[float], None]] = []
@@ -64,8 +69,14 @@ class Commits:
 
 
 class GroupWriter:
-    """calls_max, bytes_max: a full group takes no more calls; 0 bytes for no limit. publish: called for each durable
-    group; must not await. undo: called when a group was not appended, and the calls after it failed too."""
+    """Collects calls while a commit is in progress, and commits them together.
+
+    Args:
+        publish: Called for each durable group; must not await.
+        undo: Called when a group was not appended, after the calls behind it have failed too.
+        calls_max: A group with this many calls takes no more.
+        bytes_max: A group with this many bytes takes no more calls; 0 for no limit.
+    """
 
     def __init__(
         self,
@@ -81,9 +92,9 @@ class GroupWriter:
         self._undo = undo
         self._calls_max = calls_max
         self._bytes_max = bytes_max
-        self._nothing = Group()
+        self._empty_group = Group()
         self._queue = Group()
-        self._in_flight = self._nothing
+        self._in_flight = self._empty_group
         self._wake = trio.Event()
         self._room: trio.Event | None = None  # set while a caller waits for it
         self._closing = False
@@ -153,7 +164,7 @@ class GroupWriter:
         self._in_flight = group
         self._make_room()
         stored = [event for call in group.calls for event in call.stored]
-        segments = [each for call in group.calls for each in call.segments]
+        segments = [segment for call in group.calls for segment in call.segments]
         observers = tuple(self.commits.observers)
         began = trio.current_time() if observers else 0.0
         await self._committer.commit(stored, partial(self._settle, group), segments)
@@ -169,7 +180,7 @@ class GroupWriter:
             self._room = None
 
     def _settle(self, group: Group, error: DriverError | None) -> None:
-        self._in_flight = self._nothing
+        self._in_flight = self._empty_group
         if error is None:
             self._publish(group)
             group.done.set()

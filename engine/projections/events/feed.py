@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import sqlite3
+from bisect import bisect_right
 from collections.abc import AsyncIterator
 from typing import Protocol
 
@@ -36,7 +37,7 @@ PAGE_MESSAGES = 512
 SPILL_MESSAGES = 16 * RING_MESSAGES
 """The number of messages that are collected in memory while the log is folded again: about 10 MB."""
 FLUSH_AFTER_S = 0.5
-FLUSH_AGAIN_S = 5.0
+FLUSH_RETRY_S = 5.0
 
 
 class Feed(Protocol):
@@ -62,7 +63,12 @@ class Feed(Protocol):
 
 
 class _Dump(msgspec.Struct, frozen=True, kw_only=True):
-    """stored: the cursor of the last message in the file. unstored: the messages after it."""
+    """The feed's snapshot.
+
+    Attributes:
+        stored: The cursor of the last message in the file.
+        unstored: The messages after it.
+    """
 
     subjects: Subjects
     cursor: int
@@ -71,7 +77,11 @@ class _Dump(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EventsFeed:
-    """The projection. store: opened by the caller; None keeps all messages in memory."""
+    """The projection that implements `Feed`.
+
+    Args:
+        store: Opened by the caller; None keeps all messages in memory.
+    """
 
     name = "events_feed"
     kinds = MESSAGE_KINDS
@@ -81,29 +91,29 @@ class EventsFeed:
 
     def __init__(self, store: FeedStore | None = None) -> None:
         self._store = store
-        self._narrator = EventTranslator()
+        self._translator = EventTranslator()
         self._recent: list[FeedMessage] = []
         self._stored = 0
         self.cursor = 0
         self.listeners = 0
-        self._moved = trio.lowlevel.ParkingLot()
+        self._parked_readers = trio.lowlevel.ParkingLot()
         self._limiter = trio.CapacityLimiter(1)
 
     # -- projection ----------------------------------------------------------------------------------------------------
 
     def apply(self, recorded: Recorded) -> None:
-        messages = self._narrator.messages_of(recorded)
+        messages = self._translator.messages_of(recorded)
         if not messages:
             self.cursor = recorded.position * MESSAGES_PER_EVENT_MAX
             return
         self.cursor = messages[-1].cursor
         self.produced += len(messages)
         self._recent += messages
-        if self._moved:
-            self._moved.unpark_all()
+        if self._parked_readers:
+            self._parked_readers.unpark_all()
 
     def dump(self) -> object:
-        subjects = self._narrator.subjects
+        subjects = self._translator.subjects
         copied = Subjects(**{name: dict(getattr(subjects, name)) for name in Subjects.__struct_fields__})
         unstored = tuple(message for message in self._recent if message.cursor > self._stored)
         return _Dump(subjects=copied, cursor=self.cursor, stored=self._stored, unstored=unstored)
@@ -112,12 +122,12 @@ class EventsFeed:
         dump = msgspec.msgpack.decode(dumped, type=_Dump)
         if dump.stored and (self._store is None or self._store.head() < dump.stored):
             raise ValueError("the feed's file has lost messages: fold anew")
-        self._narrator.subjects = dump.subjects
+        self._translator.subjects = dump.subjects
         self._recent = list(dump.unstored)
         self._stored, self.cursor = dump.stored, dump.cursor
 
     def reset(self) -> None:
-        self._narrator = EventTranslator()
+        self._translator = EventTranslator()
         self._recent = []
         self._stored = self.cursor = 0
         if self._store is not None:
@@ -126,10 +136,12 @@ class EventsFeed:
     # -- readers -------------------------------------------------------------------------------------------------------
 
     async def past(self, *, since_ns: int) -> AsyncIterator[FeedMessage]:
-        """See Feed. Messages come in the order of the log. Each is compared by its own time, since the host's clock can
-        jump."""
+        """See `Feed`.
+
+        Messages come in the order of the log. Each is compared by its own time, because the host's clock can jump.
+        """
         end = self.cursor
-        cursor = await self._begin(since_ns)
+        cursor = await self._cursor_before(since_ns)
         while cursor < end:
             page = await self._page(cursor)
             for message in page:
@@ -144,7 +156,7 @@ class EventsFeed:
         while not (page := await self._page(after)):
             self.listeners += 1
             try:
-                await self._moved.park()
+                await self._parked_readers.park()
             finally:
                 self.listeners -= 1
         return page
@@ -154,51 +166,49 @@ class EventsFeed:
         try:
             while self._store is not None:
                 while not self._recent or self._recent[-1].cursor <= self._stored:
-                    await self._moved.park()
+                    await self._parked_readers.park()
                 await trio.sleep(FLUSH_AFTER_S)  # Messages of a burst are written in one transaction.
                 if not await self._flush():
-                    await trio.sleep(FLUSH_AGAIN_S)
+                    await trio.sleep(FLUSH_RETRY_S)
         finally:
             with trio.CancelScope(shield=True):
                 await self._flush()
 
     async def _flush(self) -> bool:
-        """Write to the file. Returns False if that fails (a full disk): the messages stay in memory, and can be rebuilt
-        from the log."""
+        """Write to the file, and return False if that fails. The messages then stay in memory."""
         try:
-            await self._move()
+            await self._write_unstored()
         except sqlite3.Error as error:
             logger.warning("cannot store messages of /events, they stay in memory: %s", error)
             return False
         return True
 
-    async def _move(self) -> None:
-        waiting = self._waiting()
-        if self._store is None or not waiting:
+    async def _write_unstored(self) -> None:
+        unstored = self._unstored()
+        if self._store is None or not unstored:
             return
-        await trio.to_thread.run_sync(self._store.append, waiting, limiter=self._limiter)
-        self._forget_until(waiting[-1].cursor)
+        await trio.to_thread.run_sync(self._store.append, unstored, limiter=self._limiter)
+        self._mark_stored(unstored[-1].cursor)
 
     def spill(self) -> None:
-        """See SpillingProjection. If the file cannot be written, the messages stay in memory until `keep` tries
-        again."""
+        """See `SpillingProjection`. If the file cannot be written, the messages stay in memory until `keep` runs."""
         if self._store is not None and len(self._recent) >= SPILL_MESSAGES:
-            waiting = self._waiting()
+            unstored = self._unstored()
             with contextlib.suppress(sqlite3.Error):
-                stored = self._store.append_packed(waiting)
-                self._forget_until(waiting[stored - 1].cursor)
+                stored = self._store.append_packed(unstored)
+                self._mark_stored(unstored[stored - 1].cursor)
 
-    def _waiting(self) -> list[FeedMessage]:
-        return self._recent[_behind(self._recent, self._stored) :]
+    def _unstored(self) -> list[FeedMessage]:
+        return self._recent[_index_after(self._recent, self._stored) :]
 
-    def _forget_until(self, stored: int) -> None:
+    def _mark_stored(self, stored: int) -> None:
         self._stored = stored
         # Only stored messages may leave memory, and the newest ones stay for active readers.
         surplus = len(self._recent) - RING_MESSAGES
         if surplus > 0:
-            del self._recent[: min(surplus, _behind(self._recent, self._stored))]
+            del self._recent[: min(surplus, _index_after(self._recent, self._stored))]
 
-    async def _begin(self, since_ns: int) -> int:
+    async def _cursor_before(self, since_ns: int) -> int:
         """Return a cursor before the first message at or after a time."""
         first = self.cursor + 1
         if self._store is not None and self._stored:
@@ -210,17 +220,9 @@ class EventsFeed:
         page: list[FeedMessage] = []
         if self._store is not None and self._stored > after and not (self._recent and self._recent[0].cursor <= after):
             page = await trio.to_thread.run_sync(self._store.read, after, PAGE_MESSAGES, limiter=self._limiter)
-        start = _behind(self._recent, after)
+        start = _index_after(self._recent, after)
         return page or self._recent[start : start + PAGE_MESSAGES]
 
 
-def _behind(messages: list[FeedMessage], cursor: int) -> int:
-    """Return the index of the first message after a cursor (binary search)."""
-    low, high = 0, len(messages)
-    while low < high:
-        middle = (low + high) // 2
-        if messages[middle].cursor > cursor:
-            high = middle
-        else:
-            low = middle + 1
-    return low
+def _index_after(messages: list[FeedMessage], cursor: int) -> int:
+    return bisect_right(messages, cursor, key=lambda message: message.cursor)

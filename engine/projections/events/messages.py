@@ -54,7 +54,12 @@ Attributes = Mapping[str, str]
 
 
 class FeedMessage(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """One message of `/events`. cursor: its increasing position in the feed. time_ns: UTC."""
+    """One message of `/events`.
+
+    Attributes:
+        cursor: Its position in the feed. Cursors increase, with gaps.
+        time_ns: UTC nanoseconds.
+    """
 
     cursor: int
     time_ns: int
@@ -70,8 +75,12 @@ class FeedMessage(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class ContainerSubject(msgspec.Struct, frozen=True, kw_only=True):
-    """The data of a container that messages contain. networks: ids of the networks that it is on now. volumes: (name,
-    driver, destination, rw)."""
+    """The data of a container that messages contain.
+
+    Attributes:
+        networks: The ids of the networks that it is on now.
+        volumes: (name, driver, destination, is writable) of each mounted volume.
+    """
 
     name: str
     image: str
@@ -83,9 +92,9 @@ class ContainerSubject(msgspec.Struct, frozen=True, kw_only=True):
     restarting: bool = False
     ran_out_of_memory: bool = False
 
-    def attributes(self, **more: str) -> dict[str, str]:
+    def attributes(self, **extra: str) -> dict[str, str]:
         image = {"image": self.image} if self.image else {}
-        return {**self.labels, **image, "name": self.name, **more}
+        return {**self.labels, **image, "name": self.name, **extra}
 
 
 class Subjects(msgspec.Struct, kw_only=True):
@@ -106,15 +115,21 @@ class EventTranslator:
         self.subjects = Subjects()
 
     def messages_of(self, recorded: Recorded) -> list[FeedMessage]:
-        teller = MESSAGE_MAKERS.get(type(recorded.event))
-        if teller is None:
+        make_drafts = MESSAGE_MAKERS.get(type(recorded.event))
+        if make_drafts is None:
             return []
-        first, time_ns = recorded.position * MESSAGES_PER_EVENT_MAX, recorded.time_ns
+        first_cursor = recorded.position * MESSAGES_PER_EVENT_MAX
+        time_ns = recorded.time_ns
         return [
             FeedMessage(
-                cursor=first + place, time_ns=time_ns, type=kind, action=action, actor_id=actor, attributes=attributes
+                cursor=first_cursor + index,
+                time_ns=time_ns,
+                type=kind,
+                action=action,
+                actor_id=actor,
+                attributes=attributes,
             )
-            for place, (kind, action, actor, attributes) in enumerate(teller(self, recorded.key, recorded))
+            for index, (kind, action, actor, attributes) in enumerate(make_drafts(self, recorded.key, recorded))
         ]
 
     # -- containers ----------------------------------------------------------------------------------------------------
@@ -133,74 +148,78 @@ class EventTranslator:
             del self.subjects.containers[key]
         return messages
 
-    def _change(self, key: str, was: ContainerSubject, recorded: Recorded) -> tuple[ContainerSubject, list[Draft]]:
+    def _change(self, key: str, before: ContainerSubject, recorded: Recorded) -> tuple[ContainerSubject, list[Draft]]:
         match recorded.event:
             case container.ContainerStarted() as event:
-                return self._started(key, was, event)
+                return self._started(key, before, event)
             case container.ContainerExited() as event:
-                return self._exited(key, was, event)
+                return self._exited(key, before, event)
             case container.ContainerStartRequested(restart=restart):
-                return replace(was, restarting=True) if restart else was, []
+                return replace(before, restarting=True) if restart else before, []
             case container.ContainerOutOfMemory():
-                return replace(was, ran_out_of_memory=True), [("container", "oom", key, was.attributes())]
+                return replace(before, ran_out_of_memory=True), [("container", "oom", key, before.attributes())]
             case container.ContainerConnected(endpoint=endpoint) if endpoint is not None:
-                joined = replace(was, networks=(*was.networks, endpoint.network_id))
-                return joined, [self._link("connect", endpoint.network_id, key)]
+                connected = replace(before, networks=(*before.networks, endpoint.network_id))
+                return connected, [self._network_message("connect", endpoint.network_id, key)]
             case container.ContainerDisconnected(network_id=network_id):
-                left = replace(was, networks=tuple(other for other in was.networks if other != network_id))
-                return left, [self._link("disconnect", network_id, key)]
+                disconnected = replace(
+                    before, networks=tuple(other for other in before.networks if other != network_id)
+                )
+                return disconnected, [self._network_message("disconnect", network_id, key)]
             case container.ContainerRenamed() as event:
-                named = replace(was, name=event.name.removeprefix("/"))
-                old = "/" + event.old_name.removeprefix("/")
-                return named, [("container", "rename", key, named.attributes(oldName=old))]
+                renamed = replace(before, name=event.name.removeprefix("/"))
+                old_name = "/" + event.old_name.removeprefix("/")
+                return renamed, [("container", "rename", key, renamed.attributes(oldName=old_name))]
             case container.ContainerCommitted() as event:
-                more = {"comment": event.comment, "imageID": event.image_id, "imageRef": _familiar(event.reference)}
-                return was, [("container", "commit", key, was.attributes(**more))]
+                extra = {"comment": event.comment, "imageID": event.image_id, "imageRef": _familiar(event.reference)}
+                return before, [("container", "commit", key, before.attributes(**extra))]
             case container.ContainerNoted() as event:
-                return was, [("container", event.action, key, was.attributes(**event.attributes))]
+                return before, [("container", event.action, key, before.attributes(**event.attributes))]
             case container.ContainerHealthReported() as event:
                 status = event.status.value
                 messages: list[Draft] = []
-                if status not in (was.health, "starting", "none"):
-                    messages.append(("container", f"health_status: {status}", key, was.attributes()))
-                return replace(was, health=status), messages
+                if status not in (before.health, "starting", "none"):
+                    messages.append(("container", f"health_status: {status}", key, before.attributes()))
+                return replace(before, health=status), messages
             case container.ContainerStartFailed():
-                return replace(was, restarting=False), []
+                return replace(before, restarting=False), []
             case container.ContainerStopped() as event:
-                return replace(was, restarting=event.restart), [("container", "stop", key, was.attributes())]
+                return replace(before, restarting=event.restart), [("container", "stop", key, before.attributes())]
             case container.ContainerStopRequested(signal=signal) | container.ContainerKillRequested(signal=signal):
-                return was, [("container", "kill", key, was.attributes(signal=str(signal)))]
+                return before, [("container", "kill", key, before.attributes(signal=str(signal)))]
             case event:
-                action = _PLAIN_ACTIONS.get(type(event))
-                return was, [("container", action, key, was.attributes())] if action else []
+                action = _CONTAINER_ACTIONS.get(type(event))
+                return before, [("container", action, key, before.attributes())] if action else []
 
     def _started(
-        self, key: str, was: ContainerSubject, event: container.ContainerStarted
+        self, key: str, before: ContainerSubject, event: container.ContainerStarted
     ) -> tuple[ContainerSubject, list[Draft]]:
         networks = tuple(endpoint.network_id for endpoint in event.endpoints)
-        now = replace(was, networks=networks, started_at=event.at, health="", restarting=False, ran_out_of_memory=False)
-        messages = [_mount(key, *entry) for entry in was.volumes]
-        messages += [self._link("connect", network_id, key) for network_id in networks]
-        messages.append(("container", "start", key, now.attributes()))
-        if was.restarting:
-            messages.append(("container", "restart", key, now.attributes()))
-        return now, messages
+        after = replace(
+            before, networks=networks, started_at=event.at, health="", restarting=False, ran_out_of_memory=False
+        )
+        messages = [_mount_message(key, *entry) for entry in before.volumes]
+        messages += [self._network_message("connect", network_id, key) for network_id in networks]
+        messages.append(("container", "start", key, after.attributes()))
+        if before.restarting:
+            messages.append(("container", "restart", key, after.attributes()))
+        return after, messages
 
     def _exited(
-        self, key: str, was: ContainerSubject, event: container.ContainerExited
+        self, key: str, before: ContainerSubject, event: container.ContainerExited
     ) -> tuple[ContainerSubject, list[Draft]]:
-        duration_s = max(event.at - was.started_at, 0) // 1_000_000_000 if was.started_at else 0
-        ending = was.attributes(exitCode=str(event.exit_code), execDuration=str(duration_s))
-        unseen = event.oom_killed and not was.ran_out_of_memory
-        messages: list[Draft] = [("container", "oom", key, was.attributes())] if unseen else []
-        messages.append(("container", "die", key, ending))
-        messages += [self._link("disconnect", network_id, key) for network_id in was.networks]
+        duration_s = max(event.at - before.started_at, 0) // 1_000_000_000 if before.started_at else 0
+        exit_attributes = before.attributes(exitCode=str(event.exit_code), execDuration=str(duration_s))
+        is_unreported_oom = event.oom_killed and not before.ran_out_of_memory
+        messages: list[Draft] = [("container", "oom", key, before.attributes())] if is_unreported_oom else []
+        messages.append(("container", "die", key, exit_attributes))
+        messages += [self._network_message("disconnect", network_id, key) for network_id in before.networks]
         messages += [
-            ("volume", "unmount", name, {"container": key, "driver": driver}) for name, driver, _, _ in was.volumes
+            ("volume", "unmount", name, {"container": key, "driver": driver}) for name, driver, _, _ in before.volumes
         ]
-        return replace(was, networks=()), messages
+        return replace(before, networks=()), messages
 
-    def _link(self, action: str, network_id: str, container_id: str) -> Draft:
+    def _network_message(self, action: str, network_id: str, container_id: str) -> Draft:
         name, driver = self.subjects.networks.get(network_id, ("", ""))
         return ("network", action, network_id, {"container": container_id, "name": name, "type": driver})
 
@@ -233,7 +252,7 @@ class EventTranslator:
                 self.subjects.images[key] = labels
                 return [("image", "create", key, {**labels, "name": key})]
             case image.ImageTagged(reference=name):
-                if self._brought(recorded):
+                if self._is_part_of_transfer(recorded):
                     return []  # A pull or load also tags, but has one message for the whole transfer.
                 return [("image", "tag", key, {**self.subjects.images.get(key, {}), "name": _familiar(name)})]
             case image.ImageUntagged():
@@ -246,7 +265,7 @@ class EventTranslator:
             case _:
                 return []
 
-    def _brought(self, recorded: Recorded) -> bool:
+    def _is_part_of_transfer(self, recorded: Recorded) -> bool:
         correlation = recorded.cause.correlation
         return any(correlation == other for _, _, other in self.subjects.transfers.values())
 
@@ -343,7 +362,7 @@ _PLUGIN_ACTIONS: Mapping[type[Event], str] = {
     plugin.PluginDisabled: "disable",
     plugin.PluginRemoved: "remove",
 }
-_PLAIN_ACTIONS: Mapping[type[Event], str] = {
+_CONTAINER_ACTIONS: Mapping[type[Event], str] = {
     container.ContainerCheckpointed: "checkpoint",
     container.ContainerPaused: "pause",
     container.ContainerUnpaused: "unpause",
@@ -372,7 +391,7 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
             container.ContainerRenamed,
             container.ContainerConnected,
             container.ContainerDisconnected,
-            *_PLAIN_ACTIONS,
+            *_CONTAINER_ACTIONS,
         ),
         EventTranslator._container,
     ),
@@ -412,7 +431,7 @@ def _subject(event: container.ContainerCreated) -> ContainerSubject:
     )
 
 
-def _mount(container_id: str, name: str, driver: str, destination: str, rw: bool) -> Draft:
+def _mount_message(container_id: str, name: str, driver: str, destination: str, rw: bool) -> Draft:
     attributes = {
         "container": container_id,
         "destination": destination,

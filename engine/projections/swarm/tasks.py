@@ -10,6 +10,8 @@ from engine.projections.states import States
 
 
 class TaskIndex(States[TaskState]):
+    """The tasks by id, with indexes by service, node and cluster volume."""
+
     def __init__(self) -> None:
         super().__init__(DECIDER, TaskState)
         self._owned: dict[str, dict[str, TaskState]] = {}
@@ -46,9 +48,10 @@ class TaskIndex(States[TaskState]):
         change = (after is not None and after.occupies) - (before is not None and before.occupies)
         if change:
             self._count(task, change)
-        for owner in filter(None, {task.service_id, task.node_id, *(each.id for each in task.volumes)}):
+        for owner in filter(None, {task.service_id, task.node_id, *(volume.id for volume in task.volumes)}):
             owned = self._owned.setdefault(owner, {})
-            owned[key], self._revisions[owner] = task, self.revision
+            owned[key] = task
+            self._revisions[owner] = self.revision
             if after is None:
                 del owned[key]
             if not owned:

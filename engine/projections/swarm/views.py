@@ -42,29 +42,35 @@ class Named(States[S]):
     def changed(self, key: str, before: S | None, after: S | None) -> None:
         self.revision += 1
 
-    def find(self, reference: str, is_shown: Callable[[S], bool] = lambda _: True) -> S:
-        """Raises Rejected NOT_FOUND, or INVALID if several objects have the name or the id prefix."""
+    def find(self, reference: str, is_visible: Callable[[S], bool] = lambda _: True) -> S:
+        """Find a visible object by id, name or id prefix.
+
+        Raises:
+            Rejected: NOT_FOUND, or INVALID if several objects have the name or the prefix.
+        """
         state = self.get(reference)
-        if state is not None and is_shown(state):
+        if state is not None and is_visible(state):
             return state
         kind = self._decider.name.removeprefix("swarm_").removeprefix("cluster_")
-        found = [each for each in self if self.name_of(each) == reference and is_shown(each)]
+        matches = [candidate for candidate in self if self.name_of(candidate) == reference and is_visible(candidate)]
         # A node chooses its own host name, which must not capture the short id of another.
-        if reference and (not found or (kind == "node" and len(reference) >= SHORT_ID_MIN)):
-            found += [
+        if reference and (not matches or (kind == "node" and len(reference) >= SHORT_ID_MIN)):
+            matches += [
                 state
                 for key in self.keys()
-                if key.startswith(reference) and (state := self.get(key)) and is_shown(state) and state not in found
+                if key.startswith(reference) and (state := self.get(key)) and is_visible(state) and state not in matches
             ]
-        if not found:
+        if not matches:
             raise Rejected(Reason.NOT_FOUND, f"{kind} {reference} not found")
-        if len(found) > 1:
-            words = f"{kind} {reference} is ambiguous ({len(found)} matches found)"
-            raise Rejected(Reason.INVALID, words)
-        return found[0]
+        if len(matches) > 1:
+            message = f"{kind} {reference} is ambiguous ({len(matches)} matches found)"
+            raise Rejected(Reason.INVALID, message)
+        return matches[0]
 
 
 class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
+    """All projections of a swarm's log."""
+
     swarms: States[SwarmState]
     nodes: Named[NodeState]
     secrets: Named[SecretState]
@@ -104,13 +110,16 @@ class SwarmViews(msgspec.Struct, frozen=True, kw_only=True):
 
     def check_unreferenced(self, kind: str, object_id: str, name: str) -> None:
         """Check that no service or volume uses a secret or config. Raises Rejected."""
-        present = (each for each in self.services if each.is_present)
-        users = [each.name for each in present if any(file.id == object_id for file in each.spec.container.references)]
+        users = [
+            state.name
+            for state in self.services
+            if state.is_present and any(file.id == object_id for file in state.spec.container.references)
+        ]
         if users:
-            words = f"is in use by the following service{'s' if len(users) > 1 else ''}: {', '.join(users)}"
-            raise refused("InvalidArgument", f"{kind} '{name}' {words}")
+            problem = f"is in use by the following service{'s' if len(users) > 1 else ''}: {', '.join(users)}"
+            raise refused("InvalidArgument", f"{kind} '{name}' {problem}")
         for volume in self.volumes:
-            if any(each.secret == object_id for each in volume.settings.spec.secrets):
+            if any(entry.secret == object_id for entry in volume.settings.spec.secrets):
                 raise refused("InvalidArgument", f"{kind} '{name}' is in use by the following volume: {volume.name}")
 
     @property

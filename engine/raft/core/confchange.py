@@ -16,8 +16,11 @@ class InvalidChangeError(ValueError):
 
 
 def changed(configuration: Configuration, changes: Iterable[Change]) -> Configuration:
-    """Return the configuration after all changes, in order. Raises InvalidChangeError if no voter would be left, or if
-    more than one voter would be added or removed."""
+    """Return the configuration after all changes, in order.
+
+    Raises:
+        InvalidChangeError: No voter would be left, or more than one would be added or removed.
+    """
     voters, learners = set(configuration.voters), set(configuration.learners)
     for change in changes:
         if change.peer == NOBODY:

@@ -23,8 +23,16 @@ def _no_past(first: int, last: int, bytes_max: int) -> Sequence[Entry]:
 
 
 class Log:
-    """base, base_term: the last compacted entry. entries: those in memory. runs: the terms of all later entries, up to
-    `last`."""
+    """A member's entries after the last compacted one.
+
+    Args:
+        base: The index of the last compacted entry.
+        base_term: Its term.
+        entries: The entries in memory, which follow `last`.
+        runs: The terms of the entries from `base` to `last`.
+        past: Reads those entries from disk.
+        last: The last entry that is only on disk.
+    """
 
     def __init__(
         self,
@@ -61,7 +69,7 @@ class Log:
         return self._entries[-1].term if self._entries else self._term_of_run(self.last)
 
     def term(self, index: int) -> int | None:
-        """Return None for entries that were compacted or do not exist."""
+        """Return an entry's term; None if it was compacted or does not exist."""
         if index > self.last or index < self.base:
             return None
         if index >= self._first:
@@ -69,36 +77,41 @@ class Log:
         return self._term_of_run(index)
 
     def _term_of_run(self, index: int) -> int:
-        at = bisect_right(self._runs, index, key=lambda run: run[0]) - 1
-        return self._runs[at][1] if at >= 0 and index > self.base else self.base_term
+        run_index = bisect_right(self._runs, index, key=lambda run: run[0]) - 1
+        return self._runs[run_index][1] if run_index >= 0 and index > self.base else self.base_term
 
     def entries(self, first: int, last: int, bytes_max: int = 0) -> tuple[Entry, ...]:
-        """Return entries first..last, or fewer, but at least one: if they have more than `bytes_max` bytes (0: no
-        limit), or if only the later ones are in memory."""
+        """Return the entries from `first` to `last`, or at least the first of them.
+
+        There are fewer if they have more than `bytes_max` bytes (0 for no limit), or if only the later ones are in
+        memory.
+        """
         assert first > self.base, "these entries were compacted"
         last = min(last, self.last)
         if first > last:
             return ()
         if first >= self._first:
-            found: Sequence[Entry] = self._entries[first - self._first : last - self._first + 1]
+            entries: Sequence[Entry] = self._entries[first - self._first : last - self._first + 1]
         else:
-            found = self._past(first, min(last, self._first - 1), bytes_max)
-        if bytes_max and len(found) > 1:
+            entries = self._past(first, min(last, self._first - 1), bytes_max)
+        if bytes_max and len(entries) > 1:
             size = 0
-            for count, entry in enumerate(found):
+            for count, entry in enumerate(entries):
                 size += len(entry.data)
                 if size > bytes_max and count:
-                    return tuple(found[:count])
-        return tuple(found)
+                    return tuple(entries[:count])
+        return tuple(entries)
 
-    def equal_at_most(self, index: int, term: int) -> tuple[int, int]:
-        """Return (index, term) of the last entry up to `index` whose term is at most `term`: no later one can be equal
-        to an entry of a log that has `term` at `index`. The term is 0 if it is unknown."""
+    def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
+        """Return (index, term) of the last entry up to `index` whose term is at most `term`.
+
+        No later one can be equal to an entry of a log that has `term` at `index`. The term is 0 if it is unknown.
+        """
         while self.base <= index <= self.last:
-            own = self.term(index)
-            assert own is not None
-            if own <= term:
-                return index, own
+            local_term = self.term(index)
+            assert local_term is not None
+            if local_term <= term:
+                return index, local_term
             index = (self._begin_of_run(index) if index > self.base else index) - 1
         return max(index, 0), 0
 
@@ -123,22 +136,21 @@ class Log:
         self._extend(entries)
 
     def merge(self, entries: Sequence[Entry]) -> None:
-        """Merge a leader's entries, which follow an existing one. The first difference, and everything after it, is
-        replaced."""
-        for at, entry in enumerate(entries):
+        """Merge a leader's entries, which follow an existing one. Everything from the first conflict on is replaced."""
+        for offset, entry in enumerate(entries):
             if self.term(entry.index) == entry.term:
                 continue
             if entry.index <= self.last:
                 self._cut(entry.index)
-            self._extend(entries[at:])
+            self._extend(entries[offset:])
             return
 
     def _cut(self, index: int) -> None:
         """Delete an entry and all later ones."""
         assert index > self.committed, "a committed entry would change"
-        kept = max(index - self._first, 0)
-        self.size -= sum(len(entry.data) for entry in self._entries[kept:])
-        del self._entries[kept:]
+        remaining = max(index - self._first, 0)
+        self.size -= sum(len(entry.data) for entry in self._entries[remaining:])
+        del self._entries[remaining:]
         while self._runs and self._runs[-1][0] >= index:
             self._runs.pop()
         self._first = min(self._first, index)
@@ -186,7 +198,8 @@ class Log:
         """Release the data of the oldest applied entries until the others have at most `bytes_max` bytes."""
         if self.size <= bytes_max:
             return
-        size, upto = self.size, self._first - 1
+        size = self.size
+        upto = self._first - 1
         while size > bytes_max and upto < self.applied:
             upto += 1
             size -= len(self._entries[upto - self._first].data)

@@ -17,7 +17,11 @@ from engine.raft.core.ready import Options
 
 
 class Members:
-    """send: accepts messages that may be sent immediately."""
+    """The configuration, and the leader's progress with each member.
+
+    Args:
+        send: Takes messages that may be sent immediately.
+    """
 
     def __init__(self, me: PeerID, log: Log, options: Options, send: Callable[[AnyMessage], None]) -> None:
         self._me = me
@@ -41,10 +45,10 @@ class Members:
 
     def use(self, configuration: Configuration) -> None:
         self.configuration = configuration
-        known, self.progress = self.progress, {}
+        previous, self.progress = self.progress, {}
         for peer in configuration.members:
             # A new member counts as active, because it has had no chance to respond yet.
-            self.progress[peer] = progress = known.get(peer) or Progress(
+            self.progress[peer] = progress = previous.get(peer) or Progress(
                 max(self._log.last, 1), window=self._options.window, active=True
             )
             progress.learner = peer in configuration.learners
@@ -62,12 +66,13 @@ class Members:
 
     def agreed_index(self) -> int:
         """Return the last entry that a majority has on disk."""
-        return quorum.agreed(self.configuration.voters, {peer: one.match for peer, one in self.progress.items()})
+        return quorum.agreed(
+            self.configuration.voters, {peer: progress.match for peer, progress in self.progress.items()}
+        )
 
     def confirmed_round(self, newest: int) -> int:
-        """Return the last round of reads in which a majority has confirmed this leader. The leader itself has confirmed
-        the newest."""
-        rounds = {peer: one.read_round for peer, one in self.progress.items()}
+        """Return the last round of reads in which a majority has confirmed this leader, which itself is at `newest`."""
+        rounds = {peer: progress.read_round for peer, progress in self.progress.items()}
         return quorum.agreed(self.configuration.voters, {**rounds, self._me: newest})
 
     # -- messages of a leader ------------------------------------------------------------------------------------------
@@ -78,9 +83,9 @@ class Members:
                 self.send_append(peer, if_empty=if_empty)
 
     def send_append(self, to: PeerID, *, if_empty: bool = True) -> bool:
-        """Send the next entries to a follower, or a snapshot if they were compacted. Return whether anything was
-        sent."""
-        progress, log = self.progress[to], self._log
+        """Send a follower its next entries, or a snapshot if they were compacted. Return whether anything was sent."""
+        progress = self.progress[to]
+        log = self._log
         if progress.paused:
             return False
         previous = progress.next - 1

@@ -70,7 +70,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, tag=True, kw_only=True):
-    """term: of the sender; in a pre-vote, of the planned election."""
+    """The base of all messages. `term` is the sender's or, in a pre-vote, that of the planned election."""
 
     sender: PeerID
     to: PeerID
@@ -78,7 +78,12 @@ class Message(msgspec.Struct, frozen=True, array_like=True, tag=True, kw_only=Tr
 
 
 class VoteRequest(Message, frozen=True, array_like=True, tag=True, kw_only=True):
-    """`pre`: only asks whether an election could be won. `transfer`: requested by the leader itself."""
+    """Asks for a vote.
+
+    Attributes:
+        pre: Only asks whether an election could be won.
+        transfer: The leader itself has requested the election.
+    """
 
     last_index: int
     last_term: int
@@ -87,13 +92,19 @@ class VoteRequest(Message, frozen=True, array_like=True, tag=True, kw_only=True)
 
 
 class VoteReply(Message, frozen=True, array_like=True, tag=True, kw_only=True):
+    """The reply to a `VoteRequest`."""
+
     granted: bool
     pre: bool = False
 
 
 class Append(Message, frozen=True, array_like=True, tag=True, kw_only=True):
-    """Entries that follow (previous_index, previous_term). The node adds `chain_hash`, the hash of all events up to
-    there, so that a damaged log is detected before the damage spreads."""
+    """Entries that follow the entry (previous_index, previous_term).
+
+    Attributes:
+        chain_hash: Of all events up to that entry. The node adds it, so that a damaged log is detected before the
+            damage spreads.
+    """
 
     previous_index: int
     previous_term: int
@@ -103,8 +114,14 @@ class Append(Message, frozen=True, array_like=True, tag=True, kw_only=True):
 
 
 class AppendReply(Message, frozen=True, array_like=True, tag=True, kw_only=True):
-    """index: the last entry on the sender's disk that is equal to the leader's. If rejected, it is the one from the
-    leader's message, and (hint, hint_term) is the sender's last entry that could be equal."""
+    """The reply to an `Append`.
+
+    Attributes:
+        index: The last entry on the sender's disk that is equal to the leader's. In a rejection, the leader's
+            `previous_index`.
+        hint: In a rejection, the sender's last entry that could be equal.
+        hint_term: The term of that entry.
+    """
 
     index: int = 0
     rejected: bool = False
@@ -113,8 +130,13 @@ class AppendReply(Message, frozen=True, array_like=True, tag=True, kw_only=True)
 
 
 class Heartbeat(Message, frozen=True, array_like=True, tag=True, kw_only=True):
-    """round: the number of the reads that wait until a majority confirms the leader. commit: never beyond
-    what the receiver has acknowledged. commit_term: of that entry; 0 if it was compacted."""
+    """Tells a follower that the leader is alive.
+
+    Attributes:
+        commit: The commit index, but never beyond what the receiver has acknowledged.
+        round: The newest round of reads that wait until a majority confirms the leader.
+        commit_term: The term of the entry `commit`; 0 if it was compacted.
+    """
 
     commit: int
     round: int = 0
@@ -122,8 +144,12 @@ class Heartbeat(Message, frozen=True, array_like=True, tag=True, kw_only=True):
 
 
 class HeartbeatReply(Message, frozen=True, array_like=True, tag=True, kw_only=True):
-    """lost_entries: the sender does not have the heartbeat's entry, although it has acknowledged it. recovering: see
-    `Raft.recovering`."""
+    """The reply to a `Heartbeat`.
+
+    Attributes:
+        lost_entries: The sender lacks the heartbeat's entry, although it has acknowledged it.
+        recovering: See `Raft.recovering`.
+    """
 
     round: int = 0
     lost_entries: bool = False
@@ -131,6 +157,8 @@ class HeartbeatReply(Message, frozen=True, array_like=True, tag=True, kw_only=Tr
 
 
 class InstallSnapshot(Message, frozen=True, array_like=True, tag=True, kw_only=True):
+    """Offers a snapshot to a follower that needs compacted entries."""
+
     snapshot: Snapshot
 
 
@@ -145,6 +173,8 @@ class ReadRequest(Message, frozen=True, array_like=True, tag=True, kw_only=True)
 
 
 class ReadReply(Message, frozen=True, array_like=True, tag=True, kw_only=True):
+    """The read index for the `ReadRequest` with the same key."""
+
     key: int
     index: int
 

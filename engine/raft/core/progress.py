@@ -20,7 +20,12 @@ class Sending(enum.Enum):
 
 
 class Progress:
-    """match: the last entry known to be on the follower's disk. next: the first one to send."""
+    """The state of replication to one follower.
+
+    Attributes:
+        match: The last entry that is known to be on the follower's disk.
+        next: The first entry to send.
+    """
 
     __slots__ = (
         "active",
@@ -62,8 +67,8 @@ class Progress:
         return self.waiting or self.sending is Sending.SNAPSHOT
 
     def probe(self) -> None:
-        known = self.pending_snapshot if self.sending is Sending.SNAPSHOT else 0
-        self._begin(Sending.PROBE, max(self.match, known) + 1)
+        snapshot_index = self.pending_snapshot if self.sending is Sending.SNAPSHOT else 0
+        self._begin(Sending.PROBE, max(self.match, snapshot_index) + 1)
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def start_over(self, next: int) -> None:
@@ -79,8 +84,10 @@ class Progress:
         self.pending_snapshot = self.sent_commit = index
 
     def _begin(self, sending: Sending, next: int) -> None:
-        self.sending, self.next = sending, next
-        self.waiting, self.pending_snapshot = False, 0
+        self.sending = sending
+        self.next = next
+        self.waiting = False
+        self.pending_snapshot = 0
         self.in_flight.clear()
 
     def sent(self, last_index: int, count: int, commit: int) -> None:
@@ -109,8 +116,11 @@ class Progress:
             self.in_flight.popleft()
 
     def refused(self, index: int, hint: int) -> bool:
-        """The follower has no equal entry at an index, but perhaps at `hint`. Return False for an outdated
-        rejection."""
+        """Record that the follower has no equal entry at `index`, but perhaps at `hint`.
+
+        Returns:
+            False for an outdated rejection.
+        """
         if self.sending is Sending.REPLICATE:
             if index <= self.match:
                 return False

@@ -14,10 +14,10 @@ from engine.raft.core.messages import PeerID
 
 
 class Read(msgspec.Struct, frozen=True):
-    """A read that waits for the confirmation `round`. index: the commit index when it arrived."""
+    """A read that waits for the confirmation of its round. `index` is the commit index at its arrival."""
 
     round: int
-    asker: PeerID
+    requester: PeerID
     key: int
     index: int
 
@@ -29,27 +29,26 @@ class Reads:
         self.round = 0
         """The round of the newest read, which heartbeats contain."""
         self._waiting: deque[Read] = deque()
-        self._early: list[tuple[PeerID, int]] = []
+        self._postponed: list[tuple[PeerID, int]] = []
 
-    def add(self, asker: PeerID, key: int, index: int) -> None:
+    def add(self, requester: PeerID, key: int, index: int) -> None:
         self.round += 1
-        self._waiting.append(Read(self.round, asker, key, index))
+        self._waiting.append(Read(self.round, requester, key, index))
 
-    def postpone(self, asker: PeerID, key: int) -> None:
-        """Wait until the leader has committed an entry of its term; before that, it may not know all committed
-        entries."""
-        self._early.append((asker, key))
+    def postpone(self, requester: PeerID, key: int) -> None:
+        """Hold a read until the leader has committed an entry of its term, and so knows all committed entries."""
+        self._postponed.append((requester, key))
 
     def take_postponed(self) -> list[tuple[PeerID, int]]:
-        early, self._early = self._early, []
-        return early
+        postponed, self._postponed = self._postponed, []
+        return postponed
 
     def confirmed(self, round: int) -> list[Read]:
         """Return the reads that a majority has confirmed, once."""
-        found = []
+        reads = []
         while self._waiting and self._waiting[0].round <= round:
-            found.append(self._waiting.popleft())
-        return found
+            reads.append(self._waiting.popleft())
+        return reads
 
     def __bool__(self) -> bool:
         return bool(self._waiting)

@@ -19,13 +19,21 @@ class Role(enum.Enum):
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """election_ticks: after this time without a leader, up to twice as long, a member starts an election.
-    heartbeat_ticks: between two heartbeats. pre_vote: first ask whether an election could be won, so that a member that
-    returns does not replace the leader. check_quorum: a leader that does not hear from a majority steps down, and
-    members that hear from a leader do not vote. step_down_on_removal: a leader that was removed or became a learner
-    steps down. lease_reads: a leader answers reads without asking the others, which is only correct if clocks and
-    schedulers are reliable. window: unacknowledged messages to each follower. message_bytes, apply_bytes: limits of the
-    entries in one message and in one `Ready.committed`; 0 for none."""
+    """The settings of a member.
+
+    Attributes:
+        election_ticks: After this time without a leader, or up to twice as long, a member starts an election.
+        heartbeat_ticks: The time between two heartbeats.
+        pre_vote: First ask whether an election could be won, so that a member that returns does not replace the leader.
+        check_quorum: A leader that does not hear from a majority steps down, and members that hear from a leader do not
+            vote.
+        step_down_on_removal: A leader that was removed or became a learner steps down.
+        lease_reads: A leader answers reads without asking the others. Only correct if clocks and schedulers are
+            reliable.
+        window: The limit for unacknowledged messages to each follower.
+        message_bytes: The limit for the entries in one message; 0 for none.
+        apply_bytes: The limit for the entries in one `Ready.committed`; 0 for none.
+    """
 
     election_ticks: int = 10
     heartbeat_ticks: int = 1
@@ -46,9 +54,16 @@ class ReadIndex(msgspec.Struct, frozen=True):
 
 
 class Ready(msgspec.Struct, frozen=True, kw_only=True):
-    """The work for the node, in the order of state_machine.py's docstring. status: (leader, role) if changed; the same
-    for hard_state. must_sync: whether entries, term or vote are new, and must be on disk before `messages_after` are
-    sent; a new commit index alone need not be written."""
+    """The work for the node. The docstring of state_machine.py gives the order.
+
+    Attributes:
+        status: (leader, role), if either has changed.
+        hard_state: None if it has not changed.
+        messages: May be sent before anything is written.
+        messages_after: Confirm what is on disk.
+        must_sync: Whether entries, term or vote are new, and must be on disk before `messages_after` are sent. A new
+            commit index alone need not be written.
+    """
 
     status: tuple[PeerID, Role] | None
     hard_state: HardState | None
@@ -62,5 +77,7 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProposalDroppedError(Exception):
-    """Nothing was appended, because this member is not the leader, transfers its leadership, or has another membership
-    change in progress."""
+    """Nothing was appended.
+
+    This member is not the leader, transfers its leadership, or has another membership change in progress.
+    """

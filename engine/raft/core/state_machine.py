@@ -65,7 +65,12 @@ from engine.raft.core.ready import Options, ProposalDroppedError, ReadIndex, Rea
 
 
 class Raft:
-    """One member. log, hard_state, configuration: as they were on disk. draw(n): a random number below n."""
+    """One member of a cluster.
+
+    Args:
+        log: As it was on disk, like `configuration` and `hard_state`.
+        draw: Returns a random number below its argument.
+    """
 
     def __init__(
         self,
@@ -106,11 +111,11 @@ class Raft:
         self._to_self: list[AnyMessage] = []  # its own votes and acknowledgements, which count when they are on disk
         self._written_to_self: list[AnyMessage] = []
         self._reads = Reads()
-        self._answers: list[ReadIndex] = []
+        self._read_indexes: list[ReadIndex] = []
         self.members = Members(me, log, options, self._send)
         self.members.use(configuration)
         self._become_follower(self.term, NOBODY)
-        self._seen_status, self._seen_hard = (self.leader, self.role), self.hard_state
+        self._reported_status, self._reported_hard_state = (self.leader, self.role), self.hard_state
 
     @property
     def hard_state(self) -> HardState:
@@ -132,8 +137,7 @@ class Raft:
 
     @property
     def has_led(self) -> bool:
-        """Whether this member is the leader and has committed an entry of its term, and therefore has every committed
-        entry."""
+        """Whether this member leads and has committed an entry of its term, and therefore has every committed entry."""
         return self.leads and self.log.term(self.log.committed) == self.term
 
     # -- requests of the node ------------------------------------------------------------------------------------------
@@ -185,8 +189,10 @@ class Raft:
         return self.log.last
 
     def transfer_leadership(self, to: PeerID) -> None:
-        """Transfer leadership to a voter when it has the whole log. Abandoned after an election timeout. Only for the
-        leader."""
+        """On the leader, transfer leadership to a voter once it has the whole log.
+
+        The transfer is abandoned after an election timeout.
+        """
         progress = self.progress.get(to)
         if not self.leads or progress is None or progress.learner or to in (self.transferee, self.id):
             return
@@ -198,8 +204,10 @@ class Raft:
             self.members.send_append(to)
 
     def read_index(self, key: int) -> bool:
-        """Request an index for a linearizable read. The reply is in `Ready.reads`; it never comes if the leader changes
-        in the meantime. Return False if there is no leader."""
+        """Request an index for a linearizable read, and return False if there is no leader.
+
+        The reply is in `Ready.reads`. It never comes if the leader changes in the meantime.
+        """
         if self.leads:
             self._read(self.id, key)
         elif self.leader:
@@ -240,34 +248,39 @@ class Raft:
             or log.written < log.last
             or (log.applying < log.committed and self._restored is None)
             or self._restored is not None
-            or self._answers
-            or (self.leader, self.role) != self._seen_status
-            or self.hard_state != self._seen_hard
+            or self._read_indexes
+            or (self.leader, self.role) != self._reported_status
+            or self.hard_state != self._reported_hard_state
         )
 
     def ready(self) -> Ready:
-        """Return everything that must be done now. Call `advance` before the next `ready`; in between, messages, ticks
-        and proposals are allowed."""
-        log, status, hard = self.log, (self.leader, self.role), self.hard_state
+        """Return everything that must be done now.
+
+        Call `advance` before the next `ready`. In between, messages, ticks and proposals are allowed.
+        """
+        log = self.log
+        status = (self.leader, self.role)
+        hard_state = self.hard_state
         entries = log.entries(log.written + 1, log.last) if log.written < log.last else ()
         committed: tuple[Entry, ...] = ()
         if log.applying < log.committed and self._restored is None:
             committed = log.entries(log.applying + 1, log.committed, self.options.apply_bytes)
             log.applying = committed[-1].index
         ready = Ready(
-            status=status if status != self._seen_status else None,
-            hard_state=hard if hard != self._seen_hard else None,
+            status=status if status != self._reported_status else None,
+            hard_state=hard_state if hard_state != self._reported_hard_state else None,
             snapshot=self._restored,
             entries=entries,
             committed=committed,
             messages=tuple(self._messages),
             messages_after=tuple(self._messages_after),
-            reads=tuple(self._answers),
-            must_sync=bool(entries) or (hard.term, hard.vote) != (self._seen_hard.term, self._seen_hard.vote),
+            reads=tuple(self._read_indexes),
+            must_sync=bool(entries)
+            or (hard_state.term, hard_state.vote) != (self._reported_hard_state.term, self._reported_hard_state.vote),
         )
-        self._messages, self._messages_after, self._answers = [], [], []
+        self._messages, self._messages_after, self._read_indexes = [], [], []
         self._written_to_self, self._to_self = self._to_self, []
-        self._seen_status, self._seen_hard = status, hard
+        self._reported_status, self._reported_hard_state = status, hard_state
         log.written = log.last
         return ready
 
@@ -303,10 +316,10 @@ class Raft:
         self._reset(self.term)
         self.role, self.leader = Role.LEADER, self.id
         self.recovering = False
-        own = self.progress.get(self.id)
-        if own is not None:
-            own.replicate()
-            own.active = True
+        progress = self.progress.get(self.id)
+        if progress is not None:
+            progress.replicate()
+            progress.active = True
         # The end of the log may contain a membership change. Waiting until all of it is applied is always safe.
         self._pending_change = self.log.last
         self._append()
@@ -314,13 +327,15 @@ class Raft:
 
     @property
     def _is_voter(self) -> bool:
-        own = self.progress.get(self.id)
-        return own is not None and not own.learner
+        progress = self.progress.get(self.id)
+        return progress is not None and not progress.learner
 
     @property
     def _abstains(self) -> bool:
-        """Whether this member's vote could elect a leader that lacks a committed entry. Of two voters, each has all of
-        them, and neither could be elected without the other."""
+        """Whether this member's vote could elect a leader that lacks a committed entry.
+
+        Of two voters, each has all committed entries, and neither could be elected without the other.
+        """
         return self.recovering and (len(self.configuration.voters) not in (1, 2) or self.former_members > 2)
 
     @property
@@ -344,11 +359,14 @@ class Raft:
     def _begin_election(self, *, pre: bool, transfer: bool = False) -> None:
         if pre:
             # Neither the term nor the vote changes yet.
-            self.role, self.leader, self._votes = Role.PRE_CANDIDATE, NOBODY, {}
+            self.role, self.leader = Role.PRE_CANDIDATE, NOBODY
+            self._votes = {}
             term = self.term + 1
         else:
             self._reset(self.term + 1)
-            self.role, self.vote, term = Role.CANDIDATE, self.id, self.term
+            self.role = Role.CANDIDATE
+            self.vote = self.id
+            term = self.term
         for voter in self.configuration.voters:
             if voter == self.id:
                 # Like all votes, its own vote counts when it is on disk.
@@ -378,7 +396,7 @@ class Raft:
             self._answer_older_term(message)
             return
         if isinstance(message, FROM_LEADER):
-            self._hear_leader(message)
+            self._on_leader_message(message)
             return
         match message:
             case VoteRequest():
@@ -394,7 +412,7 @@ class Raft:
             case ReadRequest() if self.leads:
                 self._read(message.sender, message.key)
             case ReadReply():
-                self._answers.append(ReadIndex(message.key, message.index))
+                self._read_indexes.append(ReadIndex(message.key, message.index))
             case _:
                 pass  # for another role
 
@@ -412,19 +430,22 @@ class Raft:
         return True
 
     def _answer_older_term(self, message: AnyMessage) -> None:
-        """Send this term to a leader or candidate that does not know it. Otherwise a member whose term increased while
-        it was disconnected would ignore the leader, and be ignored, without end."""
+        """Send this term to a leader or candidate that does not know it.
+
+        Otherwise a member whose term increased while it was disconnected would ignore the leader, and be ignored,
+        forever.
+        """
         if isinstance(message, Append | Heartbeat) and (self.options.check_quorum or self.options.pre_vote):
             self._send_after(AppendReply(sender=self.id, to=message.sender, term=self.term))
         elif isinstance(message, VoteRequest) and message.pre:
             self._send_after(VoteReply(sender=self.id, to=message.sender, term=self.term, granted=False, pre=True))
 
     def _on_vote_request(self, request: VoteRequest) -> None:
-        free = self.vote == request.sender or (not self.vote and not self.leader)
-        ahead = request.pre and request.term > self.term
-        complete = self.log.is_up_to_date(request.last_index, request.last_term)
-        granted = (free or ahead) and complete and not self._abstains
-        if not complete and not self._is_voter and request.sender in self.configuration.voters:
+        may_vote = self.vote == request.sender or (not self.vote and not self.leader)
+        is_future_pre_vote = request.pre and request.term > self.term
+        is_up_to_date = self.log.is_up_to_date(request.last_index, request.last_term)
+        granted = (may_vote or is_future_pre_vote) and is_up_to_date and not self._abstains
+        if not is_up_to_date and not self._is_voter and request.sender in self.configuration.voters:
             self._needed_without_vote = True  # also after a restart: the candidate cannot win without this member
         if granted and not request.pre:
             self._election_elapsed = 0
@@ -448,7 +469,7 @@ class Raft:
 
     # -- following -----------------------------------------------------------------------------------------------------
 
-    def _hear_leader(self, message: Append | Heartbeat | InstallSnapshot) -> None:
+    def _on_leader_message(self, message: Append | Heartbeat | InstallSnapshot) -> None:
         assert not self.leads, "two leaders in one term"
         self.diverged_at = self.diverged_at or self._first_contradiction(message)
         if self.diverged_at:
@@ -480,7 +501,8 @@ class Raft:
         return next((index for index, term in terms.items() if self.log.contradicts(index, term)), 0)
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
-        log, index = self.log, message.commit
+        log = self.log
+        index = message.commit
         has_entry = index <= log.committed or (index <= log.last and message.commit_term in (0, log.term(index)))
         if has_entry:
             log.committed = max(log.committed, index)
@@ -497,11 +519,12 @@ class Raft:
         self._send(reply)
 
     def _on_append(self, message: Append) -> None:
-        log, index = self.log, message.previous_index
+        log = self.log
+        index = message.previous_index
         if index < log.committed:
             reply = AppendReply(sender=self.id, to=message.sender, term=self.term, index=log.committed)
         elif log.term(index) != message.previous_term:
-            hint, hint_term = log.equal_at_most(min(index, log.last), message.previous_term)
+            hint, hint_term = log.find_conflict_by_term(min(index, log.last), message.previous_term)
             reply = AppendReply(
                 sender=self.id,
                 to=message.sender,
@@ -523,9 +546,11 @@ class Raft:
         self._send_after(reply)
 
     def _restore(self, snapshot: Snapshot) -> bool:
-        """Restart from a snapshot, unless the log already has as much. The snapshot may be older than this member,
-        which a later entry adds. etcd refuses such a snapshot, and a follower that gets no other one would wait without
-        end."""
+        """Restart from a snapshot, unless the log already has as much.
+
+        The snapshot may be older than this member, which a later entry adds. etcd refuses such a snapshot, and a
+        follower that gets no other one would wait forever.
+        """
         if snapshot.index <= self.log.committed:
             return False
         if self.log.term(snapshot.index) == snapshot.term:
@@ -548,7 +573,7 @@ class Raft:
         progress = self.progress[reply.sender]
         progress.active = True
         if reply.rejected:
-            hint = self.log.equal_at_most(reply.hint, reply.hint_term)[0] if reply.hint_term else reply.hint
+            hint = self.log.find_conflict_by_term(reply.hint, reply.hint_term)[0] if reply.hint_term else reply.hint
             if progress.refused(reply.index, hint):
                 self.members.send_append(reply.sender)
             return
@@ -580,7 +605,8 @@ class Raft:
 
     def _on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         progress = self.progress[reply.sender]
-        progress.active, progress.waiting = True, False
+        progress.active = True
+        progress.waiting = False
         if reply.lost_entries and progress.match:
             progress.start_over(self.log.last + 1)
         if progress.match < self.log.last or progress.sending is Sending.PROBE or reply.recovering:
@@ -591,21 +617,20 @@ class Raft:
                 self._answer_reads(self.members.confirmed_round(self._reads.round))
 
     def _commit(self) -> bool:
-        """Commit what a majority has on disk. Entries of earlier terms are committed with the first one of this
-        term."""
+        """Commit what a majority has on disk. Entries of earlier terms are committed with the first of this term."""
         index = self.members.agreed_index()
         if index <= self.log.committed or self.log.term(index) != self.term:
             return False
         self.log.committed = index
-        for asker, key in self._reads.take_postponed():
-            self._read(asker, key)
+        for requester, key in self._reads.take_postponed():
+            self._read(requester, key)
         return True
 
-    def _read(self, asker: PeerID, key: int) -> None:
+    def _read(self, requester: PeerID, key: int) -> None:
         if not self.has_led:
-            self._reads.postpone(asker, key)
+            self._reads.postpone(requester, key)
             return
-        self._reads.add(asker, key, self.log.committed)
+        self._reads.add(requester, key, self.log.committed)
         if self.options.lease_reads or self.configuration.voters == (self.id,):
             self._answer_reads(self._reads.round)
         else:
@@ -613,10 +638,10 @@ class Raft:
 
     def _answer_reads(self, confirmed: int) -> None:
         for read in self._reads.confirmed(confirmed):
-            if read.asker == self.id:
-                self._answers.append(ReadIndex(read.key, read.index))
+            if read.requester == self.id:
+                self._read_indexes.append(ReadIndex(read.key, read.index))
             else:
-                self._send(ReadReply(sender=self.id, to=read.asker, term=self.term, key=read.key, index=read.index))
+                self._send(ReadReply(sender=self.id, to=read.requester, term=self.term, key=read.key, index=read.index))
 
     # -- membership ----------------------------------------------------------------------------------------------------
 

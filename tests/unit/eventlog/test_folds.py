@@ -15,10 +15,10 @@ def folds(looks: list[str], capacity: int = 4) -> Folds:
     return Folds(
         {"counter": COUNTER},
         capacity=capacity,
-        load_known=lambda stream: None,
+        load_current=lambda stream: None,
         load_snapshot=lambda stream: None,
         load_tail=load_tail,
-        long_load=lambda stream, fold: None,
+        on_long_load=lambda stream, fold: None,
     )
 
 

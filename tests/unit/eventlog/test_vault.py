@@ -142,5 +142,5 @@ async def test_a_key_from_the_stock_is_on_disk_before_it_is_used(tmp_path: Path)
         encrypted = await keys.encrypt(owners[-1], b"PASSWORD=1")
         assert (sorted(keys.owners()), keys._opened.total_changes) == (sorted(owners), written)
         async with Vault(tmp_path / "keys.db", SystemEntropy()).running() as after_a_crash:
-            assert after_a_crash.open(encrypted) == b"PASSWORD=1"
+            assert after_a_crash.decrypt(encrypted) == b"PASSWORD=1"
             assert f"container:{await after_a_crash.new_container_id()}" not in {*owners, *keys._stock}

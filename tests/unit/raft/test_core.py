@@ -135,9 +135,9 @@ def test_terms_of_entries_are_known_when_their_data_has_left_memory() -> None:
         for index in range(base, len(entries) + 2):
             assert log.term(index) == model.term(index)
             for other in range(term + 2):
-                found = model.equal_at_most(index, other)
+                found = model.find_conflict_by_term(index, other)
                 if found[0] > base:
-                    assert log.equal_at_most(index, other) == found
+                    assert log.find_conflict_by_term(index, other) == found
         first = draw.randrange(base + 1, len(entries) + 1)
         assert log.entries(first, len(entries))[0] == entries[first - 1]
 

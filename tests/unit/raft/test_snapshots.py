@@ -76,7 +76,7 @@ async def test_a_new_manager_fetches_from_a_follower_and_goes_on_with_the_tail(t
     async with network(tmp_path) as net:
         first, _ = await net.found(2)
         await write_history(net)
-        assert first.log.application._recorder._ask("SELECT COUNT(*) FROM entries")[0] < 10
+        assert first.log.application._recorder._first_row("SELECT COUNT(*) FROM entries")[0] < 10
         await net.start(3)
         await net.join(first, PeerID(3))
         assert given == [*((2, position) for position in range(1, 350, 50)), (1, 351)]
