@@ -19,6 +19,7 @@ _LEAF = struct.Struct(">QII")
 _SPAN = struct.Struct(">QQ")
 
 CREATE_TABLE = "CREATE TABLE IF NOT EXISTS chain (first INTEGER PRIMARY KEY, last INTEGER, leaves BLOB, seal BLOB)"
+"""One row per commit. `seal` is its chain hash."""
 
 
 def leaf(stream: bytes, version: int, topic: bytes, state: bytes) -> bytes:
@@ -27,7 +28,7 @@ def leaf(stream: bytes, version: int, topic: bytes, state: bytes) -> bytes:
 
 
 def next_hash(previous: bytes, first: int, last: int, leaves: bytes) -> bytes:
-    """Return the hash of one commit: positions first..last, with their concatenated leaves."""
+    """Return the chain hash after a commit: positions first..last, with their concatenated leaves."""
     return hashlib.sha256(previous + _SPAN.pack(first, last) + leaves).digest()
 
 

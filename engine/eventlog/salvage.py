@@ -81,8 +81,8 @@ def salvage(
     return Salvaged(
         position=position,
         problem=problem,
-        statement=f"the log in {folder} is damaged behind position {position}: {problem}. Nothing can be changed until it "
-        "is restored or mended; `replay verify` tells more, containers run on",
+        statement=f"the log in {folder} is damaged behind position {position}: {problem}. Nothing can be changed "
+        "until it is restored or mended; `replay verify` tells more, containers run on",
     )
 
 

@@ -235,7 +235,7 @@ class Node:
         return None
 
     async def commit(self, events: Sequence[Stored], settle: Settle, segments: Sequence[SegmentEntry] = ()) -> None:
-        assert not segments, "a manager seals its log without an event (snapshots.py)"
+        assert not segments, "a manager archives its log without an event (snapshots.py)"
         done = trio.Event()
 
         def finish(error: DriverError | None) -> None:

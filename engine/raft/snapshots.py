@@ -3,8 +3,7 @@
 One task per manager does two things, never both at once:
 
     compact   write a segment -> add it to the manifest -> the core forgets its entries -> delete its rows
-    catch up  the leader names a position and its chain hash -> fetch segments from any manager -> the node installs
-    them
+    catch up  the leader names a position and its hash -> fetch segments from any manager -> the node installs them
 
 Files have no effect until the manifest names them, so each step can be interrupted. Fetched segments stay on disk, and
 the next attempt continues after them. Does not know: file formats (segments.py), connections.

@@ -112,7 +112,7 @@ def peer_frames(data: bytes) -> None:
     async def receive_all() -> None:
         await receive(data, frames.FIRST_FRAME)
         for decoder in DECODERS:
-            await receive(len(data).to_bytes(frames.HEAD_BYTES, "big") + data, decoder)
+            await receive(len(data).to_bytes(frames.HEADER_BYTES, "big") + data, decoder)
 
     trio.run(receive_all)
 
@@ -134,7 +134,7 @@ def log_segment(data: bytes) -> None:
     with tempfile.NamedTemporaryFile(buffering=0) as file:
         file.write(MAGIC + padded_block + index + trailer)
         with suppress(SegmentError):
-            list(segments._proven(SegmentFile(Path(file.name), segments.FOREIGN_BYTES_MAX)))
+            list(segments._verified_commits(SegmentFile(Path(file.name), segments.FOREIGN_BYTES_MAX)))
         with suppress(SegmentError):
             segment = SegmentFile(Path(file.name))
             for place in segment.index.blocks[:2]:

@@ -34,8 +34,7 @@ CREATE_TABLE = (
     " size INTEGER NOT NULL, seal BLOB NOT NULL, digest BLOB NOT NULL, thinned INTEGER NOT NULL)"
 )
 CREATE_STATES = "CREATE TABLE IF NOT EXISTS segment_states (first INTEGER PRIMARY KEY, digest BLOB NOT NULL)"
-"""SHA-256 of a segment's state snapshot. A separate table, because release 0.1.0 created the other one without this
-column."""
+"""SHA-256 of a segment's state snapshot. A separate table, because existing logs have `segments` without it."""
 
 INSERT = "INSERT OR REPLACE INTO segments VALUES (?,?,?,?,?,?,?)"
 INSERT_STATES = "INSERT OR REPLACE INTO segment_states VALUES (?,?)"
@@ -44,7 +43,7 @@ _SELECT = (
     " FROM segments LEFT JOIN segment_states USING (first) ORDER BY first"
 )
 _SELECT_WITHOUT_STATES = "SELECT first, last, events, size, seal, digest, thinned, x'' FROM segments ORDER BY first"
-"""For a file that only release 0.1.0 has written."""
+"""For a log that was written before state snapshots had digests."""
 
 
 RECORD_CODEC = EventCodec(DECIDER.events)
@@ -257,7 +256,7 @@ class Archive:
                 yield from (row for row in reversed(self._rows(file, place)) if row[1] == stream and row[0] <= last)
 
     def chain_hash_at(self, position: int) -> bytes | None:
-        """Return the chain hash of the commit that ended at a archived position; None if there is no such commit."""
+        """Return the chain hash of the commit that ended at an archived position; None if there is no such commit."""
         for segment in self.segments:
             if segment.last == position:
                 return segment.chain_hash

@@ -2,7 +2,7 @@
 
 Owns: the list of projections (with one of its own, for live streams), the state snapshots to save, and the check that
 views.db belongs to this log and this code.
-Does not know: commands, commits, when a snapshot is due (the application decides).
+Does not know: commands, commits, when snapshots are due (the application decides).
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class DerivedState:
         self._due: dict[str, Fold] = {}
         self._ended: set[str] = set()
         self.position = 0
-        """The position of the last snapshot; after `open`, the lowest position of a restored projection."""
+        """The position of the last snapshots; after `open`, the lowest position of a restored projection."""
         self.restored: dict[str, int] = {}
         """The position at which each projection was restored at this start; 0 if it was folded from the beginning."""
 
@@ -81,7 +81,8 @@ class DerivedState:
             # An empty file is valid. Without this check, a new log would start while objects of the lost one still
             # exist.
             raise LogError(
-                f"it is empty, and views.db has seen position {saved_head.position} of it (delete views.db to begin anew)"
+                f"it is empty, and views.db has seen position {saved_head.position} of it"
+                " (delete views.db to begin anew)"
             )
         if saved_head is not None and chain_hash_at(saved_head.position) != saved_head.chain_hash:
             _LOGGER.error(
@@ -152,11 +153,11 @@ class DerivedState:
 
     @property
     def has_due(self) -> bool:
-        """Whether state snapshots wait for the next snapshot."""
+        """Whether states of streams wait to be saved."""
         return bool(self._due)
 
     def remember(self, stream: str, fold: Fold) -> None:
-        """Save the state of a stream with the next snapshot, because loading it took long."""
+        """Save the state of a stream with the next snapshots, because loading it took long."""
         self._due[stream] = fold
 
     def note(self, kind: str, stream: str, fold: Fold, *, ended: bool) -> None:
@@ -192,7 +193,7 @@ class DerivedState:
         return snapshots
 
     def save(self, snapshots: Snapshots) -> None:
-        """Write a snapshot. If that fails, only the next start takes longer."""
+        """Write the snapshots. If that fails, only the next start takes longer."""
         try:
             self._views.save(snapshots)
         except sqlite3.Error as error:

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from engine.clock import Clock
 from engine.drivers.interfaces.peers import LOST_S, Caller, Channel, Credentials, PeerGone
 from engine.errors import DriverError
-from engine.peers.frames import HEAD_BYTES
+from engine.peers.frames import HEADER_BYTES
 
 RETRANSMIT_S = 0.4
 
@@ -199,7 +199,7 @@ class _End(trio.abc.Stream):
 
 def _is_of_raft(frame: bytes | bytearray | memoryview) -> bool:
     """Only Raft's frames are a msgpack array of arrays. TLS never repeats a frame, but Raft must not depend on that."""
-    return all(byte >> 4 == 9 for byte in frame[HEAD_BYTES : HEAD_BYTES + 2])
+    return all(byte >> 4 == 9 for byte in frame[HEADER_BYTES : HEADER_BYTES + 2])
 
 
 @functools.lru_cache(maxsize=256)

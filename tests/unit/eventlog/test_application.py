@@ -23,7 +23,7 @@ from replay.verify.hash_chain import verify
 from tests.support.models.counter import CAUSE, COUNTER, Add, End, Totals, counters
 
 
-async def test_a_command_becomes_events_that_are_told_before_the_caller_goes_on(tmp_path: Path) -> None:
+async def test_a_command_becomes_events_that_are_published_before_the_caller_continues(tmp_path: Path) -> None:
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:
         committed = await application.execute(Add(name="a", amount=2), cause=CAUSE)
@@ -176,7 +176,7 @@ async def test_a_restart_finds_folds_projections_and_live_streams_as_they_were(t
 
 
 @pytest.mark.parametrize("damage", ["missing", "garbage", "flipped", "unwritten"])
-async def test_views_that_are_gone_or_damaged_are_folded_anew(tmp_path: Path, damage: str) -> None:
+async def test_missing_or_damaged_views_are_rebuilt(tmp_path: Path, damage: str) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await application.execute(Add(name="a", amount=3), cause=CAUSE)
     views = tmp_path / "views.db"

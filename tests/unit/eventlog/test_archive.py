@@ -70,7 +70,7 @@ def told(directory: Path) -> list[tuple[int, str, int]]:
         return [(one.position, one.stream, one.version) for one in reader.events(kinds=["counter"])]
 
 
-async def test_sealed_history_reads_as_it_did_before(tmp_path: Path) -> None:
+async def test_archived_history_reads_as_it_did_before(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         position = application.position
@@ -92,7 +92,7 @@ async def test_sealed_history_reads_as_it_did_before(tmp_path: Path) -> None:
     assert result.events == position + made + 1
 
 
-async def test_an_engine_at_rest_keeps_no_sealed_block_in_memory(tmp_path: Path) -> None:
+async def test_an_idle_engine_keeps_no_archived_block_in_memory(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         await archiver(application, tmp_path).run_once()
@@ -115,7 +115,7 @@ async def test_the_tail_of_a_stream_needs_the_archive_only_if_it_begins_there(tm
             assert bool(application.archive._blocks) == (version < sealed)
 
 
-async def test_views_are_folded_anew_through_the_archive(tmp_path: Path) -> None:
+async def test_views_are_rebuilt_through_the_archive(tmp_path: Path) -> None:
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:
         await fill(application)
@@ -127,7 +127,7 @@ async def test_views_are_folded_anew_through_the_archive(tmp_path: Path) -> None
         assert application.state(COUNTER, "c2").total == totals.totals["c2"]
 
 
-async def test_what_has_no_checkpoint_begins_with_the_states_of_sealed_history(tmp_path: Path) -> None:
+async def test_a_projection_without_a_snapshot_begins_with_the_states_of_archived_history(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         await archiver(application, tmp_path).run_once()
@@ -140,7 +140,7 @@ async def test_what_has_no_checkpoint_begins_with_the_states_of_sealed_history(t
             assert application.live(COUNTER) == living
 
 
-async def test_without_sealed_history_no_states_are_made(tmp_path: Path) -> None:
+async def test_without_archived_history_no_states_are_made(tmp_path: Path) -> None:
     async def refuse(arguments: list[str]) -> SegmentEntry | None:
         raise AssertionError(arguments)
 
@@ -149,7 +149,9 @@ async def test_without_sealed_history_no_states_are_made(tmp_path: Path) -> None
         await Archiver(application, tmp_path / "events.db", Policy(), SteppingClock(), refuse, [COUNTER]).run_once()
 
 
-async def test_states_that_other_code_has_made_are_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_states_that_other_code_has_made_are_created_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         await archiver(application, tmp_path).run_once()
@@ -174,7 +176,7 @@ class EngineGoneError(BaseException):
 
 
 @pytest.mark.parametrize("steps", range(1, 10))
-async def test_a_death_at_any_step_of_sealing_leaves_the_old_state_or_the_new(tmp_path: Path, steps: int) -> None:
+async def test_a_crash_at_any_step_of_archiving_leaves_the_old_state_or_the_new(tmp_path: Path, steps: int) -> None:
     """The steps: worker started, worker finished, manifest updated, and each group of rows deleted."""
     left = steps
 
@@ -248,7 +250,7 @@ async def test_a_manifest_that_somebody_breaks_meanwhile_ends_no_engine(
     assert not verify(tmp_path / "events.db").whole
 
 
-async def test_commands_go_on_while_history_is_sealed(tmp_path: Path) -> None:
+async def test_commands_continue_while_history_is_archived(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         answered = 0
@@ -350,7 +352,7 @@ async def test_a_copied_file_without_its_archive_says_so(sealed: Path) -> None:
         told(copied)
 
 
-async def test_the_write_ahead_log_stays_small_while_sealed_rows_are_deleted(
+async def test_the_write_ahead_log_stays_small_while_archived_rows_are_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(recorder, "DELETE_ROWS", 4)

@@ -29,13 +29,13 @@ def test_a_locked_file_wants_the_right_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\x92\xc2", b"rubbish"])
-def test_a_damaged_file_is_told_as_such(tmp_path: Path, data: bytes) -> None:
+def test_a_damaged_file_is_reported_as_damaged(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "keys").write_bytes(data)
     with pytest.raises(DriverError, match="can not be read"):
         KeyFile(tmp_path / "keys", SystemEntropy()).read()
 
 
-def test_values_are_sealed_for_their_cluster() -> None:
+def test_values_are_encrypted_for_their_cluster() -> None:
     """SWM-18."""
     cipher = ValueCipher(KEYS.values, SystemEntropy())
     encrypted = cipher.encrypt(b"secret")
@@ -45,7 +45,7 @@ def test_values_are_sealed_for_their_cluster() -> None:
         ValueCipher(UNLOCK, SystemEntropy()).decrypt(encrypted)
 
 
-def test_unlock_keys_are_read_as_they_are_shown() -> None:
+def test_unlock_keys_are_parsed_as_they_are_displayed() -> None:
     """SWM-06."""
     assert readable(UNLOCK).startswith("SWMKEY-1-")
     assert parse_unlock_key(readable(UNLOCK)) == UNLOCK

@@ -26,7 +26,7 @@ def state_of(total: int) -> CounterState:
     return CounterState(name="a", total=total)
 
 
-def test_a_stream_without_events_is_looked_for_once() -> None:
+def test_a_stream_without_events_is_looked_up_once() -> None:
     looks: list[str] = []
     cache = folds(looks)
     assert [cache.get("counter:a").version for _ in range(3)] == [0, 0, 0]

@@ -30,7 +30,7 @@ async def eventually(fact) -> None:
             await trio.sleep(0.005)
 
 
-async def test_derived_state_is_checkpointed_after_so_many_events(tmp_path: Path) -> None:
+async def test_derived_state_is_saved_after_so_many_events(tmp_path: Path) -> None:
     options = LogOptions(snapshot_events=100)
     async with counters(tmp_path, totals=Totals(), options=options).running() as application:
         await application.execute(Add(name="a", amount=40), cause=CAUSE)
@@ -39,7 +39,7 @@ async def test_derived_state_is_checkpointed_after_so_many_events(tmp_path: Path
         await eventually(lambda: checkpointed(tmp_path) == 110)
 
 
-async def test_derived_state_is_checkpointed_some_time_after_a_change(tmp_path: Path) -> None:
+async def test_derived_state_is_saved_some_time_after_a_change(tmp_path: Path) -> None:
     options = LogOptions(snapshot_s=0.01)
     async with counters(tmp_path, totals=Totals(), options=options).running() as application:
         await application.execute(Add(name="a"), cause=CAUSE)
@@ -72,7 +72,7 @@ async def test_somebody_who_reads_the_log_at_leisure_holds_up_nobody(
         reader.close()
 
 
-async def test_a_living_log_verifies_at_any_moment(tmp_path: Path) -> None:
+async def test_an_open_log_verifies_at_any_moment(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         done = False
 
@@ -104,7 +104,9 @@ async def test_views_that_can_not_be_written_stop_nobody(tmp_path: Path, caplog:
         assert totals.totals == {"a": 2}
 
 
-async def test_a_log_that_lost_its_tail_is_told_at_the_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_log_that_lost_its_tail_is_reported_at_the_start(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         for _ in range(5):
             await application.execute(Add(name="a"), cause=CAUSE)

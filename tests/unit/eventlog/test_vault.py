@@ -21,7 +21,7 @@ def vault(tmp_path: Path) -> Vault:
     return Vault(tmp_path / "keys.db", SystemEntropy())
 
 
-async def test_a_sealed_value_opens_again_also_after_a_restart(tmp_path: Path) -> None:
+async def test_an_encrypted_value_is_decrypted_also_after_a_restart(tmp_path: Path) -> None:
     async with vault(tmp_path).running() as keys:
         encrypted = await keys.encrypt(OWNER, b"PASSWORD=hunter2")
         assert b"hunter2" not in encrypted.box
@@ -65,7 +65,7 @@ async def test_a_value_does_not_open_for_another_owner_or_when_a_byte_changed(tm
             keys.decrypt(msgspec.structs.replace(encrypted, owner="container:77"))
 
 
-async def test_many_sealers_at_once_share_a_write(tmp_path: Path) -> None:
+async def test_concurrent_encryptions_share_a_write(tmp_path: Path) -> None:
     async with vault(tmp_path).running() as keys:
         writes = 0
         save = keys._save_new_keys
@@ -88,7 +88,7 @@ async def test_many_sealers_at_once_share_a_write(tmp_path: Path) -> None:
         assert all(keys.decrypt(encrypted) == owner.encode() for owner, encrypted in results.items())
 
 
-async def test_on_a_full_disk_nothing_is_sealed_with_a_key_that_is_not_stored(tmp_path: Path) -> None:
+async def test_on_a_full_disk_nothing_is_encrypted_with_a_key_that_is_not_stored(tmp_path: Path) -> None:
     async with vault(tmp_path).running() as keys:
         await keys.encrypt("container:0", b"x")
         pages = keys._opened.execute("PRAGMA page_count").fetchone()[0]
@@ -116,7 +116,7 @@ async def test_on_a_full_disk_nothing_is_sealed_with_a_key_that_is_not_stored(tm
         assert keys.decrypt(encrypted) == b"later"
 
 
-async def test_sealing_and_erasing_one_owner_at_the_same_time_leaves_one_of_both(tmp_path: Path) -> None:
+async def test_encrypting_and_erasing_one_owner_at_the_same_time_leaves_one_of_both(tmp_path: Path) -> None:
     async with vault(tmp_path).running() as keys:
         for number in range(20):
             owner = f"container:{number}"

@@ -162,7 +162,7 @@ async def reached(connections: PeerConnections, request: bytes) -> bytes:
         return await connections.call(OTHER, request)
 
 
-async def test_whether_a_call_was_delivered_is_told_apart() -> None:
+async def test_an_undelivered_call_is_distinguished_from_an_unknown_outcome() -> None:
     """Only commands that were certainly not delivered may be repeated."""
     async with connected() as (connections, _, other, life):
         with pytest.raises(NotLeaderError, match="not known"):

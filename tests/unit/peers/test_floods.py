@@ -47,7 +47,7 @@ def key_updates(secret: bytes, count: int) -> bytes:
     return b"".join(records)
 
 
-async def test_a_stranger_that_only_changes_its_keys_does_not_hold_up_the_loop(tmp_path: Path) -> None:
+async def test_an_unauthenticated_peer_that_only_changes_its_keys_does_not_hold_up_the_loop(tmp_path: Path) -> None:
     """Such records have no data, so OpenSSL would read them in one call for as long as they come."""
 
     def flood(address: tuple[str, int]) -> None:
@@ -70,7 +70,7 @@ async def test_a_stranger_that_only_changes_its_keys_does_not_hold_up_the_loop(t
     assert steps.longest_s < 0.15
 
 
-async def test_frames_that_arrive_together_take_a_turn_each() -> None:
+async def test_frames_that_arrive_together_each_yield_to_the_loop() -> None:
     """One record holds a thousand of the smallest heartbeats, and a worker has 64 connections."""
     ours, theirs = trio.testing.memory_stream_pair()
     frames, report = Frames(ours), msgspec.msgpack.encode(["Report", {}, ""])

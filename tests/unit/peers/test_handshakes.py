@@ -61,7 +61,7 @@ def knock(address: tuple[str, int], context: ssl.SSLContext) -> None:
         secure.recv(1)
 
 
-async def test_a_strangers_certificates_do_not_hold_up_a_manager(tmp_path: Path) -> None:
+async def test_an_unauthenticated_peers_certificates_do_not_hold_up_a_manager(tmp_path: Path) -> None:
     stranger = showing(tmp_path, 4 * slow_certificate(), ssl.PROTOCOL_TLS_CLIENT)
     async with served(keys_of(Role.MANAGER)) as address:
         with without_long_steps():

@@ -113,7 +113,7 @@ async def test_a_node_that_trusts_only_the_old_root_talks_to_one_that_has_the_ne
         assert await echoes(address, renewed)
 
 
-async def test_whatever_strangers_send_fails_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_whatever_unauthenticated_peers_send_fails_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "GREETING_S", 0.3)
     draw = random.Random(7)
     async with served(keys_of(Role.MANAGER)) as address:
@@ -165,7 +165,7 @@ async def test_no_bytes_are_more_than_an_error(decoder: msgspec.msgpack.Decoder)
             await Frames(ours).receive(decoder)
 
 
-async def test_a_worker_at_the_address_of_a_manager_is_told_nothing() -> None:
+async def test_a_worker_at_the_address_of_a_manager_is_sent_nothing() -> None:
     async with served(keys_of(Role.WORKER)) as address:
         keys = keys_of(Role.MANAGER)
         with pytest.raises(PeerGone, match="is no manager"):

@@ -66,7 +66,7 @@ async def test_a_rebuilt_view_equals_one_restored_at_any_position(
 
 
 @pytest.mark.parametrize("unread", [1, 3, catch_up.BUFFERED_MAX])
-async def test_views_that_read_as_little_as_they_can_equal_those_that_are_told_everything(
+async def test_views_that_read_as_little_as_they_can_equal_those_that_apply_every_event(
     story: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unread: int
 ) -> None:
     """From any starting position, and with any number of waiting rows in a stream."""
@@ -112,7 +112,7 @@ async def test_a_reset_view_is_an_empty_one(story: Path, projection_type: type[b
     assert dumped(projection) == dumped(projection_type())
 
 
-async def test_a_view_whose_restore_fails_is_folded_anew(tmp_path: Path) -> None:
+async def test_a_view_whose_restore_fails_is_rebuilt(tmp_path: Path) -> None:
     class Picky(Totals):
         def restore(self, dumped: bytes) -> None:
             self.totals = {"half": 1}
@@ -125,7 +125,7 @@ async def test_a_view_whose_restore_fails_is_folded_anew(tmp_path: Path) -> None
     assert totals.totals == {"a": 2}
 
 
-async def test_a_view_made_by_other_code_is_folded_anew(tmp_path: Path) -> None:
+async def test_a_view_made_by_other_code_is_rebuilt(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await application.execute(Add(name="a"), cause=CAUSE)
     with sqlite3.connect(tmp_path / "views.db") as database:

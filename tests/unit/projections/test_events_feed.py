@@ -73,7 +73,7 @@ def words(messages: list[FeedMessage]) -> list[str]:
     return [f"{message.type} {message.action}" for message in messages]
 
 
-async def test_a_life_is_told_in_dockers_order() -> None:
+async def test_a_containers_lifecycle_is_reported_in_dockers_order() -> None:
     """VOL-16, NET-41."""
     feed = EventsFeed()
     story = Story(feed)
@@ -138,7 +138,7 @@ async def test_a_life_is_told_in_dockers_order() -> None:
     assert [message.cursor for message in told] == sorted({message.cursor for message in told})
 
 
-async def test_execs_images_and_volumes_are_told() -> None:
+async def test_execs_images_and_volumes_are_reported() -> None:
     feed = EventsFeed()
     story = Story(feed)
     image_id = "sha256:" + "1" * 64
@@ -213,7 +213,7 @@ async def test_a_reader_that_lags_reads_from_the_file_and_misses_nothing(
     store.close()
 
 
-async def test_a_restored_feed_is_the_same_as_one_folded_anew(tmp_path: Path) -> None:
+async def test_a_restored_feed_is_the_same_as_one_rebuilt(tmp_path: Path) -> None:
     store = FeedStore(tmp_path / "feed.db")
     store.open()
     first = EventsFeed(store)
@@ -243,7 +243,7 @@ async def test_a_restored_feed_is_the_same_as_one_folded_anew(tmp_path: Path) ->
     store.close()
 
 
-async def test_a_damaged_file_is_made_anew(tmp_path: Path) -> None:
+async def test_a_damaged_file_is_created_again(tmp_path: Path) -> None:
     path = tmp_path / "feed.db"
     path.write_bytes(b"this is no database at all" * 100)
     store = FeedStore(path)

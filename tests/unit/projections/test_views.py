@@ -157,7 +157,7 @@ def test_an_image_is_found_by_id_name_digest_and_beginning(reference: str) -> No
     assert images(test_image.NAME, test_image.RECORD).find(reference).image_id == test_image.ID
 
 
-def test_a_name_that_looks_like_a_beginning_wins() -> None:
+def test_a_name_that_looks_like_an_id_prefix_wins() -> None:
     memory = Memory()
     other = "sha256:" + "77" * 32
     tag = image.TagImage(image_id=other, at=1, reference="docker.io/library/e5e5:latest")
@@ -172,7 +172,7 @@ def test_a_name_that_looks_like_a_beginning_wins() -> None:
     ("reference", "shown"),
     [("alpine", "alpine:latest"), ("alpine:nope", "alpine:nope"), ("ghcr.io/a/b", "ghcr.io/a/b:latest")],
 )
-def test_a_missing_image_is_told_in_the_words_that_make_the_cli_pull(reference: str, shown: str) -> None:
+def test_a_missing_image_has_the_message_that_makes_the_cli_pull(reference: str, shown: str) -> None:
     assert refusal(images().find, reference) == (Reason.NOT_FOUND, f"No such image: {shown}")
 
 
@@ -218,7 +218,7 @@ def test_a_beginning_of_several_networks_is_refused() -> None:
     assert refusal(networks((FULL, "x"), (TWIN, "y")).find, "ab")[0] is Reason.INVALID
 
 
-def test_a_volume_is_found_by_its_whole_name() -> None:
+def test_a_volume_is_found_by_its_full_name() -> None:
     memory = Memory()
     memory.execute(volume.CreateVolume(name="data", at=1, driver="local", options={}, labels={}, anonymous=False))
     view = Volumes()
@@ -292,7 +292,7 @@ def test_a_view_rebuilt_or_restored_is_the_view_that_followed(data: st.DataObjec
 
 
 @pytest.mark.parametrize("view_type", VIEWS, ids=lambda view: view.__name__)
-def test_a_reset_view_is_empty_and_can_begin_anew(view_type: type) -> None:
+def test_a_reset_view_is_empty_and_can_start_again(view_type: type) -> None:
     host = World()
     host.create(NAMES_OF_IDS[0], "web", published=False, auto_remove=False, always=False)
     view = told(view_type(), host.memory)

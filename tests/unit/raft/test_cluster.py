@@ -86,7 +86,7 @@ async def test_without_a_majority_writes_say_so_and_what_is_known_can_be_read(
         assert leader.log.application.state(COUNTER, "a").total == 1
 
 
-async def test_a_deposed_leaders_events_are_taken_back_and_its_calls_decided_anew(
+async def test_a_deposed_leaders_events_are_taken_back_and_its_calls_decided_again(
     tmp_path: Path, autojump_clock: object
 ) -> None:
     async with network(tmp_path) as net:

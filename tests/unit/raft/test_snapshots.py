@@ -151,7 +151,7 @@ async def test_a_segment_of_large_events_ends_early(tmp_path: Path, monkeypatch:
         assert {one.events for one in first.log.application.archive.segments} == {10}
 
 
-def test_no_file_is_adopted_unless_it_has_the_sealed_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_file_is_adopted_unless_it_has_the_expected_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bytes are changed before the compression, whose checksum would find them."""
     rows = [(at, "counter:a", at, "counter.added@1", msgspec.msgpack.encode((at, "", "", "", {}))) for at in (1, 2, 3)]
     commits = [segment.Commit(row[0], row[0], [row], segment.leaf_of(row)) for row in rows]

@@ -33,7 +33,7 @@ def child_with(parent: int, file: Path) -> int:
     raise AssertionError("the sealer has not opened the log")
 
 
-def test_the_sealer_dies_with_its_engine(tmp_path: Path) -> None:
+def test_the_archive_worker_dies_with_its_engine(tmp_path: Path) -> None:
     """The log is locked, so the sealer would wait five seconds for it."""
     log = tmp_path.resolve() / "events.db"
     with contextlib.closing(sqlite3.connect(log, isolation_level=None)) as locked:
