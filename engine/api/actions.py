@@ -66,9 +66,9 @@ def further_action(action: str, query: Mapping[str, str]) -> str:
 def action_of(method: str, route: str) -> str:
     """Return `container.stop` for `POST` and `/containers/<name>/stop`."""
     method = "GET" if method in ("HEAD", "OPTIONS") else method
-    words = [word for word in route.split("/") if word and not word.startswith("<")]
-    if irregular := _IRREGULAR.get(f"{method} {'/'.join(words)}"):
+    segments = [segment for segment in route.split("/") if segment and not segment.startswith("<")]
+    if irregular := _IRREGULAR.get(f"{method} {'/'.join(segments)}"):
         return irregular
-    plain = {"GET": "inspect" if "<" in route else "list", "DELETE": "remove"}.get(method, "update")
-    verb = words[1] if words[1:] not in ([], ["json"]) else plain
-    return f"{words[0].removesuffix('s')}.{verb}"
+    default_verb = {"GET": "inspect" if "<" in route else "list", "DELETE": "remove"}.get(method, "update")
+    verb = segments[1] if segments[1:] not in ([], ["json"]) else default_verb
+    return f"{segments[0].removesuffix('s')}.{verb}"

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from engine.aggregates.container.log_options import split_secrets
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Mount, NetworkingConfig
 from engine.aggregates.values.volume.secrets import split_mounts
-from engine.api.creation_networks import networks_as_meant
+from engine.api.creation_networks import convert_network_settings
 from engine.errors import Reason, Rejected
 from engine.planning.container.create import Request
 from engine.version import ApiVersion
@@ -47,12 +47,12 @@ def convert_create_body(body: CreateBody, version: ApiVersion, *, cgroup_v2: boo
         raise Rejected(Reason.INVALID, "config cannot be empty in order to create a container")
     host = _host_config(body.host_config, version, cgroup_v2=cgroup_v2)
     networking = _networking_config(body.networking_config, host, version)
-    converted = networks_as_meant(_config(config, version), host, networking, version)
+    converted = convert_network_settings(_config(config, version), host, networking, version)
     return Request(config=converted.config, host=converted.host, networking=converted.networking), converted.warnings
 
 
 def _config(config: ContainerConfig, version: ApiVersion) -> ContainerConfig:
-    """StartInterval of health checks exists since 1.44."""
+    """Drop the StartInterval of a health check, which exists since 1.44."""
     health = config.healthcheck
     if version < (1, 44) and health is not None:
         return replace(config, healthcheck=replace(health, start_interval=0))
@@ -60,7 +60,7 @@ def _config(config: ContainerConfig, version: ApiVersion) -> ContainerConfig:
 
 
 def _host_config(host: HostConfig, version: ApiVersion, *, cgroup_v2: bool) -> HostConfig:
-    """Raises Rejected(INVALID) for fields that must not be ignored silently."""
+    """Apply the defaults of the client's version. Raises Rejected for fields that must not be ignored silently."""
     mounts = tuple(_mount(mount, version) for mount in host.mounts or ())
     host = replace(host, mounts=mounts or host.mounts)
     if version < (1, 40) and not host.ipc_mode:
@@ -75,10 +75,10 @@ def _host_config(host: HostConfig, version: ApiVersion, *, cgroup_v2: bool) -> H
 
 
 def _networking_config(networking: NetworkingConfig, host: HostConfig, version: ApiVersion) -> NetworkingConfig:
-    """Several networks at creation exist since 1.44. Raises Rejected(INVALID)."""
-    given = networking.endpoints_config or {}
-    if len(given) > 1 and version < (1, 44) and not host.network_mode.startswith("container:"):
-        names = ", ".join(sorted(given))
+    """Check that a client before 1.44 names only one network. Raises Rejected."""
+    endpoints = networking.endpoints_config or {}
+    if len(endpoints) > 1 and version < (1, 44) and not host.network_mode.startswith("container:"):
+        names = ", ".join(sorted(endpoints))
         raise Rejected(Reason.INVALID, f"Container cannot be created with multiple network endpoints: {names}")
     return networking
 
@@ -102,7 +102,7 @@ def _mount(mount: Mount, version: ApiVersion) -> Mount:
 
 
 def _options(mount: Mount, version: ApiVersion) -> Mount:
-    """Options of another mount type are refused since 1.42, and dropped for older clients."""
+    """Refuse options of another mount type; before 1.42, drop them."""
     for name, kind in OPTIONS:
         field = f"{kind}_options"
         if getattr(mount, field) is None or mount.type == kind:

@@ -27,8 +27,11 @@ from engine.version import ApiVersion
 
 Endpoints = Mapping[str, EndpointConfig]
 DEFAULT = "default"
-_ENDPOINT_MAC_SINCE, _SYSCTLS_SINCE, _PRIORITY_SINCE, _NO_CONTAINER_MAC_SINCE = (1, 44), (1, 48), (1, 48), (1, 52)
-_EMPTY_BINDINGS_TOLD_SINCE = (1, 52)
+_ENDPOINT_MAC_SINCE = (1, 44)
+_SYSCTLS_SINCE = (1, 48)
+_PRIORITY_SINCE = (1, 48)
+_NO_CONTAINER_MAC_SINCE = (1, 52)
+_EMPTY_BINDINGS_WARNING_SINCE = (1, 52)
 
 
 class NetworkRequests(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,17 +43,21 @@ class NetworkRequests(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
 
 
-def networks_as_meant(
+def convert_network_settings(
     config: ContainerConfig, host: HostConfig, networking: NetworkingConfig, version: ApiVersion
 ) -> NetworkRequests:
-    """Raises Rejected(INVALID) for settings that do not belong to a network."""
-    endpoints = {name: each or EndpointConfig() for name, each in (networking.endpoints_config or {}).items()}
+    """Return the settings in the terms of the newest API version.
+
+    Raises:
+        Rejected: A setting of the container cannot be assigned to one of its networks.
+    """
+    endpoints = {name: endpoint or EndpointConfig() for name, endpoint in (networking.endpoints_config or {}).items()}
     if host.network_mode in ("", DEFAULT):
         host = replace(host, network_mode="bridge")
         if DEFAULT in endpoints:
             endpoints["bridge"] = endpoints.pop(DEFAULT)
     if version < _PRIORITY_SINCE:
-        endpoints = {name: replace(each, gw_priority=0) for name, each in endpoints.items()}
+        endpoints = {name: replace(endpoint, gw_priority=0) for name, endpoint in endpoints.items()}
     config, endpoints, mac_warnings = _with_mac_address(config, host.network_mode, endpoints, version)
     host, endpoints, sysctl_warnings = _with_sysctls(host, endpoints, version)
     host, port_warnings = _with_port_bindings(host, version)
@@ -64,26 +71,26 @@ def networks_as_meant(
     )
 
 
-def _main(mode: str, endpoints: Endpoints, version: ApiVersion) -> str:
+def _main_network(mode: str, endpoints: Endpoints, version: ApiVersion) -> str:
     """Return the name of the main network in the endpoint settings. Raises Rejected(INVALID) if it is ambiguous."""
     if not endpoints or mode in endpoints:
         return mode
     if version < _ENDPOINT_MAC_SINCE:
         return next(iter(endpoints))
-    words = "HostConfig.NetworkMode must match the identity of a network in NetworkSettings.Networks"
-    raise Rejected(Reason.INVALID, words)
+    message = "HostConfig.NetworkMode must match the identity of a network in NetworkSettings.Networks"
+    raise Rejected(Reason.INVALID, message)
 
 
 def _with_mac_address(
     config: ContainerConfig, mode: str, endpoints: dict[str, EndpointConfig], version: ApiVersion
 ) -> tuple[ContainerConfig, dict[str, EndpointConfig], tuple[str, ...]]:
-    wanted = config.mac_address if version < _NO_CONTAINER_MAC_SINCE else ""
+    mac_address = config.mac_address if version < _NO_CONTAINER_MAC_SINCE else ""
     config = replace(config, mac_address="")
-    if not wanted:
+    if not mac_address:
         if version < _ENDPOINT_MAC_SINCE:
-            endpoints = {name: replace(each, mac_address="") for name, each in endpoints.items()}
+            endpoints = {name: replace(endpoint, mac_address="") for name, endpoint in endpoints.items()}
         return config, endpoints, ()
-    wanted = parse_mac_address(wanted)
+    mac_address = parse_mac_address(mac_address)
     warnings: tuple[str, ...] = ()
     if version >= _ENDPOINT_MAC_SINCE:
         warnings = (
@@ -94,42 +101,50 @@ def _with_mac_address(
             raise Rejected(Reason.INVALID, "conflicting options: mac-address and the network mode")
         return config, endpoints, warnings
     try:
-        name = _main(mode, endpoints, version)
+        name = _main_network(mode, endpoints, version)
     except Rejected as error:
-        words = f"unable to migrate container-wide MAC address to a specific network: {error.message}"
-        raise Rejected(error.reason, words) from error
+        message = f"unable to migrate container-wide MAC address to a specific network: {error.message}"
+        raise Rejected(error.reason, message) from error
     endpoint = endpoints.get(name, EndpointConfig())
-    if version >= _ENDPOINT_MAC_SINCE and endpoint.mac_address and parse_mac_address(endpoint.mac_address) != wanted:
+    if (
+        version >= _ENDPOINT_MAC_SINCE
+        and endpoint.mac_address
+        and parse_mac_address(endpoint.mac_address) != mac_address
+    ):
         raise Rejected(
             Reason.INVALID,
             "the container-wide MAC address must match the endpoint-specific MAC address for the main network, or be "
             "left empty",
         )
-    return config, {**endpoints, name: replace(endpoint, mac_address=wanted)}, warnings
+    return config, {**endpoints, name: replace(endpoint, mac_address=mac_address)}, warnings
 
 
 def _with_sysctls(
     host: HostConfig, endpoints: dict[str, EndpointConfig], version: ApiVersion
 ) -> tuple[HostConfig, dict[str, EndpointConfig], tuple[str, ...]]:
     """Make `net.X.Y.eth0.Z` a setting of the endpoint, because it cannot be set before eth0 exists."""
-    found = {name: value for name, value in (host.sysctls or {}).items() if _is_of_interface(name)}
-    if not found or host.network_mode == "host" or host.network_mode.startswith("container:"):
+    of_interfaces = {name: value for name, value in (host.sysctls or {}).items() if _is_of_interface(name)}
+    if not of_interfaces or host.network_mode == "host" or host.network_mode.startswith("container:"):
         return host, endpoints, ()
     if version >= _SYSCTLS_SINCE:
-        words = f'interface specific sysctl setting "{next(iter(found))}" must be supplied using driver option'
-        raise Rejected(Reason.INVALID, f"{words} '{SYSCTLS}'")
-    for name in found:
+        message = (
+            f'interface specific sysctl setting "{next(iter(of_interfaces))}" must be supplied using driver option'
+        )
+        raise Rejected(Reason.INVALID, f"{message} '{SYSCTLS}'")
+    for name in of_interfaces:
         if dotted(name).split(".")[3] != "eth0":
-            words = f"unable to determine network endpoint for sysctl {name}, use driver option '{SYSCTLS}'"
-            raise Rejected(Reason.INVALID, f"{words} to set per-interface sysctls")
-    main = _main(host.network_mode, endpoints, version)
+            message = f"unable to determine network endpoint for sysctl {name}, use driver option '{SYSCTLS}'"
+            raise Rejected(Reason.INVALID, f"{message} to set per-interface sysctls")
+    main = _main_network(host.network_mode, endpoints, version)
     endpoint = endpoints.get(main, EndpointConfig())
-    moved = ",".join(f"{dotted(name).replace('.eth0.', '.IFNAME.', 1)}={value}" for name, value in found.items())
-    given = endpoint.driver_opts or {}
-    options = {**given, SYSCTLS: ",".join(filter(None, (moved, given.get(SYSCTLS, ""))))}
-    rest = {name: value for name, value in (host.sysctls or {}).items() if name not in found}
-    warning = f'Migrated sysctl "{",".join(found)}" to DriverOpts{{"{SYSCTLS}":"{moved}"}}.'
-    return replace(host, sysctls=rest), {**endpoints, main: replace(endpoint, driver_opts=options)}, (warning,)
+    moved = ",".join(
+        f"{dotted(name).replace('.eth0.', '.IFNAME.', 1)}={value}" for name, value in of_interfaces.items()
+    )
+    driver_opts = endpoint.driver_opts or {}
+    options = {**driver_opts, SYSCTLS: ",".join(filter(None, (moved, driver_opts.get(SYSCTLS, ""))))}
+    remaining = {name: value for name, value in (host.sysctls or {}).items() if name not in of_interfaces}
+    warning = f'Migrated sysctl "{",".join(of_interfaces)}" to DriverOpts{{"{SYSCTLS}":"{moved}"}}.'
+    return replace(host, sysctls=remaining), {**endpoints, main: replace(endpoint, driver_opts=options)}, (warning,)
 
 
 def _is_of_interface(name: str) -> bool:
@@ -143,7 +158,7 @@ def _with_port_bindings(host: HostConfig, version: ApiVersion) -> tuple[HostConf
     if not empty:
         return host, ()
     host = replace(host, port_bindings={**(host.port_bindings or {}), **dict.fromkeys(empty, (PortBinding(),))})
-    if version < _EMPTY_BINDINGS_TOLD_SINCE:
+    if version < _EMPTY_BINDINGS_WARNING_SINCE:
         return host, ()
-    words = f"Following container port(s) have an empty list of port-bindings: {', '.join(empty)}."
-    return host, (f"{words} Such bindings will be discarded in a future version.",)
+    message = f"Following container port(s) have an empty list of port-bindings: {', '.join(empty)}."
+    return host, (f"{message} Such bindings will be discarded in a future version.",)

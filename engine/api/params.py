@@ -22,18 +22,22 @@ from engine.errors import Reason, Rejected
 from engine.gocompat import regexp, timestamps
 from engine.operations import filters
 
-_FALSE_WORDS = frozenset({"", "0", "no", "false", "none"})
+_FALSE_VALUES = frozenset({"", "0", "no", "false", "none"})
 
 
 class Query:
-    """The query string, parsed by Docker's rules. Unknown keys are ignored, as in dockerd (API-08)."""
+    """The query string, parsed by Docker's rules. Unknown keys are ignored, as in dockerd."""
 
     def __init__(self, values: Mapping[str, Sequence[str]]) -> None:
         self._values = values
 
     @classmethod
     def of(cls, request: EngineRequest) -> Query:
-        """Raises Rejected(INVALID) for a zero byte: the kernel ends every path and argument there."""
+        """Return a request's query.
+
+        Raises:
+            Rejected: It has a zero byte, at which the kernel ends every path and argument.
+        """
         values = dict(request.args.lists())
         for key, texts in values.items():
             if any("\0" in text for text in texts):
@@ -53,15 +57,17 @@ class Query:
         return tuple(self._values.get(key, ()))
 
     def flag(self, key: str, *, default: bool = False) -> bool:
-        """Return False for "", 0, no, false and none in any case, True for other values, and the default if the key is
-        missing."""
+        """Return False for "", 0, no, false and none in any case, and True for every other value."""
         if key not in self._values:
             return default
-        return self.text(key).strip().lower() not in _FALSE_WORDS
+        return self.text(key).strip().lower() not in _FALSE_VALUES
 
     def integer(self, key: str, default: int | None = None) -> int | None:
-        """Return a decimal number; the default if it is missing or empty. Raises Rejected(INVALID) in strconv's
-        words."""
+        """Return a decimal number; the default if it is missing or empty.
+
+        Raises:
+            Rejected: With the messages of Go's strconv.ParseInt.
+        """
         text = self.text(key)
         if not text:
             return default
@@ -72,8 +78,8 @@ class Query:
             raise Rejected(Reason.INVALID, f'strconv.ParseInt: parsing "{text}": value out of range')
         return number
 
-    def moment(self, key: str, *, now_ns: int) -> int | None:
-        """Return a time in UTC nanoseconds (API-18); None if it is missing or empty."""
+    def timestamp_ns(self, key: str, *, now_ns: int) -> int | None:
+        """Return a time in UTC nanoseconds; None if it is missing or empty."""
         text = self.text(key)
         return timestamps.timestamp_ns(text, now_ns=now_ns) if text else None
 
@@ -127,14 +133,19 @@ def decode_platform(text: str) -> Platform:
 
 
 def credentials_of(request: EngineRequest) -> Credentials | None:
-    """Decode X-Registry-Auth, base64url of Docker's AuthConfig JSON. Returns None if it is missing or empty. Raises
-    Rejected(INVALID)."""
+    """Decode X-Registry-Auth, base64url of Docker's AuthConfig JSON; None if it is missing or empty.
+
+    Raises:
+        Rejected: It cannot be decoded.
+    """
     return decode_credentials(request.headers.get("X-Registry-Auth", ""))
 
 
-def forgiven_credentials(request: EngineRequest) -> Credentials | None:
-    """Like `credentials_of`, but invalid credentials count as none, as in moby, for requests that need none. Also
-    includes the headers that the client sends to the registry (API-20)."""
+def optional_credentials(request: EngineRequest) -> Credentials | None:
+    """Like `credentials_of`, but invalid credentials count as none, as in moby for requests that may need none.
+
+    The result includes the `X-Meta-` headers, which the client wants to be sent to the registry.
+    """
     try:
         credentials = credentials_of(request)
     except Rejected:
@@ -144,13 +155,13 @@ def forgiven_credentials(request: EngineRequest) -> Credentials | None:
 
 
 def decode_credentials(encoded: str) -> Credentials | None:
-    """Also accepts standard base64 and missing padding, which old clients send."""
+    """Decode the header's value. Old clients send standard base64, or leave out the padding."""
     if not encoded:
         return None
     urlsafe = encoded.replace("+", "-").replace("/", "_").rstrip("=")
     try:
-        plain = base64.b64decode(urlsafe + "=" * (-len(urlsafe) % 4), altchars=b"-_", validate=True)
-        auth = msgspec.json.decode(plain, type=_AuthConfig | None) or _AuthConfig()
+        decoded = base64.b64decode(urlsafe + "=" * (-len(urlsafe) % 4), altchars=b"-_", validate=True)
+        auth = msgspec.json.decode(decoded, type=_AuthConfig | None) or _AuthConfig()
         credentials = auth.credentials()
     except (binascii.Error, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Rejected(Reason.INVALID, "invalid X-Registry-Auth header: not base64url of JSON") from error
@@ -158,9 +169,9 @@ def decode_credentials(encoded: str) -> Credentials | None:
     return None if auth == _AuthConfig(serveraddress=auth.serveraddress) else credentials
 
 
-def credentials_from(plain: bytes) -> Mapping[str, Credentials]:
+def credentials_from(document: bytes) -> Mapping[str, Credentials]:
     """Decode Docker's AuthConfigs, by registry. Raises msgspec.MsgspecError or ValueError."""
-    configs = msgspec.json.decode(plain, type=Mapping[str, _AuthConfig])
+    configs = msgspec.json.decode(document, type=Mapping[str, _AuthConfig])
     return {registry: config.credentials() for registry, config in configs.items()}
 
 

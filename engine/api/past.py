@@ -1,4 +1,4 @@
-"""`?at=`: reads the state at an earlier time (WIN-06). This is an extension of the API.
+"""`?at=`: reads the state at an earlier time. This is an extension of the API.
 
 Owns: the paths that support it, and finding the requested position. The normal routes produce the response, from
 projections and a clock of that time. Other paths refuse the parameter, because a request about the past must not be
@@ -35,15 +35,23 @@ ERASED = b'["<erased>"]'
 
 
 class Past:
-    """The history of one engine. build: creates the reading routes for a context."""
+    """Answers requests about the past of one engine.
 
-    def __init__(self, context: EngineContext, build: Callable[[EngineContext], EngineApp]) -> None:
+    Args:
+        create_app: Returns the reading routes for the context of an earlier time.
+    """
+
+    def __init__(self, context: EngineContext, create_app: Callable[[EngineContext], EngineApp]) -> None:
         self._context = context
-        self._build = build
+        self._create_app = create_app
         self._limiter = trio.CapacityLimiter(1)
 
     async def answer(self, request: EngineRequest) -> Response:
-        """Raises Rejected(INVALID) for requests that do not support `at`, and for a time in the future."""
+        """Answer a request with the parameter `at`.
+
+        Raises:
+            Rejected: Its path does not support that, or the time is in the future.
+        """
         query = Query.of(request)
         if request.method not in ("GET", "HEAD") or not PATHS.fullmatch(request.path):
             raise Rejected(
@@ -54,22 +62,22 @@ class Past:
         for name in PRESENT_ONLY:
             if query.flag(name):
                 raise Rejected(Reason.INVALID, f"`{name}` asks the disk, which has no past: it can not go with `at`")
-        then = await trio.to_thread.run_sync(self._then, query.text(PARAMETER), limiter=self._limiter)
-        app = self._build(then)
+        past_context = await trio.to_thread.run_sync(self._context_at, query.text(PARAMETER), limiter=self._limiter)
+        app = self._create_app(past_context)
         adapter = app.create_url_adapter(request)
         assert adapter is not None
         endpoint, arguments = adapter.match()
         return cast(Response, await cast(Any, app.view_functions[endpoint])(**arguments))
 
-    def _then(self, text: str) -> EngineContext:
+    def _context_at(self, text: str) -> EngineContext:
         """Return the context at that time. Blocking."""
         application = self._context.application
         now_ns = self._context.clock.now_ns()
         position, time_ns = application.position, now_ns
         if regexp.fullmatch(r"@[0-9]{1,19}", text):
             position = int(text[1:])
-            found = application.read(position - 1, 1) if 0 < position <= application.position else ()
-            time_ns = found[0].time_ns if found else 0
+            events = application.read(position - 1, 1) if 0 < position <= application.position else ()
+            time_ns = events[0].time_ns if events else 0
         else:
             time_ns = timestamp_ns(text, now_ns=now_ns)
             position = application.position_before(time_ns + 1)
@@ -79,12 +87,12 @@ class Past:
         return replace(
             self._context,
             views=views,
-            clock=_Stopped(time_ns),
-            vault=cast(Any, _Forgiving(self._context.vault)),
+            clock=_FixedClock(time_ns),
+            vault=cast(Any, _VaultWithPlaceholders(self._context.vault)),
         )
 
 
-class _Stopped(msgspec.Struct, frozen=True):
+class _FixedClock(msgspec.Struct, frozen=True):
     """A clock that always returns the same time."""
 
     time_ns: int
@@ -93,16 +101,16 @@ class _Stopped(msgspec.Struct, frozen=True):
         return self.time_ns
 
 
-class _Forgiving:
+class _VaultWithPlaceholders:
     """A vault that returns a placeholder for values whose keys are erased."""
 
     def __init__(self, vault: Any) -> None:
         self._vault = vault
         self.decrypt_if_possible = vault.decrypt_if_possible
 
-    def decrypt(self, sealed: EncryptedValue) -> bytes:
+    def decrypt(self, encrypted: EncryptedValue) -> bytes:
         try:
-            return bytes(self._vault.decrypt(sealed))
+            return bytes(self._vault.decrypt(encrypted))
         except DriverError as error:
             if error.kind is not ErrorKind.NOT_FOUND:
                 raise

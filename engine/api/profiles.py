@@ -1,4 +1,4 @@
-"""Profiles of the running engine for `go tool pprof` (SYS-25). Source: google/pprof proto/profile.proto."""
+"""Profiles of the running engine for `go tool pprof`. Source: google/pprof proto/profile.proto."""
 
 from __future__ import annotations
 
@@ -17,22 +17,25 @@ from engine.rpc.messages import encode
 from engine.rpc.proto import pprof_pb2 as pb
 
 INTERVAL_S = 0.01
-Place = tuple[str, str, int]
+Location = tuple[str, str, int]
 """Function, file and line."""
 
 
 async def processor(seconds: int) -> bytes:
-    """Return where the event loop spends its processor time. A signal samples it: a thread would see only the places
-    at which the loop releases the interpreter's lock."""
-    spent: Counter[tuple[Place, ...]] = Counter()
+    """Return where the event loop spends its processor time.
+
+    A signal samples it: a thread would see only the places at which the loop releases the interpreter's lock.
+    """
+    cpu_ns: Counter[tuple[Location, ...]] = Counter()
     last_ns = time.thread_time_ns()
 
     def sample(number: int, frame: FrameType | None) -> None:
         nonlocal last_ns
         stack = (
-            (one.f_code.co_qualname, one.f_code.co_filename, line or 0) for one, line in traceback.walk_stack(frame)
+            (caller.f_code.co_qualname, caller.f_code.co_filename, line or 0)
+            for caller, line in traceback.walk_stack(frame)
         )
-        spent[tuple(stack)] += time.thread_time_ns() - last_ns
+        cpu_ns[tuple(stack)] += time.thread_time_ns() - last_ns
         last_ns = time.thread_time_ns()
 
     signal.signal(signal.SIGPROF, sample)
@@ -43,7 +46,7 @@ async def processor(seconds: int) -> bytes:
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, lambda *_: None)  # by default, a late one would end the process
-    return await trio.to_thread.run_sync(_encoded, spent, "cpu", "nanoseconds")
+    return await trio.to_thread.run_sync(_encode, cpu_ns, "cpu", "nanoseconds")
 
 
 async def heap(seconds: int) -> bytes:
@@ -55,19 +58,19 @@ async def heap(seconds: int) -> bytes:
     finally:
         tracemalloc.stop()
     lines = await trio.to_thread.run_sync(snapshot.statistics, "lineno")
-    sizes = {tuple((str(at), at.filename, at.lineno) for at in line.traceback): line.size for line in lines}
-    return await trio.to_thread.run_sync(_encoded, sizes, "inuse_space", "bytes")
+    sizes = {tuple((str(frame), frame.filename, frame.lineno) for frame in line.traceback): line.size for line in lines}
+    return await trio.to_thread.run_sync(_encode, sizes, "inuse_space", "bytes")
 
 
-def _encoded(stacks: Mapping[tuple[Place, ...], int], kind: str, unit: str) -> bytes:
+def _encode(stacks: Mapping[tuple[Location, ...], int], kind: str, unit: str) -> bytes:
     ids = {place: number for number, place in enumerate({place for stack in stacks for place in stack}, 1)}
     texts = ("", kind, unit, *{text for place in ids for text in place[:2]})
-    at = {text: number for number, text in enumerate(texts)}
+    text_ids = {text: number for number, text in enumerate(texts)}
     profile = pb.Profile(
-        kind=pb.ValueType(type=at[kind], unit=at[unit]),
+        kind=pb.ValueType(type=text_ids[kind], unit=text_ids[unit]),
         samples=[pb.Sample(locations=[ids[place] for place in stack], value=n) for stack, n in stacks.items()],
         locations=[pb.Location(id=n, line=pb.Line(function_id=n, line=line)) for (_, _, line), n in ids.items()],
-        functions=[pb.Function(id=n, name=at[name], file=at[file]) for (name, file, _), n in ids.items()],
+        functions=[pb.Function(id=n, name=text_ids[name], file=text_ids[file]) for (name, file, _), n in ids.items()],
         texts=texts,
     )
     return gzip.compress(encode(profile))

@@ -14,13 +14,15 @@ from engine.config.authorization import Rule, allows
 
 
 class Risk(enum.Enum):
+    """The most that an action can give to a client."""
+
     ROOT = "can lead to root on the host"
     SECRETS = "can show secrets"
     PLAIN = "does only what its name says"
 
 
 class ActionGroup(NamedTuple):
-    """Actions with the same risk for the same reason. actions: separated by spaces."""
+    """Actions with the same risk for the same reason. Their names are separated by spaces."""
 
     risk: Risk
     actions: str

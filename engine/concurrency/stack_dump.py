@@ -44,5 +44,5 @@ def _lines(task: trio.lowlevel.Task, depth: int) -> Iterator[str]:
         code = frame.f_code
         yield f'{margin}  File "{code.co_filename}", line {line}, in {code.co_qualname}\n'
     for nursery in task.child_nurseries:
-        for child in sorted(nursery.child_tasks, key=lambda each: each.name):
+        for child in sorted(nursery.child_tasks, key=lambda child_task: child_task.name):
             yield from _lines(child, depth + 1)

@@ -17,7 +17,7 @@ import trio
 
 from engine.aggregates.catalog import CURSOR
 from engine.aggregates.system.cursor import OF_WEBHOOK, MoveCursor
-from engine.api.serializers import events as shapes
+from engine.api.serializers import events as serializers
 from engine.concurrency.keyed_tasks import retry_until_done
 from engine.config.daemon import Webhook
 from engine.errors import DriverError
@@ -53,11 +53,13 @@ async def deliver(context: EngineContext, hook: Webhook) -> None:
         while True:
             messages = await context.views.events.next_messages(after)
             after = messages[-1].cursor
-            matching = [message for message in messages if shapes.wanted(message, filters, API_VERSION_MAX)]
+            matching = [message for message in messages if serializers.matches(message, filters, API_VERSION_MAX)]
             if not matching:
                 await trio.lowlevel.checkpoint()
                 continue
-            batch = [{**shapes.message(message, API_VERSION_MAX), "cursor": message.cursor} for message in matching]
+            batch = [
+                {**serializers.message(message, API_VERSION_MAX), "cursor": message.cursor} for message in matching
+            ]
             await retry_until_done(partial(_send, client, hook, batch), f"webhook {hook.name}")
             await context.report_with_retry(NAME, hook.name, MoveCursor(name=OF_WEBHOOK + hook.name, after=after))
             await trio.sleep(BATCH_S)

@@ -1,4 +1,4 @@
-"""Measures the disk usage of containers and volumes, one measurement at a time (SYS-18).
+"""Measures the disk usage of containers and volumes, one measurement at a time.
 
 Requests that come during a measurement share its result, as in moby. A stopped container is measured again only after
 something may have written to it: a start, or `docker cp`. Volumes are measured each time, because programs of the host
@@ -25,14 +25,18 @@ from engine.projections.views import Views
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-AT_REST = frozenset({Status.CREATED, Status.EXITED})
+STOPPED = frozenset({Status.CREATED, Status.EXITED})
 
-Containers = Sequence[tuple[ContainerState, int]]
+ContainerSizes = Sequence[tuple[ContainerState, int]]
 VolumeSizes = Sequence[tuple[VolumeState, int]]
 
 
 class Sizes:
-    """nursery: exists as long as the engine; a measurement continues if the client that started it disconnects."""
+    """Measures containers and volumes, and caches what cannot have changed.
+
+    Args:
+        nursery: The engine's. A measurement continues if the client that started it disconnects.
+    """
 
     def __init__(
         self, rootfs: RootFilesystems, volumes: Volumes, layers: LayerStore, views: Views, nursery: trio.Nursery
@@ -41,23 +45,23 @@ class Sizes:
         self._volumes = volumes
         self._layers = layers
         self._views = views
-        self._at_rest: dict[ContainerID, tuple[int, int]] = {}
+        self._cache: dict[ContainerID, tuple[int, int]] = {}
         """Bytes by container, with the run after which they were measured."""
-        self._writings = 0
-        self._containers_together = Together(self._measure_containers, nursery)
-        self._volumes_together = Together(self._measure_volumes, nursery)
+        self._invalidations = 0
+        self._container_sizes = SingleFlight(self._measure_containers, nursery)
+        self._volume_sizes = SingleFlight(self._measure_volumes, nursery)
 
-    async def containers(self) -> Containers:
+    async def containers(self) -> ContainerSizes:
         """Return all containers, newest first, with the bytes in their read-write layers."""
-        return await self._containers_together.get()
+        return await self._container_sizes.get()
 
     async def volumes(self) -> VolumeSizes:
         """Return all ready volumes with their bytes; -1 if a volume cannot be measured."""
-        return await self._volumes_together.get()
+        return await self._volume_sizes.get()
 
     async def writable_layer(self, state: ContainerState) -> int:
         """Return the bytes in one container's read-write layer; 0 if it cannot be measured."""
-        return (await self._written((state,))).get(state.container_id, 0)
+        return (await self._writable_layers((state,))).get(state.container_id, 0)
 
     async def volume(self, name: VolumeName) -> int:
         """Return the bytes in one volume; 0 if it cannot be measured."""
@@ -72,19 +76,19 @@ class Sizes:
 
     async def layers(self, chain: Sequence[ChainID]) -> Mapping[ChainID, int]:
         """Return the sizes of layers, which were recorded when they were unpacked. Missing layers are omitted."""
-        found = [await self._layers.lookup(chain_id) for chain_id in chain]
-        return {layer.chain_id: layer.size for layer in found if layer is not None}
+        layers = [await self._layers.lookup(chain_id) for chain_id in chain]
+        return {layer.chain_id: layer.size for layer in layers if layer is not None}
 
     def invalidate(self, container_id: ContainerID) -> None:
-        """Something has written to a stopped container, so it must be measured again."""
-        self._writings += 1
-        self._at_rest.pop(container_id, None)
+        """Forget the size of a stopped container to which something has written."""
+        self._invalidations += 1
+        self._cache.pop(container_id, None)
 
-    async def _measure_containers(self) -> Containers:
+    async def _measure_containers(self) -> ContainerSizes:
         states = list(self._views.containers.newest_first())
-        sizes = await self._written(states)
-        for gone in self._at_rest.keys() - sizes.keys():
-            del self._at_rest[gone]
+        sizes = await self._writable_layers(states)
+        for container_id in self._cache.keys() - sizes.keys():
+            del self._cache[container_id]
         return [(state, sizes.get(state.container_id, 0)) for state in states]
 
     async def _measure_volumes(self) -> VolumeSizes:
@@ -92,35 +96,35 @@ class Sizes:
         sizes = await self._volumes.usages([VolumeName(state.name) for state in states])
         return [(state, sizes.get(VolumeName(state.name), -1)) for state in states]
 
-    async def _written(self, states: Sequence[ContainerState]) -> Mapping[ContainerID, int]:
-        known: dict[ContainerID, int] = {}
+    async def _writable_layers(self, states: Sequence[ContainerState]) -> Mapping[ContainerID, int]:
+        cached: dict[ContainerID, int] = {}
         for state in states:
-            measured = self._at_rest.get(state.container_id)
-            if measured is not None and state.status in AT_REST and measured[1] == state.run:
-                known[state.container_id] = measured[0]
-        writings = self._writings
-        sizes = await self._rootfs.usages([each.container_id for each in states if each.container_id not in known])
-        if writings == self._writings:
+            measured = self._cache.get(state.container_id)
+            if measured is not None and state.status in STOPPED and measured[1] == state.run:
+                cached[state.container_id] = measured[0]
+        invalidations = self._invalidations
+        sizes = await self._rootfs.usages([state.container_id for state in states if state.container_id not in cached])
+        if invalidations == self._invalidations:
             for state in states:
-                if state.status in AT_REST and state.container_id in sizes:
-                    self._at_rest[state.container_id] = (sizes[state.container_id], state.run)
-        return {**known, **sizes}
+                if state.status in STOPPED and state.container_id in sizes:
+                    self._cache[state.container_id] = (sizes[state.container_id], state.run)
+        return {**cached, **sizes}
 
 
-class Together(Generic[T]):
+class SingleFlight(Generic[T]):
     """Work that runs once at a time: callers during a run get its result."""
 
     def __init__(self, work: Callable[[], Awaitable[T]], nursery: trio.Nursery) -> None:
         self._work = work
         self._nursery = nursery
-        self._under_way: _Outcome[T] | None = None
+        self._in_flight: _Outcome[T] | None = None
 
     async def get(self) -> T:
-        """Raises the DriverError of the work."""
-        if self._under_way is None:
-            self._under_way = _Outcome()
-            self._nursery.start_soon(self._run, self._under_way, name="measuring")
-        outcome = self._under_way
+        """Return the result of the current run, or of a new one. Raises the work's DriverError."""
+        if self._in_flight is None:
+            self._in_flight = _Outcome()
+            self._nursery.start_soon(self._run, self._in_flight, name="measuring")
+        outcome = self._in_flight
         # Without a deadline, because the duration depends on the disk, and the client can disconnect
         await outcome.ended.wait()
         if outcome.error is not None:
@@ -136,12 +140,12 @@ class Together(Generic[T]):
             log.exception("measuring failed unexpectedly")
             outcome.error = DriverError("measure", str(error) or type(error).__name__)
         finally:
-            self._under_way = None
+            self._in_flight = None
             outcome.ended.set()
 
 
 class _Outcome(Generic[T]):
-    """values: one value if the work succeeded."""
+    """The end of one run. `values` has one value if the work succeeded."""
 
     def __init__(self) -> None:
         self.ended = trio.Event()

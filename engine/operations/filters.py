@@ -1,4 +1,4 @@
-"""`?filters=`: the JSON map of list and prune requests, and its matching rules.
+"""Docker's filters for listing and pruning: their JSON form, and their matching rules.
 
 Two forms are accepted: `{"label":["a=b"]}` and `{"label":{"a=b":true}}`, which the CLI sends. Source of the rules: moby
 daemon/internal/filters (ExactMatch, Match, FuzzyMatch, MatchKVList, GetBoolOrDefault).
@@ -16,21 +16,21 @@ from engine.gocompat import regexp, regexp_limits
 
 VALUES_MAX = 1024
 """Of one request. Each value is compared with each object, on the event loop."""
-_PLAIN = regexp.compile(r"[\w/-]*")
+_LITERAL = regexp.compile(r"[\w/-]*")
 _TRUE = frozenset({"1", "true", "True", "TRUE", "t", "T"})
 _FALSE = frozenset({"0", "false", "False", "FALSE", "f", "F"})
 
 
 class NameMatcher:
-    """The values of one request's filter `name`: words and regular expressions.
+    """The values of one request's filter `name`: literal text and regular expressions.
 
     Raises:
         Rejected: The expressions are too large, or their searches together take too long.
     """
 
     def __init__(self, values: Sequence[str]) -> None:
-        self._words = [value for value in values if _PLAIN.fullmatch(value)]
-        sources = [value for value in values if not _PLAIN.fullmatch(value)]
+        self._literals = [value for value in values if _LITERAL.fullmatch(value)]
+        sources = [value for value in values if not _LITERAL.fullmatch(value)]
         self._budget = regexp_limits.SearchBudget()
         with _as_invalid_name():
             # Invalid expressions match nothing, as in moby.
@@ -38,7 +38,7 @@ class NameMatcher:
 
     def matches(self, name: str) -> bool:
         """Return whether any of the values matches a part of the name."""
-        if any(map(name.__contains__, self._words)):
+        if any(map(name.__contains__, self._literals)):
             return True
         with _as_invalid_name():
             return any(self._budget.matches(pattern, name) for pattern in self._patterns)
@@ -64,8 +64,8 @@ class Filters(msgspec.Struct, frozen=True):
         return self
 
     def exact(self, key: str, candidate: str) -> bool:
-        wanted = self.get(key)
-        return not wanted or candidate in wanted
+        values = self.get(key)
+        return not values or candidate in values
 
     def match_name(self, name: str) -> bool:
         """Whether a value of `name` equals the name, or matches a part of it. Raises as NameMatcher."""
@@ -73,12 +73,12 @@ class Filters(msgspec.Struct, frozen=True):
 
     def prefix(self, key: str, candidate: str) -> bool:
         """Whether the candidate starts with one of the values (for ids, and `event=health_status`)."""
-        wanted = self.get(key)
-        return not wanted or any(candidate.startswith(value) for value in wanted)
+        values = self.get(key)
+        return not values or any(candidate.startswith(value) for value in values)
 
     def labels(self, key: str, labels: Mapping[str, str] | None) -> bool:
         """Whether the labels have all values, each `name` or `name=value`."""
-        return all(_has_label(wanted, labels or {}) for wanted in self.get(key))
+        return all(_has_label(label_filter, labels or {}) for label_filter in self.get(key))
 
     def swarm_labels(self, key: str, labels: Mapping[str, str]) -> bool:
         """Like `labels`, by swarmkit's rule: `name=` matches any value."""
@@ -87,12 +87,12 @@ class Filters(msgspec.Struct, frozen=True):
 
     def boolean(self, key: str, *, default: bool) -> bool:
         """Return a boolean value. Raises Rejected(INVALID) `invalid filter 'dangling=[x]'`."""
-        wanted = self.get(key)
-        if not wanted:
+        values = self.get(key)
+        if not values:
             return default
-        truth = any(value in _TRUE for value in wanted)
-        falsehood = any(value in _FALSE for value in wanted)
-        if len(wanted) != 1 or truth == falsehood:
+        truth = any(value in _TRUE for value in values)
+        falsehood = any(value in _FALSE for value in values)
+        if len(values) != 1 or truth == falsehood:
             raise self.invalid(key)
         return truth
 
@@ -126,6 +126,6 @@ def _as_invalid_name() -> Iterator[None]:
         raise Rejected(Reason.INVALID, f"invalid filter 'name': {error}") from error
 
 
-def _has_label(wanted: str, labels: Mapping[str, str]) -> bool:
-    name, has_value, value = wanted.partition("=")
+def _has_label(label_filter: str, labels: Mapping[str, str]) -> bool:
+    name, has_value, value = label_filter.partition("=")
     return name in labels and (not has_value or labels[name] == value)

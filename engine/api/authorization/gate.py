@@ -1,4 +1,4 @@
-"""The gate before every route: the rules of daemon.json, then the plugins in their order (API-14, WIN-26).
+"""The gate before every route: the rules of daemon.json, then the plugins in their order.
 
 Owns: that order, the names of a client, and the record of each denial.
 """
@@ -32,7 +32,7 @@ logger = logging.getLogger("ishmael.authorization")
 
 
 def check_rules(rules: Sequence[Rule]) -> None:
-    """Raises ConfigError if a rule names no action of this API."""
+    """Check that every rule names an action of this API. Raises ConfigError."""
     if unmatched := unmatched_patterns(rules, list(RISKS)):
         raise ConfigError(f"invalid authorization-rules: no action matches {', '.join(unmatched)}")
 
@@ -60,33 +60,38 @@ class Gate:
         _group_name.cache_clear()
 
     async def __call__(self, request: EngineRequest, route: Route) -> Response:
-        """Raises Rejected(FORBIDDEN), or DriverError if a plugin fails: then nothing is allowed either."""
+        """Call the route if the request is allowed.
+
+        Raises:
+            Rejected: A rule or a plugin denies it.
+            DriverError: A plugin failed, so nothing is allowed either.
+        """
         async with self._recording(request):
             self._check_rules(request)
         if not self._plugins:
             return await route()
         async with self._recording(request):
-            question = await plugins.question_of(request)
-            await plugins.ask(self._driver, self._plugins, plugins.REQUEST, question)
+            plugin_request = await plugins.describe_request(request)
+            await plugins.authorize(self._driver, self._plugins, plugins.REQUEST, plugin_request)
         response = await route()
         if response is not HIJACKED:
             async with self._recording(request):
-                await plugins.ask(
-                    self._driver, self._plugins, plugins.RESPONSE, await plugins.with_response(question, response)
+                await plugins.authorize(
+                    self._driver, self._plugins, plugins.RESPONSE, await plugins.with_response(plugin_request, response)
                 )
         return response
 
     def _check_rules(self, request: EngineRequest) -> None:
-        """Root can edit the rules anyway, and every client begins with a ping."""
+        """Apply the rules, except to root, who can edit them anyway, and to the ping with which every client begins."""
         peer = request.peer
         if self._rules is None or peer.uid == 0 or request.action == PING:
             return
         client = _client(peer)
-        why = denial(self._rules, client, request.action)
-        if not why and (further := further_action(request.action, request.args)):
-            why = denial(self._rules, client, further)
-        if why:
-            raise Rejected(Reason.FORBIDDEN, f"authorization denied: {why}")
+        reason = denial(self._rules, client, request.action)
+        if not reason and (further := further_action(request.action, request.args)):
+            reason = denial(self._rules, client, further)
+        if reason:
+            raise Rejected(Reason.FORBIDDEN, f"authorization denied: {reason}")
 
     @asynccontextmanager
     async def _recording(self, request: EngineRequest) -> AsyncIterator[None]:

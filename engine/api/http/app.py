@@ -46,12 +46,12 @@ class RequestTasks(TrioASGIHTTPConnection):
     async def _run(self, request: EngineRequest, receive: ASGIReceiveCallable, send: ASGISendCallable) -> None:
         async with trio.open_nursery() as nursery:
             request.nursery = nursery
-            take_whole = request.state.get("take_whole")
-            whole = take_whole(nursery.cancel_scope.cancel) if take_whole is not None else None
-            if whole is None:
+            take_complete_body = request.state.get("take_complete_body")
+            body = take_complete_body(nursery.cancel_scope.cancel) if take_complete_body is not None else None
+            if body is None:
                 nursery.start_soon(self.handle_messages, nursery, request, receive)
             else:
-                request.body.append(whole)
+                request.body.append(body)
                 request.body.set_complete()
             await self.handle_request(nursery, request, send)
 
@@ -59,16 +59,18 @@ class RequestTasks(TrioASGIHTTPConnection):
         self, nursery: trio.Nursery, request: EngineRequest, receive: ASGIReceiveCallable
     ) -> None:
         while (message := await receive())["type"] == "http.request":
-            part = cast(dict[str, Any], message)
-            request.body.append(part.get("body", b""))
-            if part.get("more_body", False):
-                await request.body.room()
+            fields = cast(dict[str, Any], message)
+            request.body.append(fields.get("body", b""))
+            if fields.get("more_body", False):
+                await request.body.wait_for_room()
             else:
                 request.body.set_complete()
         nursery.cancel_scope.cancel()
 
 
 class EngineApp(QuartTrio):
+    """A Quart application that speaks Docker's dialect of HTTP."""
+
     asgi_http_class = RequestTasks
     request_class = EngineRequest
     past: Callable[[EngineRequest], Awaitable[Response]] | None = None
@@ -95,8 +97,8 @@ class EngineApp(QuartTrio):
         if excess := current_request().state.get("excess"):
             return await _with_common_headers(await errors.render(Rejected(Reason.INVALID, excess)))
         route = cast(Route, partial(super().full_dispatch_request, request_context))
-        for each in reversed(self.middleware):
-            route = partial(_through, each, route)
+        for middleware in reversed(self.middleware):
+            route = partial(_call_middleware, middleware, route)
         return await route()
 
     def create_url_adapter(self, request: BaseRequestWebsocket | None) -> MapAdapter | None:
@@ -124,7 +126,11 @@ class EngineApp(QuartTrio):
         await super().asgi_app(scope, receive, send)
 
     async def _admit(self) -> Response | None:
-        """Raises Rejected for an unsupported version, and for changes in a read-only engine."""
+        """Make the checks that apply to every request, and answer those that no route handles.
+
+        Raises:
+            Rejected: The version is unsupported, a web page may have sent it, or it would change a read-only engine.
+        """
         request = current_request()
         state = cast(dict[str, Any], request.state)
         if request.scope.get("method") != request.method:  # werkzeug takes `delete` for DELETE; Go and proxies do not
@@ -133,7 +139,7 @@ class EngineApp(QuartTrio):
             browsers.check(request.headers, any_name=self.any_host_name)
         state["api_version"] = versions.check(state["version"], self.oldest)
         if request.method == "OPTIONS":
-            return empty(200)  # any path (API-16)
+            return empty(200)  # for any path
         if self.refusal and request.method not in ("GET", "HEAD"):
             raise Rejected(Reason.UNAVAILABLE, self.refusal)
         if self.past is not None and request.query_string and "at" in request.args:
@@ -141,7 +147,7 @@ class EngineApp(QuartTrio):
         return None
 
 
-async def _through(middleware: Middleware, route: Route) -> Response:
+async def _call_middleware(middleware: Middleware, route: Route) -> Response:
     try:
         return await middleware(current_request(), route)
     except Exception as error:
@@ -156,6 +162,6 @@ async def _with_common_headers(response: Response) -> Response:
     return response
 
 
-def not_implemented(what: str) -> Rejected:
+def not_implemented(feature: str) -> Rejected:
     """Return the error of a missing part of the API."""
-    return Rejected(Reason.NOT_IMPLEMENTED, f"{what} is not implemented")
+    return Rejected(Reason.NOT_IMPLEMENTED, f"{feature} is not implemented")

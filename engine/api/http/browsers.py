@@ -14,18 +14,28 @@ from engine.errors import Reason, Rejected
 
 
 def check(headers: Headers, *, any_name: bool) -> None:
-    """Raises Rejected(FORBIDDEN) for a request that a web page may have made. any_name: clients may know this host by
-    a name, because its certificate proves the name or the administrator has chosen so."""
+    """Refuse a request that a web page may have made.
+
+    Args:
+        headers: The request's.
+        any_name: Clients may know this host by a name, because its certificate proves the name or the administrator has
+            chosen so.
+
+    Raises:
+        Rejected: The request comes from another origin, or names a host that a name server could redirect.
+    """
     host, origin = headers.get("Host", ""), headers.get("Origin")
-    foreign = origin is not None and origin.partition("://")[2] != host
-    if foreign or headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin"):
+    is_cross_origin = origin is not None and origin.partition("://")[2] != host
+    if is_cross_origin or headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin"):
         raise Rejected(Reason.FORBIDDEN, "requests from web pages are not allowed")
-    if not any_name and not is_unbindable(host):
-        words = f"the host name {host} is not allowed without TLS: use an address, or start the engine with --tls=false"
-        raise Rejected(Reason.FORBIDDEN, words)
+    if not any_name and not cannot_be_rebound(host):
+        message = (
+            f"the host name {host} is not allowed without TLS: use an address, or start the engine with --tls=false"
+        )
+        raise Rejected(Reason.FORBIDDEN, message)
 
 
-def is_unbindable(host: str) -> bool:
+def cannot_be_rebound(host: str) -> bool:
     """Return whether a Host header has an address or `localhost`, which no name server can redirect (RFC 6761)."""
     name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
     try:

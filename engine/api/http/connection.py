@@ -17,7 +17,7 @@ from typing import Any
 
 import trio
 
-from engine.api.http.errors import TOO_MUCH_MEMORY, raw_response, unwrap
+from engine.api.http.errors import TOO_MUCH_MEMORY, encode_error_response, unwrap
 from engine.api.http.http2 import Http2Requests
 from engine.api.http.peer import Peer
 from engine.api.http.protocols import Http2Preface, HttpProtocols, Server
@@ -25,7 +25,7 @@ from engine.api.http.sending import send_at_once
 from engine.concurrency.bulkhead import Bulkhead
 from engine.concurrency.quotas import Slot
 
-_broken = Bulkhead("a connection")
+_bulkhead = Bulkhead("a connection")
 READ_BYTES = 65536
 GATHERED_BYTES = 1 << 19
 GATHERING_S = 0.002
@@ -38,21 +38,29 @@ HANG_UP_POLL_S = 0.05
 
 
 class Connection:
-    """`await Connection(server, live, stream, slot).run()`.
+    """One client's connection, which `run` serves until it ends.
 
     Args:
-        live: The open connections, which the listener closes at shutdown.
+        open_connections: Has this one while it runs. The listener closes them at shutdown.
+        tls_peer: The client, if the stream is the decrypted side of its TLS connection.
     """
 
     def __init__(
-        self, server: Server, live: set[Connection], stream: trio.SocketStream, slot: Slot, relayed: Peer | None = None
+        self,
+        server: Server,
+        open_connections: set[Connection],
+        stream: trio.SocketStream,
+        slot: Slot,
+        tls_peer: Peer | None = None,
     ) -> None:
-        """relayed: the client, if the stream is the plain side of its TLS connection."""
-        self._relayed = relayed
-        self._slot, self._charge = slot, slot.new_charge()
+        self._tls_peer = tls_peer
+        self._slot = slot
+        self._charge = slot.new_charge()
         self._limits = slot.quotas.limits
         self._has_partial_head = False
-        self._server, self._live, self._stream = server, live, stream
+        self._server = server
+        self._open_connections = open_connections
+        self._stream = stream
         self._protocols: HttpProtocols
         self.idle = True
         """No request is in progress, so the connection can be closed at any time."""
@@ -66,9 +74,9 @@ class Connection:
         self._half_closed = False
 
     async def run(self) -> None:
-        self._live.add(self)
+        self._open_connections.add(self)
         try:
-            state = {"connection": self, "slot": self._slot, "peer": self._relayed or Peer.of(self._stream.socket)}
+            state = {"connection": self, "slot": self._slot, "peer": self._tls_peer or Peer.of(self._stream.socket)}
             async with trio.open_nursery() as nursery:
                 self._protocols = HttpProtocols(self._server, self, self._stream.socket, nursery, state)
                 try:
@@ -80,9 +88,9 @@ class Connection:
             pass  # the client has disconnected
         except Exception as error:
             if not isinstance(unwrap(error), OSError):
-                _broken.report(error)
+                _bulkhead.report(error)
         finally:
-            self._live.discard(self)
+            self._open_connections.discard(self)
             self._charge.resize(0)
             self._stream.socket.close()
 
@@ -115,7 +123,8 @@ class Connection:
     async def _gather(self, first: bytes) -> bytes:
         """Read more of a body, as long as it arrives without a pause."""
         self._gathered.append(first)
-        fd, size = self._stream.socket.fileno(), len(first)
+        fd = self._stream.socket.fileno()
+        size = len(first)
         with trio.move_on_after(GATHERING_S), suppress(ConnectionError, trio.ClosedResourceError):
             while size < GATHERED_BYTES:
                 with suppress(BlockingIOError):
@@ -130,16 +139,19 @@ class Connection:
         return data
 
     async def _end_of_input(self) -> None:
-        """The client has sent everything. Wait while it can still receive (`... | nc -U`, or stdin of a stream that
-        will be hijacked). Only a unix socket tells whether it can, and epoll cannot wait for that alone. Such clients
-        are few, so they are polled. With TCP, the end of input counts as the end of the connection, as in net/http."""
+        """Wait while a client that has sent everything can still receive.
+
+        That is `... | nc -U`, or stdin of a stream that will be hijacked. Only a unix socket tells whether the client
+        can receive, and epoll cannot wait for that alone. Such clients are few, so they are polled. With TCP, the end
+        of input counts as the end of the connection, as in net/http.
+        """
         self._half_closed = True
         if self.idle:
             await self.linger()
         elif not self._lingering:
             await self._protocols.handle(b"")
         sock = self._stream.socket
-        local = sock.family == socket.AF_UNIX and self._relayed is None
+        local = sock.family == socket.AF_UNIX and self._tls_peer is None
         while local and not self._lingering and not _has_hung_up(sock):  # noqa: ASYNC110 - above
             await trio.sleep(HANG_UP_POLL_S)
 
@@ -153,19 +165,19 @@ class Connection:
             data = send_at_once(self._stream, data)
             if not data:
                 return
-        gone = False
+        has_disconnected = False
         async with self._send_lock:
             try:
                 await self._stream.send_all(data)
             except (trio.BrokenResourceError, trio.ClosedResourceError):
-                gone = True
+                has_disconnected = True
             except trio.Cancelled:
                 self._stream.socket.close()  # part of a chunk may have been sent, so nothing may follow
                 raise
-        if gone:
+        if has_disconnected:
             await self._protocols.client_left()
 
-    async def rest(self, *, idle: bool) -> None:
+    async def set_idle(self, *, idle: bool) -> None:
         self.idle = idle
         self.unanswered |= not idle
         self._has_partial_head = False
@@ -182,7 +194,7 @@ class Connection:
         self._slot.quotas.set_idle(self._slot, idle=idle)
         self._slot.scope.relative_deadline = seconds
 
-    async def hold(self, size: int) -> bool:
+    async def reserve_memory(self, size: int) -> bool:
         if self._charge.resize(size):
             return True
         await self.refuse(429, TOO_MUCH_MEMORY)
@@ -191,12 +203,14 @@ class Connection:
     async def refuse(self, status: int, message: str) -> None:
         self._slot.scope.relative_deadline = LINGER_S
         if not self._lingering and not self._protocols.has_request:
-            await self.send(raw_response(status, message))
+            await self.send(encode_error_response(status, message))
         await self.linger()
 
     async def linger(self, seconds: float = LINGER_S) -> None:
-        """Shut down sending, and discard what the client still sends for a while. Closing a connection with unread data
-        resets it, and the client would not see the response."""
+        """Shut down sending, and discard what the client still sends for a while.
+
+        Closing a connection with unread data resets it, and the client would not see the response.
+        """
         if self._lingering or self._released is not None:
             return  # a hijacked stream is only closed here: shutdown(2) would end it for the process that uses it
         self._lingering = True
@@ -212,13 +226,20 @@ class Connection:
     # -- hijacking -----------------------------------------------------------------------------------------------------
 
     async def release(self) -> tuple[trio.SocketStream, bytes]:
-        """Stop reading, and return the stream with data that was read after the request. `finish` must follow. Raises
-        RuntimeError unless this is an HTTP/1.1 request, or if it was released before; DriverError if the client has
-        disconnected."""
+        """Stop reading, for a hijack. `finish` must follow.
+
+        Returns:
+            The stream, and the data that was read after the request.
+
+        Raises:
+            RuntimeError: The connection was released before.
+            DriverError: The client has disconnected.
+        """
         if self._released is not None:
             raise RuntimeError("a connection can be hijacked only once")
         early_input = self._protocols.forget_request() + b"".join(self._gathered)
-        self._released, self.unanswered = trio.Event(), False
+        self._released = trio.Event()
+        self.unanswered = False
         self._read_scope.cancel()
         if self._send_lock.locked():
             async with self._send_lock:
@@ -226,7 +247,7 @@ class Connection:
         return self._stream, early_input
 
     def finish(self) -> None:
-        """The hijacked stream was passed on or has ended: our descriptor can be closed."""
+        """Close our descriptor of a hijacked stream that was passed on or has ended."""
         assert self._released is not None
         self._released.set()
 

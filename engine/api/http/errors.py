@@ -54,12 +54,12 @@ def status_and_message(error: BaseException) -> tuple[int, str]:
     match unwrap(error):
         case Rejected() as rejected:
             return STATUS_OF_REASON[rejected.reason], rejected.message
-        case DriverError() as refused:
-            return STATUS_OF_ERROR_KIND[refused.kind], refused.message
+        case DriverError() as driver_error:
+            return STATUS_OF_ERROR_KIND[driver_error.kind], driver_error.message
         case NotFound() | MethodNotAllowed():  # Docker's clients do not distinguish them
             return 404, PAGE_NOT_FOUND
-        case HTTPException() as refused_by_quart:
-            return refused_by_quart.code or 500, refused_by_quart.description or refused_by_quart.name
+        case HTTPException() as http_error:
+            return http_error.code or 500, http_error.description or http_error.name
         case bug:
             return 500, str(bug) or type(bug).__name__
 
@@ -74,7 +74,7 @@ async def render(error: Exception) -> Response:
     return json_response({"message": message}, status)
 
 
-def raw_response(status: int, message: str) -> bytes:
+def encode_error_response(status: int, message: str) -> bytes:
     """Return an HTTP/1.1 response for a connection that is refused before a request reaches the application."""
     body = msgspec.json.encode({"message": message}) + b"\n"
     head = f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: application/json\r\n"

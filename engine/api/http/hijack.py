@@ -29,7 +29,7 @@ RAW_STREAM = "application/vnd.docker.raw-stream"
 MULTIPLEXED_STREAM = "application/vnd.docker.multiplexed-stream"
 MULTIPLEXED_SINCE = (1, 42)
 
-HEAD_S, LOOK_AGAIN_S = 1.0, 0.001
+HEAD_WAIT_S, POLL_INTERVAL_S = 1.0, 0.001
 """How long output waits until the client has read the response headers, and how often that is checked."""
 
 HIJACKED = empty(200)
@@ -37,8 +37,11 @@ HIJACKED = empty(200)
 
 
 class Hijacked:
-    """A client's socket outside HTTP. `fd` belongs to the engine and is valid inside the `hijack` block; a process that
-    takes the stream over duplicates it. The engine must not read or write it afterwards."""
+    """A client's socket outside HTTP.
+
+    `fd` belongs to the engine and is valid inside the `hijack` block. A process that takes the stream over duplicates
+    it; the engine must not read or write it afterwards.
+    """
 
     def __init__(self, stream: trio.SocketStream, early_input: bytes) -> None:
         self._stream = stream
@@ -52,12 +55,15 @@ class Hijacked:
         return self._stream.socket.fileno()
 
     async def send_all(self, data: bytes) -> None:
-        """Send data, before or instead of passing the socket on. Not an error if the client has disconnected: the route
-        continues, because exit codes and events still matter."""
+        """Send data, before or instead of passing the socket on.
+
+        It is not an error if the client has disconnected: the route continues, because exit codes and events still
+        matter.
+        """
         if not self.listening:
-            with trio.move_on_after(HEAD_S):
-                while _unread(self.fd):  # noqa: ASYNC110 - there is no event for what the other side reads
-                    await trio.sleep(LOOK_AGAIN_S)
+            with trio.move_on_after(HEAD_WAIT_S):
+                while _unread_bytes(self.fd):  # noqa: ASYNC110 - there is no event for what the other side reads
+                    await trio.sleep(POLL_INTERVAL_S)
             self.listening = True
         rest = send_at_once(self._stream, data)
         try:
@@ -74,8 +80,8 @@ class Hijacked:
     async def receive(self, max_bytes: int = 65536) -> bytes:
         """Return the client's next bytes, b"" at the end. For streams that the engine serves itself."""
         if self.early_input:
-            early, self.early_input = self.early_input, b""
-            return early
+            data, self.early_input = self.early_input, b""
+            return data
         try:
             return bytes(await self._stream.receive_some(max_bytes))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -83,7 +89,7 @@ class Hijacked:
 
 
 def stream_content_type(api_version: tuple[int, int], *, multiplexed: bool) -> str:
-    """Before 1.42 both content types were the raw one, and old clients compare the text (API-34)."""
+    """Return the content type of output. Before 1.42 it was always the raw one, and old clients compare the text."""
     return MULTIPLEXED_STREAM if multiplexed and api_version >= MULTIPLEXED_SINCE else RAW_STREAM
 
 
@@ -97,7 +103,7 @@ def head(upgrade: str, content_type: str, extra: Mapping[str, str]) -> bytes:
     return ("\r\n".join(lines) + "\r\n\r\n").encode("latin-1")
 
 
-def _unread(fd: int) -> int:
+def _unread_bytes(fd: int) -> int:
     """Return how much sent data the other side has not read; 0 if unknown."""
     try:
         return int(struct.unpack("i", fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4)))[0])
@@ -107,13 +113,20 @@ def _unread(fd: int) -> int:
 
 @asynccontextmanager
 async def hijack(
-    request: EngineRequest, *, multiplexed: bool, headers: Mapping[str, str] | None = None, answer: bytes = b""
+    request: EngineRequest, *, multiplexed: bool, headers: Mapping[str, str] | None = None, response_head: bytes = b""
 ) -> AsyncIterator[Hijacked]:
-    """Take the connection out of HTTP, send the headers, and yield the socket. Read the request's body first. answer:
-    replaces the usual headers.
+    """Take the connection out of HTTP, send the response's head, and yield the socket.
 
-    Until the block is entered, an exception becomes a normal HTTP error, so make all checks before. Raises DriverError
-    (NOT_IMPLEMENTED) with HTTP/2, which has no socket to pass on.
+    Until the block is entered, an exception becomes a normal HTTP error, so make all checks before.
+
+    Args:
+        request: Its body must have been read.
+        multiplexed: The output comes in frames.
+        headers: Added to the usual ones.
+        response_head: Replaces the usual status line and headers.
+
+    Raises:
+        DriverError: The connection is HTTP/2, which has no socket to pass on.
     """
     connection = cast("Connection | None", request.state.get("connection"))
     if connection is None or request.http_version.startswith("2"):
@@ -123,7 +136,7 @@ async def hijack(
     try:
         client = Hijacked(stream, early_input)
         content_type = stream_content_type(request.api_version, multiplexed=multiplexed)
-        await client.send_all(answer or head(upgrade, content_type, headers or {}))
+        await client.send_all(response_head or head(upgrade, content_type, headers or {}))
         client.listening = False
         yield client
     finally:

@@ -1,4 +1,4 @@
-"""HTTP/2 on the API's socket, for clients that begin with its preface (API-11).
+"""HTTP/2 on the API's socket, for clients that begin with its preface.
 
 Each stream is a request of the application. A gRPC call is handed to the route `POST /grpc`, so the same checks apply
 to it as to a client that upgrades there. Hypercorn's HTTP/2 is not used, because a stream that is not read blocks its
@@ -26,19 +26,30 @@ _ENHANCE_YOUR_CALM = 0xB
 
 
 class Http2Requests:
-    """The requests of one connection. state: data about the client, for each request."""
+    """The requests of one connection.
+
+    Args:
+        state: Data about the client, which each request gets.
+    """
 
     def __init__(self, server: Server, client: Client, stream: trio.SocketStream, state: Mapping[str, object]) -> None:
-        self._server, self._client, self._stream, self._state = server, client, stream, state
+        self._server = server
+        self._client = client
+        self._stream = stream
+        self._state = state
         self._slot = cast(Slot, state["slot"])
         self._charge = self._slot.new_charge()
         self._connection: Connection
         self._open: set[Stream] = set()
 
-    async def run(self, early: bytes) -> None:
-        """Serve until the client disconnects. early: what was read already, from the preface on."""
-        await self._client.rest(idle=True)
-        self._connection = Connection(self, self._serve, early)
+    async def run(self, early_input: bytes) -> None:
+        """Serve until the client disconnects.
+
+        Args:
+            early_input: What was read already, from the preface on.
+        """
+        await self._client.set_idle(idle=True)
+        self._connection = Connection(self, self._serve, early_input)
         with self._charge:
             await self._connection.run()
 
@@ -55,22 +66,22 @@ class Http2Requests:
     async def _serve(self, stream: Stream) -> None:
         with self._slot.new_charge() as charge:
             if len(stream.headers) <= HEADERS_MAX and charge.resize(STREAM_BYTES + memory_of(stream.headers)):
-                await self._answer(stream)
+                await self._respond(stream)
             else:
                 stream.reset(_ENHANCE_YOUR_CALM)
 
-    async def _answer(self, stream: Stream) -> None:
+    async def _respond(self, stream: Stream) -> None:
         exchange = _Exchange(stream)
         self._open.add(stream)
         try:
-            await self._client.rest(idle=False)
+            await self._client.set_idle(idle=False)
             await self._server.app.app(cast(Any, exchange.scope(self._state)), exchange.receive, exchange.send)
         except Exception as error:
             log_interruption(error)
         finally:
             stream.reset(0 if exchange.is_answered else 2)  # NO_ERROR stops an unread body; else INTERNAL_ERROR
             self._open.remove(stream)
-            await self._client.rest(idle=not self._open)
+            await self._client.set_idle(idle=not self._open)
 
 
 class _Exchange:
@@ -86,7 +97,7 @@ class _Exchange:
 
     def scope(self, state: Mapping[str, object]) -> dict[str, object]:
         path, _, query = self._fields.get(":path", "/").partition("?")
-        headers = [one for one in self._stream.headers if one[0][:1] != ":" and one[0] != "host"]
+        headers = [header for header in self._stream.headers if header[0][:1] != ":" and header[0] != "host"]
         headers.append(("host", self._fields.get(":authority") or self._fields.get("host", "")))
         return {
             "type": "http",
@@ -113,11 +124,11 @@ class _Exchange:
         return {"type": "http.request", "body": body, "more_body": bool(body)}
 
     async def send(self, message: Any) -> None:
-        """A call has its answer already, unless the application has refused it."""
+        """Send a part of the response. A gRPC call has its own already, unless the application has refused it."""
         with suppress(StreamClosedError):
             if message["type"] == "http.response.start":
                 self.is_answered = self._is_call and message["status"] < 400
-                fields = [one for one in message["headers"] if one[0] not in _ONLY_HTTP1]
+                fields = [header for header in message["headers"] if header[0] not in _ONLY_HTTP1]
                 if not self.is_answered:
                     texts = ((name.decode(), value.decode("latin-1")) for name, value in fields)
                     self._stream.send_headers(((":status", str(message["status"])), *texts))

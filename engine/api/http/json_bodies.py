@@ -30,18 +30,27 @@ ENTRIES_MAX = 16_384
 _UNLIMITED_FIELDS = frozenset({"args", "cmd", "command", "entrypoint", "exposedports", "portbindings", "ports"})
 """Arguments, and ranges of ports, which clients count out. Only the size of the body limits them."""
 EOF = "got EOF while reading request body"
-"""The words for a missing body. dockerd has others when a container is created."""
+"""The message for a missing body. dockerd has another one when a container is created."""
 TOO_DEEP = "invalid JSON: exceeded max depth"
 _LOOKING_FOR = {"object keys must be strings": "object key string", "invalid character": "value"}
-_AT_ONCE_BYTES_MAX = 64 << 10
+_INLINE_BYTES_MAX = 64 << 10
 """A thread decodes longer bodies: one of a million values takes a second."""
 _decoding = trio.CapacityLimiter(1)
 
 
-async def decode_body(request: EngineRequest, wanted: type[T], *, required: bool = True, eof: str = EOF) -> T:
-    """Decode the body as `wanted`, a Struct. Without a body, returns `wanted()` if it is not required. Raises
-    Rejected(INVALID): unsupported Content-Type header, bad JSON, EOF, a value of the wrong type, several documents.
-    Raises RequestEntityTooLarge."""
+async def decode_body(request: EngineRequest, body_type: type[T], *, required: bool = True, eof: str = EOF) -> T:
+    """Decode a request's JSON body.
+
+    Args:
+        request: Its body is read to the end.
+        body_type: A Struct or a list.
+        required: If False, a missing body means `body_type()`.
+        eof: The error message for a missing body.
+
+    Raises:
+        Rejected: The content type is not JSON, or the body is missing, malformed or of the wrong type.
+        RequestEntityTooLarge: The body is larger than 4 MiB.
+    """
     content_type = request.headers.get("Content-Type", "")
     if content_type or _has_body(request):
         check_content_type(content_type)
@@ -49,41 +58,41 @@ async def decode_body(request: EngineRequest, wanted: type[T], *, required: bool
     if not body.strip():
         if required:
             raise Rejected(Reason.INVALID, f"invalid JSON: {eof}")
-        return wanted()
+        return body_type()
     check_content_type(content_type)  # with HTTP/2, no header announces a body
-    if len(body) > _AT_ONCE_BYTES_MAX:
-        return await trio.to_thread.run_sync(decode_json, body, wanted, limiter=_decoding)
-    return decode_json(body, wanted)
+    if len(body) > _INLINE_BYTES_MAX:
+        return await trio.to_thread.run_sync(decode_json, body, body_type, limiter=_decoding)
+    return decode_json(body, body_type)
 
 
-def decode_json(body: bytes, wanted: type[T]) -> T:
+def decode_json(body: bytes, body_type: type[T]) -> T:
     """Decode one document. Raises Rejected(INVALID) `invalid JSON: ...`."""
     try:
         # Go replaces invalid UTF-8 by U+FFFD.
-        plain = msgspec.json.decode(body.decode(errors="replace"))
+        document = msgspec.json.decode(body.decode(errors="replace"))
     except RecursionError as error:
         raise Rejected(Reason.INVALID, TOO_DEEP) from error
     except msgspec.DecodeError as error:
         if "trailing characters" in str(error):
             raise Rejected(Reason.INVALID, "unexpected content after JSON") from error
-        raise Rejected(Reason.INVALID, f"invalid JSON: {_in_gos_words(str(error), body)}") from error
-    _check_bounds(plain, DEPTH_MAX)
-    nothing: object = [] if typing.get_origin(wanted) is list else {}
+        raise Rejected(Reason.INVALID, f"invalid JSON: {_as_go_error(str(error), body)}") from error
+    _check_bounds(document, DEPTH_MAX)
+    empty: object = [] if typing.get_origin(body_type) is list else {}
     if b"\\u0000" in body:
-        _check_texts(plain)
+        _check_texts(document)
     try:
-        return msgspec.convert(nothing if plain is None else fold(plain, wanted), wanted)
+        return msgspec.convert(empty if document is None else fold(document, body_type), body_type)
     except msgspec.ValidationError as error:
         raise Rejected(Reason.INVALID, f"invalid JSON: {error}") from error
 
 
-def _in_gos_words(message: str, body: bytes) -> str:
+def _as_go_error(message: str, body: bytes) -> str:
     """Translate the most common errors of syntax, which name a position."""
-    found = regexp.fullmatch(r"JSON is malformed: (.*) \(byte (\d+)\)", message)
-    if found is None or found[1] not in _LOOKING_FOR:
+    match = regexp.fullmatch(r"JSON is malformed: (.*) \(byte (\d+)\)", message)
+    if match is None or match[1] not in _LOOKING_FOR:
         return message
-    character = body[int(found[2]) :][:1].decode(errors="replace")
-    return f"invalid character {character!r} looking for beginning of {_LOOKING_FOR[found[1]]}"
+    character = body[int(match[2]) :][:1].decode(errors="replace")
+    return f"invalid character {character!r} looking for beginning of {_LOOKING_FOR[match[1]]}"
 
 
 def _check_bounds(value: Any, depth: int, field: str = "") -> None:
@@ -92,8 +101,8 @@ def _check_bounds(value: Any, depth: int, field: str = "") -> None:
         raise Rejected(Reason.INVALID, TOO_DEEP)
     if not isinstance(value, dict | list):
         if isinstance(value, int) and not -(2**63) <= value < 2**63:
-            words = f"invalid JSON: json: cannot unmarshal number {value} into Go value of type int64"
-            raise Rejected(Reason.INVALID, words)
+            message = f"invalid JSON: json: cannot unmarshal number {value} into Go value of type int64"
+            raise Rejected(Reason.INVALID, message)
         return
     if len(value) > ENTRIES_MAX and field.lower() not in _UNLIMITED_FIELDS:
         raise Rejected(Reason.INVALID, f"invalid JSON: {field[:64] or 'an array'} has more than {ENTRIES_MAX} entries")

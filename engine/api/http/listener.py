@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from engine.api.http.app import EngineApp
 from engine.api.http.connection import Connection
-from engine.api.http.errors import TOO_MANY_CONNECTIONS, raw_response
+from engine.api.http.errors import TOO_MANY_CONNECTIONS, encode_error_response
 from engine.api.http.peer import Peer
 from engine.api.http.protocols import Server
 from engine.concurrency.bulkhead import Bulkhead
@@ -45,7 +45,7 @@ READER_LIMITS = Limits(
     request_s=60.0,
 )
 """For listeners that only answer small requests, and anybody's: metrics and diagnostics."""
-_broken_tls = Bulkhead("a TLS connection")
+_tls_bulkhead = Bulkhead("a TLS connection")
 
 
 async def serve_api(
@@ -58,11 +58,18 @@ async def serve_api(
     tls: TlsTerminator | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve until cancelled. Then accept no more connections, close idle ones, give requests in progress `grace_s`, and
-    close the rest. The caller keeps the sockets (close_listeners removes their files). `started` is called when
-    connections are accepted. limits: what each client may hold, and for how long. answer_s: the
-    time before the grace for responses that have not begun. Streams begin theirs at once, so they do not use it."""
-    live: set[Connection] = set()
+    """Serve an application until cancelled, then close its connections in an orderly way.
+
+    Args:
+        app: Answers the requests.
+        sockets: Listening sockets, which stay the caller's.
+        grace_s: How long requests in progress may continue at the end. Idle connections are closed before.
+        answer_s: How long responses that have not begun may take before that. Streams begin theirs at once.
+        limits: What each client may hold, and for how long.
+        tls: For the tcp sockets.
+        task_status: Started when connections are accepted.
+    """
+    open_connections: set[Connection] = set()
     server = Server(app)
     descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     quotas = Quotas(replace(limits, connections=min(limits.connections, descriptors_max // 2)))
@@ -72,14 +79,16 @@ async def serve_api(
     async with trio.open_nursery() as nursery:
         connections = await nursery.start(_keep_connections, closing)
 
-        def begin(stream: trio.SocketStream) -> None:
+        def start_connection(stream: trio.SocketStream) -> None:
             if slot := _admit(quotas, stream):
-                connections.start_soon(_serve, server, live, tls, slot, stream, name="API connection")
+                connections.start_soon(_serve, server, open_connections, tls, slot, stream, name="API connection")
 
         try:
             async with trio.open_nursery() as accepting:
                 for listener in listeners:
-                    accept = partial(accept_forever, listener, Bulkhead("API listener"), begin, quotas.make_room)
+                    accept = partial(
+                        accept_forever, listener, Bulkhead("API listener"), start_connection, quotas.make_room
+                    )
                     accepting.start_soon(accept, name="API listener")
                 task_status.started()
         finally:
@@ -87,13 +96,13 @@ async def serve_api(
                 listener.socket.close()
             await server.close()  # contains no checkpoint, so it is safe while cancelled
             with trio.move_on_after(answer_s, shield=True):
-                while any(connection.unanswered for connection in live):  # noqa: ASYNC110 - once, at the end
+                while any(connection.unanswered for connection in open_connections):  # noqa: ASYNC110 - once, at the end
                     await trio.sleep(IDLE_LINGER_S)
             connections.cancel_scope.deadline = trio.current_time() + grace_s
             with trio.CancelScope(shield=True):
-                if live:
+                if open_connections:
                     await trio.sleep(min(grace_s, LAST_CALL_S))
-                for connection in [connection for connection in live if connection.idle]:
+                for connection in [connection for connection in open_connections if connection.idle]:
                     await connection.linger(IDLE_LINGER_S)
             closing.set()
 
@@ -103,27 +112,27 @@ def _admit(quotas: Quotas, stream: trio.SocketStream) -> Slot | None:
     with suppress(OSError):  # the client has disconnected
         if slot := quotas.admit(client_of(stream)):
             return slot
-        os.write(stream.socket.fileno(), raw_response(429, TOO_MANY_CONNECTIONS))
+        os.write(stream.socket.fileno(), encode_error_response(429, TOO_MANY_CONNECTIONS))
     stream.socket.close()
     return None
 
 
 async def _serve(
-    server: Server, live: set[Connection], tls: TlsTerminator | None, slot: Slot, stream: trio.SocketStream
+    server: Server, open_connections: set[Connection], tls: TlsTerminator | None, slot: Slot, stream: trio.SocketStream
 ) -> None:
     """Serve one connection until it ends or loses its slot."""
 
-    async def serve_plain(plain: trio.SocketStream, relayed: Peer | None = None) -> None:
-        await Connection(server, live, plain, slot, relayed).run()
+    async def serve_http(decrypted: trio.SocketStream, tls_peer: Peer | None = None) -> None:
+        await Connection(server, open_connections, decrypted, slot, tls_peer).run()
 
     slot.scope.relative_deadline = slot.quotas.limits.first_request_s
     try:
         with slot.scope:
             if tls is None or stream.socket.family == socket.AF_UNIX:
-                await serve_plain(stream)
+                await serve_http(stream)
             else:
-                with _broken_tls.contain():
-                    await tls.serve(stream, serve_plain)
+                with _tls_bulkhead.contain():
+                    await tls.serve(stream, serve_http)
     finally:
         slot.quotas.release(slot)
 

@@ -18,7 +18,7 @@ from engine.gocompat import regexp
 from engine.printable import printable
 
 SO_PEERGROUPS = 59
-NOBODY_LOGGED_IN = 0xFFFFFFFF
+LOGINUID_UNSET = 0xFFFFFFFF
 _WRAPPERS = frozenset({"docker", "doas", "find", "flock", "parallel", "runuser", "sudo", "time", "timeout", "xargs"})
 _WRAPPERS_MAX = 4
 _ADDRESS = regexp.compile(r"[0-9a-fA-F.:]{2,45}")
@@ -27,11 +27,17 @@ _SCRIPT_DESCRIPTORS = {"bash": (255,), "dash": (10,), "sh": (10, 255)}
 
 
 class Peer:
-    """The process at the other end. The path of its executable is read only when it is needed: most requests only read,
-    and only commands record their actor."""
+    """The process at the other end of a connection.
+
+    Its details are read from /proc only when they are needed: most requests only read, and only commands record their
+    actor.
+    """
 
     def __init__(self, *, uid: int = -1, gid: int = -1, pid: int = 0, address: str = "", sock: Any = None) -> None:
-        self.uid, self.gid, self.pid, self.address = uid, gid, pid, address
+        self.uid = uid
+        self.gid = gid
+        self.pid = pid
+        self.address = address
         self.certificate = self.common_name = ""
         """Of a client that TLS has verified; the certificate in PEM."""
         self._socket = sock
@@ -39,8 +45,7 @@ class Peer:
 
     @classmethod
     def of(cls, sock: Any) -> Peer:
-        """Create from a connected socket. With a unix socket, the credentials are those of the process that
-        connected."""
+        """Create from a connected socket. A unix socket has the credentials of the process that connected."""
         if sock.family == socket.AF_UNIX:
             pid, uid, gid = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             return cls(uid=uid, gid=gid, pid=pid, sock=sock)
@@ -48,16 +53,22 @@ class Peer:
         return cls(address=f"{host}:{port}")
 
     def groups(self) -> tuple[int, ...]:
-        """Return all groups that the client of an open unix socket had when it connected. Raises OSError for more than
-        256."""
+        """Return all groups that the client of an open unix socket had when it connected.
+
+        Raises:
+            OSError: There are more than 256.
+        """
         return (self.gid, *memoryview(self._socket.getsockopt(socket.SOL_SOCKET, SO_PEERGROUPS, 1024)).cast("I"))
 
     @property
     def actor(self) -> str:
-        """Return `uid=0 gid=0 pid=412 user=root login=carol parent=cleanup.sh exe=/usr/bin/docker`, `tls:carol` or
-        `tcp:127.0.0.1:5333`, as of the first call. login: the user who started the session, if that is another one
-        (sudo). parent: the script or program that has run the client. Unknown parts are omitted,
-        and all parts about the process if it has ended."""
+        """The client as the log records it, as of the first use.
+
+        This is `tls:carol`, `tcp:127.0.0.1:5333`, or `uid=0 gid=0 pid=412 user=root login=carol parent=cleanup.sh
+        exe=/usr/bin/docker`. There `login` is the user who started the session, if that is another one (sudo), and
+        `parent` is the script or program that has run the client. Unknown parts are omitted, and all parts about the
+        process if it has ended.
+        """
         if self.certificate:
             return f"tls:{printable(self.common_name)}"
         if not self._actor:
@@ -65,31 +76,39 @@ class Peer:
         return self._actor
 
     def actor_for(self, forwarded: str) -> str:
-        """Return `actor`, and `for=10.0.0.7` if a local process names its own client in X-Forwarded-For. That is its
-        claim: it is recorded, and decides nothing."""
+        """Return `actor`, with `for=10.0.0.7` if a local process names its own client in X-Forwarded-For.
+
+        That is only its claim: it is recorded, and decides nothing.
+        """
         client = forwarded.rpartition(",")[2].strip()
         return f"{self.actor} for={client}" if not self.address and _ADDRESS.fullmatch(client) else self.actor
 
     def _describe(self) -> str:
         uid, gid = (self.uid == 0 and rootless.owner()) or (self.uid, self.gid)
-        words = [f"uid={uid}", f"gid={gid}", f"pid={self.pid}"]
+        fields = [f"uid={uid}", f"gid={gid}", f"pid={self.pid}"]
         if name := user_name(uid):
-            words.append(f"user={name}")
+            fields.append(f"user={name}")
         with contextlib.suppress(OSError, ValueError):
             login = int(_read(f"/proc/{self.pid}/loginuid"))
-            if login not in (self.uid, NOBODY_LOGGED_IN):
-                words.append(f"login={user_name(login) or login}")
+            if login not in (self.uid, LOGINUID_UNSET):
+                fields.append(f"login={user_name(login) or login}")
         with contextlib.suppress(OSError, ValueError):
             if name := _caller_of(self.pid):
-                words.append(_field("parent", name))
+                fields.append(_field("parent", name))
         with contextlib.suppress(OSError):
-            words.append(_field("exe", os.readlink(f"/proc/{self.pid}/exe")))
-        return " ".join(words)
+            fields.append(_field("exe", os.readlink(f"/proc/{self.pid}/exe")))
+        return " ".join(fields)
 
 
 def _caller_of(pid: int) -> str:
-    """Return the name of the nearest ancestor that does more than run a command, or that of its script. Command lines
-    are not read: they may have secrets, and their owner can make the read wait. Raises OSError and ValueError."""
+    """Return the name of the nearest ancestor that does more than run a command, or that of its script.
+
+    Command lines are not read: they may have secrets, and their owner can make the read wait.
+
+    Raises:
+        OSError: A process has ended.
+        ValueError: Its status names no parent.
+    """
     for _ in range(_WRAPPERS_MAX):
         pid = int(_read(f"/proc/{pid}/status").partition(b"\nPPid:")[2].partition(b"\n")[0])
         name = os.fsdecode(_read(f"/proc/{pid}/comm")[:-1])
@@ -109,8 +128,7 @@ def _field(name: str, value: str) -> str:
 
 
 def _read(path: str) -> bytes:
-    """Read the first lines of a file in /proc directly: a `Path` takes three times as long, and this runs for every
-    connection with a command."""
+    """Read the first lines of a file in /proc. A `Path` takes three times as long, for every client with a command."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.read(fd, 256)
@@ -130,7 +148,7 @@ def user_name(uid: int) -> str:
 
 def correlation_of(headers: Iterable[tuple[bytes, bytes]]) -> str:
     """Return the trace id of a W3C `traceparent`, an `X-Request-Id`, or 16 random bytes in hex."""
-    named = {name.lower(): value for name, value in headers if name.lower() in (b"traceparent", b"x-request-id")}
-    if trace := traceparent(named.get(b"traceparent", b"").decode("latin-1")):
+    ids = {name.lower(): value for name, value in headers if name.lower() in (b"traceparent", b"x-request-id")}
+    if trace := traceparent(ids.get(b"traceparent", b"").decode("latin-1")):
         return trace["trace"]
-    return named.get(b"x-request-id", b"").decode("latin-1")[:128] or secrets.token_hex(16)
+    return ids.get(b"x-request-id", b"").decode("latin-1")[:128] or secrets.token_hex(16)

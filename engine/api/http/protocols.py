@@ -49,13 +49,15 @@ HEAD_BYTES_MAX = 1 << 20
 HEADERS_MAX = 1000
 HEADER_OVERHEAD_BYTES = 200
 """The memory for the objects of one header, beside its text."""
-BEHIND_BYTES_MAX = 1 << 16
+PIPELINED_BYTES_MAX = 1 << 16
 """If more than this waits behind the current request, reading from the client pauses."""
 
 
 def hypercorn_config() -> Config:
-    """Hypercorn's defaults are for web sites. Docker's clients keep connections for hours, send credentials in long
-    headers, and read this engine's Server header."""
+    """Return hypercorn's settings for Docker's clients.
+
+    They keep connections for hours, send credentials in long headers, and read this engine's Server header.
+    """
     config = Config()
     config.accesslog = None
     config.errorlog = None
@@ -70,16 +72,16 @@ class Client(Protocol):
 
     async def send(self, data: bytes) -> None: ...
 
-    async def rest(self, *, idle: bool) -> None:
-        """idle: whether no request is in progress."""
+    async def set_idle(self, *, idle: bool) -> None:
+        """Record whether a request is in progress, and start the matching deadline."""
 
     async def linger(self) -> None:
-        """No more data will be sent."""
+        """Shut down sending, and close the connection soon."""
 
     def await_rest_of_head(self) -> None:
         """A part of a request's head has arrived. The first call starts the deadline for the rest."""
 
-    async def hold(self, size: int) -> bool:
+    async def reserve_memory(self, size: int) -> bool:
         """Charge the client for the bytes that the protocol now keeps. If that fails, refuse, and return False."""
 
     async def refuse(self, status: int, message: str) -> None:
@@ -90,30 +92,38 @@ class Server:
     """What all connections of one application share."""
 
     def __init__(self, app: EngineApp) -> None:
-        self.app, self.config, self.context = ASGIWrapper(app), hypercorn_config(), WorkerContext(None)
+        self.app = ASGIWrapper(app)
+        self.config = hypercorn_config()
+        self.context = WorkerContext(None)
 
     @property
     def closing(self) -> bool:
         return self.context.terminated.is_set()
 
     async def close(self) -> None:
-        """Make every connection end after its current request. The response says so, or the client would send
-        another and lose it."""
+        """Make every connection end after its current request.
+
+        The response says so, or the client would send another request and lose it.
+        """
         self.config.keep_alive_max_requests = 0
         await self.context.terminated.set()
 
 
 class HttpProtocols:
-    """The protocols of one connection. `handle` takes the client's bytes; responses go to `client`."""
+    """The protocols of one connection. `handle` takes the client's bytes; responses go to `client`.
+
+    Args:
+        nursery: Runs the requests.
+        state: Data about the client, which each request gets.
+    """
 
     def __init__(self, server: Server, client: Client, sock: Any, nursery: trio.Nursery, state: dict[str, Any]) -> None:
-        """nursery: runs the requests. state: data about the client, for each request."""
         self._client = client
         self._nursery = nursery
         peer = parse_socket_addr(sock.family, sock.getpeername())
-        own = parse_socket_addr(sock.family, sock.getsockname())
+        local = parse_socket_addr(sock.family, sock.getsockname())
         shared = (server.app, server.config, server.context, RequestRunner(nursery), ConnectionState(state))
-        end = (False, peer, own, self._take)
+        end = (False, peer, local, self._handle_event)
         self._protocol = EngineProtocol(client, *shared, *end)
 
     @property
@@ -136,26 +146,29 @@ class HttpProtocols:
         """Release the current request for a hijack. Returns the data that was read after it."""
         return self._protocol.forget_stream()
 
-    async def _take(self, event: Event) -> None:
+    async def _handle_event(self, event: Event) -> None:
         """Handle an event of the protocol."""
         if isinstance(event, RawData):
             await self._client.send(event.data)
         elif isinstance(event, Updated):
-            behind = event.idle and self._protocol.connection.trailing_data[0]
+            has_pipelined_request = event.idle and self._protocol.connection.trailing_data[0]
             if event.idle:
                 await self._protocol.forget_head()
-            if behind:
+            if has_pipelined_request:
                 self._nursery.start_soon(self._protocol.resume, name="next request")
             else:
-                await self._client.rest(idle=event.idle)
+                await self._client.set_idle(idle=event.idle)
         elif isinstance(event, Closed):
             await self._client.linger()
             await self._protocol.handle(Closed())
 
 
 class Inbox:
-    """The messages for one request's route, limited by their bytes. A disconnect is delivered before everything else.
-    When the route has ended, `put` discards messages, so that reading from the socket never waits for it."""
+    """The messages for one request's route, limited by their bytes.
+
+    A disconnect is delivered before everything else. When the route has ended, `put` discards messages, so that reading
+    from the socket never waits for it.
+    """
 
     def __init__(self) -> None:
         self._messages: deque[ASGIReceiveEvent] = deque()
@@ -188,14 +201,16 @@ class Inbox:
         self._wake()
         return message
 
-    def take_whole(self, on_disconnect: Callable[[], None]) -> bytes | None:
-        """Return the body if all of it has arrived, else None. Then no task has to wait in `take`, and a disconnect
-        calls `on_disconnect`."""
-        parts = cast(deque[dict[str, Any]], self._messages)
-        if self._disconnected or not parts or parts[-1]["more_body"]:
+    def take_complete_body(self, on_disconnect: Callable[[], None]) -> bytes | None:
+        """Return the body if all of it has arrived, else None.
+
+        In the first case no task has to wait in `take`, and a disconnect calls `on_disconnect`.
+        """
+        messages = cast(deque[dict[str, Any]], self._messages)
+        if self._disconnected or not messages or messages[-1]["more_body"]:
             return None
         self._on_disconnect = on_disconnect
-        return b"".join(part["body"] for part in parts)
+        return b"".join(message["body"] for message in messages)
 
     def finish(self) -> None:
         self._finished = True
@@ -223,7 +238,7 @@ class RequestRunner(TaskGroup):
         send: Callable[[ASGISendEvent | None], Awaitable[None]],
     ) -> Callable[[ASGIReceiveEvent], Awaitable[None]]:
         inbox = Inbox()
-        scope["state"] = ConnectionState({**scope["state"], "take_whole": inbox.take_whole})
+        scope["state"] = ConnectionState({**scope["state"], "take_complete_body": inbox.take_complete_body})
         self._requests.start_soon(self._run_app, app, scope, inbox, send)
         return inbox.put
 
@@ -252,8 +267,10 @@ class _Paused(Exception):  # noqa: N818 - no error
 
 
 class _NextRequest:
-    """Replaces the event on which hypercorn stops reading the connection until the current request has ended. While
-    reading is stopped, a disconnect would go unnoticed."""
+    """Replaces the event on which hypercorn stops reading until the current request has ended.
+
+    While reading is stopped, a disconnect would go unnoticed.
+    """
 
     def __init__(self) -> None:
         self.free = trio.Event()
@@ -267,11 +284,14 @@ class _NextRequest:
 
 
 class EngineProtocol(H11Protocol):
-    """HTTP/1.1 that treats `Upgrade: h2c` like other upgrades, can release a request, sends reason phrases (docker-py
-    shows them to users), and sends the headers together with a body of known length."""
+    """Hypercorn's HTTP/1.1, adapted to Docker's clients.
+
+    It treats `Upgrade: h2c` like other upgrades, can release a request, sends reason phrases (docker-py shows them to
+    users), and sends the headers together with a body of known length.
+    """
 
     _head = b""
-    _doubtful = False
+    _has_ambiguous_length = False
     """Whether the request gave its length in two ways, so that another program may see its end elsewhere."""
 
     _request_bytes = 0
@@ -300,7 +320,7 @@ class EngineProtocol(H11Protocol):
         finally:
             self._reading.release()
         await self._account_for_input()
-        if len(self.connection.trailing_data[0]) > BEHIND_BYTES_MAX:
+        if len(self.connection.trailing_data[0]) > PIPELINED_BYTES_MAX:
             await self._next.free.wait()
 
     async def resume(self) -> None:
@@ -313,7 +333,7 @@ class EngineProtocol(H11Protocol):
     async def forget_head(self) -> None:
         """Stop charging the client for a request that has ended."""
         self._request_bytes = 0
-        await self._client.hold(len(self.connection.trailing_data[0]))
+        await self._client.reserve_memory(len(self.connection.trailing_data[0]))
 
     async def _account_for_input(self) -> None:
         """Charge the client for input that cannot be handled yet, and limit a head that is still arriving."""
@@ -322,7 +342,7 @@ class EngineProtocol(H11Protocol):
             self._client.await_rest_of_head()
             if unparsed.count(b"\n") > HEADERS_MAX:
                 await self._client.refuse(431, f"the request has more than {HEADERS_MAX} headers")
-        await self._client.hold(self._request_bytes + len(unparsed))
+        await self._client.reserve_memory(self._request_bytes + len(unparsed))
 
     async def stream_send(self, event: StreamEvent) -> None:
         if isinstance(event, ResponseEvent) and event.status_code >= 200:
@@ -339,8 +359,8 @@ class EngineProtocol(H11Protocol):
 
     async def _send_head(self, event: ResponseEvent) -> None:
         fields = [*event.headers, (b"date", formatdate(usegmt=True).encode())]
-        # RFC 9112, 6.3: what follows a doubtful request cannot be trusted
-        if self._doubtful or self.context.terminated.is_set():
+        # RFC 9112, 6.3: what follows a request of ambiguous length cannot be trusted
+        if self._has_ambiguous_length or self.context.terminated.is_set():
             fields.append((b"connection", b"close"))
         head = self._encode(_response(event.status_code, tuple(fields)))
         if any(name.lower() == b"content-length" for name, _ in event.headers):
@@ -364,7 +384,7 @@ class EngineProtocol(H11Protocol):
             await self._client.refuse(431, f"the request has more than {HEADERS_MAX} headers")
             return
         self._request_bytes = len(request.target) + memory_of(headers)
-        if not await self._client.hold(self._request_bytes):
+        if not await self._client.reserve_memory(self._request_bytes):
             return
         end = (self.ssl, self.client, self.server, self.stream_send, STREAM_ID)
         self.stream = HTTPStream(self.app, self.config, self.context, self.task_group, *end)
@@ -384,11 +404,17 @@ class EngineProtocol(H11Protocol):
     async def _check_protocol(self, event: h11.Request) -> None:
         if event.method == b"PRI" and event.target == b"*" and event.http_version == b"2.0":
             raise Http2Preface(b"PRI * HTTP/2.0\r\n\r\n" + self.connection.trailing_data[0])
-        self._doubtful = {name for name, _ in event.headers} >= {b"content-length", b"transfer-encoding"}
+        self._has_ambiguous_length = {name for name, _ in event.headers} >= {b"content-length", b"transfer-encoding"}
 
     def forget_stream(self) -> bytes:
-        """Release the current request for a hijack: nothing that it sends reaches the socket any more. Returns the data
-        that was read after it. Raises DriverError if the client has disconnected."""
+        """Release the current request for a hijack: nothing that it sends reaches the socket any more.
+
+        Returns:
+            The data that was read after the request.
+
+        Raises:
+            DriverError: The client has disconnected.
+        """
         if self.stream is None:
             raise DriverError("hijack", "the client has disconnected", kind=ErrorKind.UNAVAILABLE)
         self.stream.closed = True
@@ -410,8 +436,10 @@ def memory_of(headers: Iterable[tuple[Sized, Sized]]) -> int:
 
 
 def origin_form(target: bytes) -> bytes:
-    """Return path and query of a request target. Clients that use a proxy send a complete URL, which every server must
-    accept (RFC 9112, 3.2.2)."""
+    """Return path and query of a request target.
+
+    Clients that use a proxy send a complete URL, which every server must accept (RFC 9112, 3.2.2).
+    """
     absolute = None if target.startswith(b"/") else _ABSOLUTE.match(target.decode("latin-1"))
     if absolute is None:
         return target

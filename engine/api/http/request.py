@@ -30,16 +30,20 @@ WHOLE_BODY_S = 120.0
 
 
 class Body:
-    """The body of a request. `async for` yields it in pieces, `await` returns it as a whole, once, if it has at most
-    4 MiB. Quart's own body buffers everything, so with a slow route an archive of gigabytes would be in memory."""
+    """The body of a request.
+
+    `async for` yields it in chunks. `await` returns it as a whole, once, if it has at most 4 MiB. Quart's own body
+    buffers everything, so with a slow route an archive of gigabytes would be in memory.
+    """
 
     def __init__(self, expected_content_length: int | None = None, max_content_length: int | None = None) -> None:
-        """Has the parameters with which Quart creates bodies. Pieces have no limit for their total length."""
+        """Take the parameters with which Quart creates bodies, and ignore them: a streamed body has no limit."""
         self._data: bytes | bytearray = b""
         self._complete = False
         self.charge: Charge | None = None
         """Pays for a body that is read as a whole. None if the request has not come through a listener."""
-        self._arrived, self._drained = trio.Event(), trio.Event()
+        self._arrived = trio.Event()
+        self._drained = trio.Event()
 
     @property
     def complete(self) -> bool:
@@ -58,7 +62,7 @@ class Body:
         self._complete = True
         self._arrived.set()
 
-    async def room(self) -> None:
+    async def wait_for_room(self) -> None:
         """Wait while more than 1 MiB is unread, so that the client sends no more."""
         while len(self._data) > BODY_UNREAD_BYTES_MAX:
             self._drained = trio.Event()
@@ -72,7 +76,7 @@ class Body:
     async def __anext__(self) -> bytes:
         """Return everything that was received since the last piece, without copying it."""
         while not self._data and not self._complete:
-            await self._more()
+            await self._wait_for_data()
         if not self._data:
             raise StopAsyncIteration
         data, self._data = self._data, b""
@@ -80,20 +84,19 @@ class Body:
         return cast(bytes, data)
 
     def __await__(self) -> Generator[Any, None, bytes]:
-        return self._whole().__await__()
+        return self._read_all().__await__()
 
-    async def _whole(self) -> bytes:
-        """Raises RequestEntityTooLarge, and as `_collect`."""
-        whole = await self._collect()
-        if len(whole) > WHOLE_BODY_BYTES_MAX:
+    async def _read_all(self) -> bytes:
+        body = await self._collect()
+        if len(body) > WHOLE_BODY_BYTES_MAX:
             raise RequestEntityTooLarge("http: request body too large")
-        return bytes(whole)
+        return bytes(body)
 
     async def peek(self) -> bytes:
         """Return the body, or more than 4 MiB of it, and leave it for the route. Raises as `_collect`."""
-        seen = await self._collect()
-        self._data = seen + self._data
-        return bytes(seen)
+        body = await self._collect()
+        self._data = body + self._data
+        return bytes(body)
 
     async def _collect(self) -> bytearray:
         """Read to the end, or to beyond 4 MiB.
@@ -104,8 +107,8 @@ class Body:
         """
         collected = bytearray()
         with trio.move_on_after(WHOLE_BODY_S):
-            async for part in self:
-                collected += part
+            async for chunk in self:
+                collected += chunk
                 if self.charge is not None and not self.charge.resize(len(collected)):
                     raise TooManyRequests(TOO_MUCH_MEMORY)
                 if len(collected) > WHOLE_BODY_BYTES_MAX:
@@ -113,12 +116,14 @@ class Body:
             return collected
         raise RequestTimeout("the request's body did not arrive in time")
 
-    async def _more(self) -> None:
+    async def _wait_for_data(self) -> None:
         self._arrived = trio.Event()
         await self._arrived.wait()
 
 
 class EngineRequest(TrioRequest):
+    """A request, with its client, its API version and its nursery."""
+
     body_class = Body  # type: ignore[assignment]  # it has all that Quart uses
     body: Body  # type: ignore[assignment]
     nursery: trio.Nursery
@@ -126,7 +131,7 @@ class EngineRequest(TrioRequest):
 
     @property
     def state(self) -> Mapping[str, Any]:
-        """peer, connection: the client's. correlation: the request's id in the log."""
+        """What the server knows of the request: its `peer`, its `connection`, and its `correlation` id in the log."""
         return cast(Mapping[str, Any], self.scope["state"])
 
     @property
@@ -153,19 +158,19 @@ class EngineRequest(TrioRequest):
         text = self.query_string.decode("latin-1")
         return MultiDict(parse_qsl(text, keep_blank_values=True, errors="replace"))
 
-    def at_end(self, call: Callable[[], None]) -> None:
+    def at_end(self, callback: Callable[[], None]) -> None:
         """Call something after the last byte of the response, or when the client disconnects."""
 
         async def wait() -> None:
             try:
                 await trio.sleep_forever()
             finally:
-                call()
+                callback()
 
-        self.beside(wait, "end of the request")
+        self.spawn(wait, "end of the request")
 
-    def beside(self, work: Callable[[], Awaitable[None]], name: str) -> None:
-        """Run something until it ends or the request ends."""
+    def spawn(self, work: Callable[[], Awaitable[None]], name: str) -> None:
+        """Run a task until it ends or the request ends."""
         self.nursery.start_soon(work, name=name)
 
 

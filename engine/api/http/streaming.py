@@ -39,13 +39,16 @@ Emit = Callable[[object], Awaitable[None]]
 
 
 def frame(stream: int, data: bytes) -> bytes:
-    """Return one frame of a multiplexed stream (EXE-02): stream number, three zeros, big-endian length, data."""
+    """Return one frame of a multiplexed stream: stream number, three zeros, big-endian length, data."""
     return _FRAME_HEAD.pack(stream, len(data)) + data
 
 
 def raw_response(chunks: AsyncIterator[bytes], content_type: str) -> Response:
-    """Stream bytes (archives, frames). An error after the first chunk closes the connection, so that a client does not
-    take a part of an archive for the whole."""
+    """Stream bytes, such as an archive.
+
+    An error after the first chunk closes the connection, so that a client does not take a part of an archive for the
+    whole.
+    """
     return Response(chunks, content_type=content_type)
 
 
@@ -79,26 +82,30 @@ def json_stream(messages: AsyncIterator[object], content_type: str = JSON) -> Re
 async def progress_stream(
     produce: Callable[[Emit], Awaitable[None]], content_type: str = JSON, *, always_ok: bool = False
 ) -> Response:
-    """Respond to pull, push, load and build: `produce(emit)` runs in the background of the request.
+    """Respond to pull, push, load and build with a stream of JSON messages.
 
     An exception before the first message is raised here and becomes a status code. A later one becomes Docker's last
-    line `{"errorDetail":{"message":...},"error":...}`, because the status was sent already. always_ok: also send the
-    first one as a line, because clients of load read only the stream.
+    line `{"errorDetail":{"message":...},"error":...}`, because the status was sent already.
+
+    Args:
+        produce: Does the work and emits the messages, in a task of the request.
+        content_type: That of the response.
+        always_ok: Send an early exception as a line too, because clients of load read only the stream.
     """
     outgoing, incoming = trio.open_memory_channel[object](0)
-    failure: list[Exception] = []
+    failures: list[Exception] = []
 
     async def run() -> None:
         async with outgoing:
             try:
                 await produce(outgoing.send)
             except Exception as error:
-                failure.append(error)
+                failures.append(error)
 
-    current_request().beside(run, name="progress")
+    current_request().spawn(run, name="progress")
     first = await _next(incoming)
-    if first is None and failure and not always_ok:
-        raise failure[0]
+    if first is None and failures and not always_ok:
+        raise failures[0]
 
     async def messages() -> AsyncIterator[object]:
         async with incoming:
@@ -106,8 +113,8 @@ async def progress_stream(
                 yield first
                 async for message in incoming:
                     yield message
-        if failure:
-            yield error_line(failure[0])
+        if failures:
+            yield error_line(failures[0])
 
     return json_stream(messages(), content_type)
 
@@ -122,12 +129,14 @@ def error_line(error: Exception) -> dict[str, object]:
     return {"errorDetail": {**detail, "message": message}, "error": message}
 
 
-async def outlasting(engine: trio.Nursery, work: Callable[[], Awaitable[T]], charge: Charge | None) -> T:
-    """Return the result of work that continues if its client disconnects: it runs in the engine's nursery and ends with
-    that.
+async def run_detached(nursery: trio.Nursery, work: Callable[[], Awaitable[T]], charge: Charge | None) -> T:
+    """Run work that continues if its client disconnects, and return its result.
 
     Args:
+        nursery: The engine's, with which the work ends.
+        work: Its exception is raised here.
         charge: Pays for the task as long as it runs, so that a client cannot leave any number of them behind.
+
     Raises:
         TooManyRequests: The client's quota is used up.
     """
@@ -148,7 +157,7 @@ async def outlasting(engine: trio.Nursery, work: Callable[[], Awaitable[T]], cha
         finally:
             done.set()
 
-    engine.start_soon(run, name="outlasting")
+    nursery.start_soon(run, name="detached request")
     await done.wait()
     for failure in failures:
         raise failure

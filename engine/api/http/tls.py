@@ -1,7 +1,7 @@
-"""TLS on tcp listeners (API-12).
+"""TLS on tcp listeners.
 
-A TLS session cannot be passed to another process, but a hijacked connection must be. So this module ends TLS and
-relays the plain bytes to a socket pair, whose other end is served like any connection. Does not know: HTTP.
+A TLS session cannot be passed to another process, but a hijacked connection must be. So this module terminates TLS and
+relays the decrypted bytes to a socket pair, whose other end is served like any connection. Does not know: HTTP.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from engine.tls.stream import TlsStream
 logger = logging.getLogger("ishmael.tls")
 HANDSHAKE_S = 10.0
 HANDSHAKES_MAX = 256
-"""One more ends the oldest of the host that has most, so that a silent stranger cannot keep clients out."""
-COMPLAINTS_APART_S = 1.0
-_GONE = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
+"""One more ends the oldest of the host that has most, so that a silent attacker cannot keep clients out."""
+WARNING_INTERVAL_S = 1.0
+_DISCONNECTS = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 
 
 def server_context(config: DaemonConfig) -> ssl.SSLContext:
@@ -48,19 +48,22 @@ def server_context(config: DaemonConfig) -> ssl.SSLContext:
         try:
             context.load_verify_locations(config.tlscacert)
         except OSError as error:
-            words = f'could not read CA certificate "{config.tlscacert}": {error}'
-            raise ConfigError(f"invalid TLS configuration: {words}") from error
+            message = f'could not read CA certificate "{config.tlscacert}": {error}'
+            raise ConfigError(f"invalid TLS configuration: {message}") from error
     return context
 
 
 def _validities(config: DaemonConfig) -> dict[str, tuple[int, int]]:
-    """A chain is valid until its first certificate expires, and a list of authorities until its last one does."""
+    """Return the period of validity of each certificate file.
+
+    A chain is valid until its first certificate expires, and a list of authorities until its last one does.
+    """
     validities = {}
     for path, choose in ((config.tlscert, min), (config.tlscacert if config.tlsverify else "", max)):
         with contextlib.suppress(OSError, ValueError):  # OpenSSL accepts more formats.
             certificates = x509.load_pem_x509_certificates(Path(path).read_bytes())
-            deciding = choose(certificates, key=lambda certificate: certificate.not_valid_after_utc)
-            start, end = deciding.not_valid_before_utc, deciding.not_valid_after_utc
+            decisive = choose(certificates, key=lambda certificate: certificate.not_valid_after_utc)
+            start, end = decisive.not_valid_before_utc, decisive.not_valid_after_utc
             validities[path] = int(start.timestamp()) * 10**9, int(end.timestamp()) * 10**9
     return validities
 
@@ -85,16 +88,16 @@ class TlsTerminator:
         self, stream: trio.SocketStream, handle: Callable[[trio.SocketStream, Peer], Awaitable[None]]
     ) -> None:
         """Call `handle` with the plain side of a connection, and relay until every process has closed that side."""
-        with stream.socket, contextlib.suppress(*_GONE):
+        with stream.socket, contextlib.suppress(*_DISCONNECTS):
             peer = Peer.of(stream.socket)
             secure = TlsStream(stream, self._context, server_side=True)
             if not await self._handshake(secure, stream, peer):
                 return
-            ours, theirs = trio.socket.socketpair()
+            relay_end, server_end = trio.socket.socketpair()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(handle, trio.SocketStream(theirs), peer)
-                with ours, contextlib.suppress(*_GONE):
-                    await _relay(secure, trio.SocketStream(ours))
+                nursery.start_soon(handle, trio.SocketStream(server_end), peer)
+                with relay_end, contextlib.suppress(*_DISCONNECTS):
+                    await _relay(secure, trio.SocketStream(relay_end))
                     await _close(secure, stream)
 
     async def _handshake(self, secure: TlsStream, stream: trio.SocketStream, peer: Peer) -> bool:
@@ -110,7 +113,7 @@ class TlsTerminator:
                 await secure.do_handshake()
             except trio.BrokenResourceError as error:
                 if trio.current_time() >= self._quiet_until:
-                    self._quiet_until = trio.current_time() + COMPLAINTS_APART_S
+                    self._quiet_until = trio.current_time() + WARNING_INTERVAL_S
                     logger.warning("TLS handshake error from %s: %s", peer.address, error.__cause__)
                 await _linger(stream)  # so that the client reads the alert
                 return False
@@ -119,41 +122,42 @@ class TlsTerminator:
             if certificate := secure.ssl_object.getpeercert(binary_form=True):
                 details: Any = secure.ssl_object.getpeercert()
                 names = [value for part in details["subject"] for key, value in part if key == "commonName"]
-                peer.certificate, peer.common_name = ssl.DER_cert_to_PEM_cert(certificate), names[-1] if names else ""
+                peer.certificate = ssl.DER_cert_to_PEM_cert(certificate)
+                peer.common_name = names[-1] if names else ""
             return True
         return False
 
 
-async def _relay(secure: TlsStream, plain: trio.SocketStream) -> None:
-    """The client's close_notify ends only its input, as `docker run -i` needs it."""
+async def _relay(secure: TlsStream, decrypted: trio.SocketStream) -> None:
+    """Copy in both directions. The client's close_notify ends only its input, as `docker run -i` needs it."""
 
-    async def inward() -> None:
+    async def copy_input() -> None:
         try:
             while data := await secure.receive_some(READ_BYTES):
-                with contextlib.suppress(*_GONE):  # the response may still be on its way
-                    await plain.send_all(data)
-        except _GONE:
+                with contextlib.suppress(*_DISCONNECTS):  # the response may still be on its way
+                    await decrypted.send_all(data)
+        except _DISCONNECTS:
             nursery.cancel_scope.cancel()
-        with contextlib.suppress(*_GONE):
-            await plain.send_eof()
+        with contextlib.suppress(*_DISCONNECTS):
+            await decrypted.send_eof()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(inward, name="TLS input")
-        with contextlib.suppress(*_GONE):
-            while data := await plain.receive_some(READ_BYTES):
+        nursery.start_soon(copy_input, name="TLS input")
+        with contextlib.suppress(*_DISCONNECTS):
+            while data := await decrypted.receive_some(READ_BYTES):
                 await secure.send_all(data)
         nursery.cancel_scope.cancel()
 
 
 async def _close(secure: TlsStream, stream: trio.SocketStream) -> None:
-    with stream.socket.dup() as kept:
+    with stream.socket.dup() as duplicate:
         with trio.move_on_after(HANDSHAKE_S):
             await secure.aclose()
-        await _linger(trio.SocketStream(kept))
+        await _linger(trio.SocketStream(duplicate))
 
 
 async def _linger(stream: trio.SocketStream) -> None:
-    """Closing with unread input would reset the connection, and the client would lose the last bytes."""
+    """Discard input for a while. Closing with unread input would reset the connection, and lose the last bytes."""
     await stream.send_eof()
     with trio.move_on_after(LINGER_S):
         while await stream.receive_some(READ_BYTES):

@@ -1,5 +1,4 @@
-"""A websocket over a hijacked connection (EXE-05): the handshake, and the conversion between messages and a byte
-stream.
+"""A websocket over a hijacked connection: the handshake, and the conversion between messages and a byte stream.
 
 wsproto implements RFC 6455. The other end of the byte stream is a socket that the copier takes over. This is the only
 attachment whose data passes through the engine, because the copier does not know websockets.
@@ -43,12 +42,12 @@ class WebSocket:
     async def send(self, data: bytes) -> None:
         """Send one message."""
         if self._text is None:
-            await self._put(BytesMessage(data=data))
+            await self._send_event(BytesMessage(data=data))
         elif text := self._text.decode(data):
-            await self._put(TextMessage(data=text))
+            await self._send_event(TextMessage(data=text))
 
     async def close(self) -> None:
-        await self._put(CloseConnection(code=NORMAL_CLOSURE))
+        await self._send_event(CloseConnection(code=NORMAL_CLOSURE))
 
     async def received(self) -> AsyncIterator[bytes]:
         """Yield what the client sends, until it closes or disconnects. Answers pings."""
@@ -65,14 +64,14 @@ class WebSocket:
                     case TextMessage(data=text):
                         yield text.encode()
                     case Ping():
-                        await self._put(event.response())
+                        await self._send_event(event.response())
                     case CloseConnection():
-                        await self._put(event.response())
+                        await self._send_event(event.response())
                         return
                     case _:
                         pass
 
-    async def _put(self, event: BytesMessage | TextMessage | CloseConnection | Pong) -> None:
+    async def _send_event(self, event: BytesMessage | TextMessage | CloseConnection | Pong) -> None:
         async with self._sending:
             try:
                 data = self._connection.send(event)
@@ -83,8 +82,11 @@ class WebSocket:
 
 @asynccontextmanager
 async def websocket(request: EngineRequest) -> AsyncIterator[WebSocket]:
-    """Make the handshake and take the connection over. Raises Rejected(INVALID) if the request is not for a
-    websocket."""
+    """Make the handshake and take the connection over.
+
+    Raises:
+        Rejected: The request is not for a websocket.
+    """
     connection = WSConnection(ConnectionType.SERVER)
     headers = [(name.lower().encode(), value.encode()) for name, value in request.headers.items()]
     try:
@@ -95,19 +97,21 @@ async def websocket(request: EngineRequest) -> AsyncIterator[WebSocket]:
         head = connection.send(AcceptConnection(extra_headers=extra))
     except (RemoteProtocolError, LocalProtocolError) as error:
         raise Rejected(Reason.INVALID, f"bad websocket handshake: {error}") from error
-    async with hijack(request, multiplexed=False, answer=head) as client:
+    async with hijack(request, multiplexed=False, response_head=head) as client:
         yield WebSocket(client, connection, binary=request.api_version >= BINARY_SINCE)
 
 
-async def bridge(client: WebSocket, ours: socket.socket) -> None:
-    """Copy in both directions until the output ends or the client closes. A websocket cannot be half-closed, so that
-    ends both the input and the attachment."""
-    ours.setblocking(False)
-    stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours))
+async def bridge(client: WebSocket, sock: socket.socket) -> None:
+    """Copy in both directions until the output ends or the client closes.
+
+    A websocket cannot be half-closed, so its close ends both the input and the attachment.
+    """
+    sock.setblocking(False)
+    stream = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
 
     async with stream, trio.open_nursery() as nursery:
 
-        async def inwards() -> None:
+        async def copy_input() -> None:
             async for data in client.received():
                 with suppress(trio.BrokenResourceError, trio.ClosedResourceError):  # the process reads no more input
                     await stream.send_all(data)
@@ -115,7 +119,7 @@ async def bridge(client: WebSocket, ours: socket.socket) -> None:
                 await stream.send_eof()
             nursery.cancel_scope.cancel()
 
-        nursery.start_soon(inwards, name="websocket input")
+        nursery.start_soon(copy_input, name="websocket input")
         with suppress(trio.BrokenResourceError):  # the copier has ended, and with it the output
             while data := await stream.receive_some(READ_BYTES):
                 await client.send(bytes(data))

@@ -14,7 +14,7 @@ from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import progress_stream
-from engine.api.params import Query, cause_of, forgiven_credentials
+from engine.api.params import Query, cause_of, optional_credentials
 from engine.errors import Reason, Rejected
 from engine.operations.plugin.manager import PluginManager
 from engine.planning.plugin import PluginPull, plugin_name
@@ -94,13 +94,13 @@ def _add_transfers(routes: Blueprint, manager: Callable[[], PluginManager]) -> N
 
     @routes.post("/<path:name>/push")
     async def push(name: str) -> Response:
-        credentials = forgiven_credentials(request)
+        credentials = optional_credentials(request)
         return await progress_stream(lambda emit: manager().push(name, credentials, emit))
 
 
 def _pull_request() -> PluginPull:
     remote = parse(Query.of(request).text("remote")).with_default_tag()
-    return PluginPull(remote=remote, credentials=forgiven_credentials(request))
+    return PluginPull(remote=remote, credentials=optional_credentials(request))
 
 
 def _document(plugins: PluginManager, state: PluginState) -> dict[str, object]:

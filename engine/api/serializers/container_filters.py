@@ -1,12 +1,10 @@
-"""`docker ps --filter`: selects containers (CTR-21).
+"""`docker ps --filter`: selects containers.
 
 Unknown keys are refused. A name is a regular expression; health and status must match exactly. Source: moby
 daemon/list.go.
 """
 
 from __future__ import annotations
-
-from typing import Any
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
@@ -15,6 +13,8 @@ from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 from engine.operations.filters import Filters
 from engine.planning.container.status import status_of
+from engine.projections.images import Images
+from engine.projections.views import Views
 
 ACCEPTED = frozenset(
     [
@@ -44,23 +44,24 @@ HEALTHS = ("none", "starting", "healthy", "unhealthy")
 class ContainerFilter:
     """A filter over the current projections. Raises Rejected(INVALID) for unknown keys and values."""
 
-    def __init__(self, filters: Filters, views: Any) -> None:
+    def __init__(self, filters: Filters, views: Views) -> None:
         self._filters = filters.validate(ACCEPTED)
         self._views = views
-        for key, what, allowed in (("status", "state", STATUSES), ("health", "health", HEALTHS)):
+        for key, noun, allowed in (("status", "state", STATUSES), ("health", "health", HEALTHS)):
             for value in filters.get(key):
                 if value not in allowed:
-                    words = f"invalid value for {what} ({value}): must be one of {', '.join(allowed)}"
-                    raise Rejected(Reason.INVALID, f"invalid filter '{key}={value}': {words}")
+                    message = f"invalid value for {noun} ({value}): must be one of {', '.join(allowed)}"
+                    raise Rejected(Reason.INVALID, f"invalid filter '{key}={value}': {message}")
         self._is_task = filters.boolean("is-task", default=False)
-        self._published, self._exposed = self._ports("publish"), self._ports("expose")
-        self._exited = tuple(self._number(value) for value in filters.get("exited"))
-        self._before = self._moment("before")
-        self._since = self._moment("since")
-        self._ancestors = self._images()
+        self._published = self._port_bitmaps("publish")
+        self._exposed = self._port_bitmaps("expose")
+        self._exited = tuple(self._parse_exit_code(value) for value in filters.get("exited"))
+        self._before = self._creation_time("before")
+        self._since = self._creation_time("since")
+        self._ancestors = self._descendant_images()
 
     @property
-    def names_states(self) -> bool:
+    def includes_stopped(self) -> bool:
         """Whether the filter includes stopped containers without `--all`: `status` does, `exited` does not."""
         return "status" in self._filters
 
@@ -76,7 +77,7 @@ class ContainerFilter:
         return (
             ("is-task" not in filters or self._is_task == (TASK_LABEL in (state.config.labels or {})))
             and filters.labels("label", state.config.labels)
-            and self._named(state)
+            and self._matches_name(state)
             and filters.prefix("id", state.container_id)
             and filters.exact("status", status_of(state))
             and filters.exact("health", state.health.status.value)
@@ -94,19 +95,18 @@ class ContainerFilter:
     def _has_exited(state: ContainerState) -> bool:
         return not state.alive and state.has_been_started and status_of(state) != "restarting"
 
-    def _named(self, state: ContainerState) -> bool:
+    def _matches_name(self, state: ContainerState) -> bool:
         names = (state.name, *self._views.containers.link_names(state.container_id))
         return any(self._filters.match_name(f"/{name}") or self._filters.match_name(name) for name in names)
 
     def _has_volume(self, state: ContainerState) -> bool:
-        wanted = self._filters.get("volume")
-        return not wanted or any(
-            value in (point.name, point.source, point.destination) for value in wanted for point in state.mounts
+        volumes = self._filters.get("volume")
+        return not volumes or any(
+            value in (point.name, point.source, point.destination) for value in volumes for point in state.mounts
         )
 
     def _has_ports(self, state: ContainerState) -> bool:
-        """Whether the container has one of the published ports (filter `publish`) or of the container ports (`expose`),
-        and runs."""
+        """Return whether the container is running with one of the ports in the filters `publish` and `expose`."""
         if not self._published and not self._exposed:
             return True
         return any(
@@ -115,44 +115,43 @@ class ContainerFilter:
             for row in ports_rows(state)
         )
 
-    def _ports(self, key: str) -> dict[str, int]:
-        """Return the wanted ports of each protocol as the bits of a number, which has 8 kB at most."""
-        wanted: dict[str, int] = {}
+    def _port_bitmaps(self, key: str) -> dict[str, int]:
+        """Return the filter's ports of each protocol as the bits of a number, which has 8 kB at most."""
+        bitmaps: dict[str, int] = {}
         for value in self._filters.get(key):
             protocol, first, last = _port_range(key, value)
-            wanted[protocol] = wanted.get(protocol, 0) | (2 << last) - (1 << first)
-        return wanted
+            bitmaps[protocol] = bitmaps.get(protocol, 0) | (2 << last) - (1 << first)
+        return bitmaps
 
-    def _number(self, value: str) -> int:
+    def _parse_exit_code(self, value: str) -> int:
         if not regexp.fullmatch(r"[+-]?[0-9]{1,18}", value):
-            words = f'strconv.Atoi: parsing "{value}": invalid syntax'
-            raise Rejected(Reason.INVALID, f"invalid filter 'exited={value}': {words}")
+            message = f'strconv.Atoi: parsing "{value}": invalid syntax'
+            raise Rejected(Reason.INVALID, f"invalid filter 'exited={value}': {message}")
         return int(value)
 
-    def _moment(self, key: str) -> int | None:
+    def _creation_time(self, key: str) -> int | None:
         values = self._filters.get(key)
-        created: int | None = self._views.containers.find(values[0]).created_at if values else None
-        return created
+        return self._views.containers.find(values[0]).created_at if values else None
 
-    def _images(self) -> frozenset[str] | None:
-        wanted = self._filters.get("ancestor")
-        if not wanted:
+    def _descendant_images(self) -> frozenset[str] | None:
+        ancestors = self._filters.get("ancestor")
+        if not ancestors:
             return None
-        found = {image.image_id for value in wanted if (image := self._views.images.lookup(value)) is not None}
+        image_ids = {image.image_id for value in ancestors if (image := self._views.images.lookup(value)) is not None}
         grown = True
         while grown:  # images that were committed from one of them descend from it too
-            children = {image.image_id for image in self._views.images if image.parent in found}
-            grown = not children <= found
-            found |= children
-        return frozenset(found)
+            children = {image.image_id for image in self._views.images if image.parent in image_ids}
+            grown = not children <= image_ids
+            image_ids |= children
+        return frozenset(image_ids)
 
     def _on_network(self, state: ContainerState) -> bool:
         """Match a network's name, or a prefix of its id if the container has joined it. Source: moby daemon/list.go."""
-        wanted = self._filters.get("network")
-        return not wanted or any(
+        networks = self._filters.get("network")
+        return not networks or any(
             attachment.name == value or attachment.network_id.startswith(value)
             for attachment in state.networks
-            for value in wanted
+            for value in networks
         )
 
 
@@ -168,10 +167,9 @@ def _port_range(key: str, value: str) -> tuple[str, int, int]:
     return protocol or "tcp", int(first), int(last)
 
 
-def image_name(state: ContainerState, images: Any) -> str:
-    """Return the IMAGE column: the name from which the container was created if it still refers to the same image, else
-    the id."""
-    named = images.lookup(state.config.image)
-    if named is not None and named.image_id == state.image_id:
+def image_name(state: ContainerState, images: Images) -> str:
+    """Return the IMAGE column: the name from which the container was created, or the id if that name has moved."""
+    image = images.lookup(state.config.image)
+    if image is not None and image.image_id == state.image_id:
         return state.config.image
     return state.image_id

@@ -16,7 +16,7 @@ from engine.planning.container.status import counts_as_running
 from engine.projections.views import Views
 
 NS = 1_000_000_000
-GATES = ((1, 45), (1, 46), (1, 48), (1, 52))
+FORMAT_CHANGES = ((1, 45), (1, 46), (1, 48), (1, 52))
 """The versions at which the format of a row changes."""
 
 
@@ -29,15 +29,19 @@ class _Row(msgspec.Struct, frozen=True):
 
 
 class _Listing(msgspec.Struct, frozen=True):
-    """stamp: the revisions of the projections, and the second in which it was created."""
+    """A whole response.
+
+    Attributes:
+        stamp: The revisions of the projections, and the second in which it was created.
+    """
 
     stamp: tuple[int, int, int, int]
     body: bytes
 
 
-def _shape(api_version: tuple[int, int]) -> int:
+def _format_of(api_version: tuple[int, int]) -> int:
     """Return the same number for all versions with the same format."""
-    return sum(api_version >= gate for gate in GATES)
+    return sum(api_version >= since for since in FORMAT_CHANGES)
 
 
 class ContainerRows:
@@ -49,23 +53,24 @@ class ContainerRows:
         self._rows: dict[tuple[str, int], _Row] = {}
         self._listings: dict[tuple[bool, int], _Listing] = {}
 
-    def listing(self, now_ns: int, api_version: tuple[int, int], *, everything: bool) -> bytes:
-        """Return `GET /containers/json` without filters. Ages are in whole seconds, so a response is valid for one
-        second."""
+    def listing(self, now_ns: int, api_version: tuple[int, int], *, include_stopped: bool) -> bytes:
+        """Return `GET /containers/json` without filters. Ages are in whole seconds, so it is valid for one second."""
         views = self._views
-        key = (everything, _shape(api_version))
+        key = (include_stopped, _format_of(api_version))
         stamp = (views.containers.revision, views.images.revision, views.networks.revision, now_ns // NS)
-        kept = self._listings.get(key)
-        if kept is None or kept.stamp != stamp:
+        cached = self._listings.get(key)
+        if cached is None or cached.stamp != stamp:
             states = views.containers.newest_first()
-            rows = [self.row(state, now_ns, api_version) for state in states if everything or counts_as_running(state)]
-            kept = self._listings[key] = _Listing(stamp, b"[" + b",".join(rows) + b"]\n")
-            self.keep_only(len(views.containers))
-        return kept.body
+            rows = [
+                self.row(state, now_ns, api_version) for state in states if include_stopped or counts_as_running(state)
+            ]
+            cached = self._listings[key] = _Listing(stamp, b"[" + b",".join(rows) + b"]\n")
+            self.evict_stale_rows(len(views.containers))
+        return cached.body
 
     def row(self, state: ContainerState, now_ns: int, api_version: tuple[int, int]) -> bytes:
         """Return one element of `GET /containers/json` without sizes."""
-        key = (state.container_id, _shape(api_version))
+        key = (state.container_id, _format_of(api_version))
         images, networks = self._views.images.revision, self._views.networks.revision
         link_names = self._views.containers.link_names(state.container_id)
         row = self._rows.get(key)
@@ -80,9 +85,9 @@ class ContainerRows:
             self._rows[key] = row
         return row.head + status_text(state, now_ns).encode() + b'"}'
 
-    def keep_only(self, living: int) -> None:
-        """Remove rows of ended containers when they outnumber the others."""
-        if len(self._rows) > 2 * living * (len(GATES) + 1) + 64:
+    def evict_stale_rows(self, container_count: int) -> None:
+        """Remove the rows of removed containers when they outnumber the others."""
+        if len(self._rows) > 2 * container_count * (len(FORMAT_CHANGES) + 1) + 64:
             self._rows = {
                 key: row for key, row in self._rows.items() if self._views.containers.get(key[0]) is row.state
             }

@@ -1,6 +1,6 @@
 """Containers in Docker's format: the rows of `ps` and the document of `inspect`.
 
-Pure. The route decrypts the environment and passes it in. Differences between API versions: API-31..36.
+Pure. The route decrypts the environment and passes it in.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.api.serializers.full import full, sparse
-from engine.api.serializers.times import rfc3339_nano, status_words
+from engine.api.serializers.times import format_status, rfc3339_nano
 from engine.operations.container.logs import readable_log
 from engine.planning.container.status import counts_as_running, status_of
+from engine.projections.networks import Networks
 
 NS = 1_000_000_000
 
@@ -30,7 +31,7 @@ WINDOWS_ONLY = {"CpuCount": 0, "CpuPercent": 0, "IOMaximumIOps": 0, "IOMaximumBa
 
 def status_text(state: ContainerState, now_ns: int) -> str:
     """Return the STATUS column."""
-    return status_words(
+    return format_status(
         status_of(state),
         now_ns=now_ns,
         started_at_ns=state.started_at,
@@ -42,8 +43,8 @@ def status_text(state: ContainerState, now_ns: int) -> str:
 
 def command_of(state: ContainerState) -> tuple[str, list[str]]:
     """Return (Path, Args): the program and its arguments."""
-    words = [*(state.config.entrypoint or ()), *(state.config.cmd or ())]
-    return (words[0], words[1:]) if words else ("", [])
+    command = [*(state.config.entrypoint or ()), *(state.config.cmd or ())]
+    return (command[0], command[1:]) if command else ("", [])
 
 
 def summary(
@@ -51,18 +52,18 @@ def summary(
     *,
     now_ns: int,
     image_name: str,
-    networks: Any,
+    networks: Networks,
     api_version: tuple[int, int],
     link_names: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Return one element of `GET /containers/json`. image_name: for the IMAGE column. link_names: `web/db`."""
+    """Return one element of `GET /containers/json`. Link names have the form `web/db`."""
     path, arguments = command_of(state)
     row: dict[str, Any] = {
         "Id": state.container_id,
         "Names": [f"/{name}" for name in (state.name, *link_names)],
         "Image": image_name,
         "ImageID": state.image_id,
-        "Command": " ".join([path, *(_quoted(word) for word in arguments)]),
+        "Command": " ".join([path, *(_quoted(argument) for argument in arguments)]),
         "Created": state.created_at // NS,
         "Ports": ports_rows(state),
         "Labels": dict(state.config.labels or {}),
@@ -79,9 +80,9 @@ def summary(
     return row
 
 
-def _quoted(word: str) -> str:
+def _quoted(argument: str) -> str:
     """Quote arguments with spaces, as moby does in the COMMAND column."""
-    return f"'{word}'" if " " in word else word
+    return f"'{argument}'" if " " in argument else argument
 
 
 def ports_rows(state: ContainerState) -> list[dict[str, Any]]:
@@ -133,7 +134,7 @@ def mount_row(point: MountPoint) -> dict[str, Any]:
     return row | {"Mode": point.mode, "RW": point.rw, "Propagation": point.propagation}
 
 
-def endpoint_settings(state: ContainerState, networks: Any, api_version: tuple[int, int]) -> dict[str, Any]:
+def endpoint_settings(state: ContainerState, networks: Networks, api_version: tuple[int, int]) -> dict[str, Any]:
     """`NetworkSettings.Networks`: requested settings and actual values, by network name."""
     joined = {endpoint.network_id: endpoint for endpoint in state.endpoints}
     settings: dict[str, Any] = {}
@@ -182,7 +183,7 @@ def _endpoint(
 
 
 def state_document(state: ContainerState, probes: Sequence[HealthResult]) -> dict[str, Any]:
-    """`State` of inspect. probes: the last results of the health check."""
+    """Return `State` of inspect, with the last results of the health check."""
     status = status_of(state)
     document: dict[str, Any] = {
         "Status": status,
@@ -219,7 +220,7 @@ def inspection(
     *,
     env: Sequence[str],
     probes: Sequence[HealthResult],
-    networks: Any,
+    networks: Networks,
     exec_ids: Iterable[str],
     folder: str,
     etc_folder: str,
@@ -230,8 +231,23 @@ def inspection(
     links: Sequence[str],
     api_version: tuple[int, int],
 ) -> dict[str, Any]:
-    """`GET /containers/{id}/json`. folder: the container's own. etc_folder: has its generated files. graph:
-    `GraphDriver.Data`. apparmor: whether the host has it. links: `/db:/web/database`."""
+    """Return `GET /containers/{id}/json`.
+
+    Args:
+        state: With its secret options decrypted.
+        env: The decrypted environment.
+        probes: The last results of the health check.
+        networks: All networks of this node.
+        exec_ids: Those that have not exited.
+        folder: The container's own.
+        etc_folder: The one with its generated files.
+        storage_driver: The engine's.
+        graph: `GraphDriver.Data`.
+        default_runtime: Shown if the container names none.
+        apparmor: Whether the host has AppArmor.
+        links: Legacy links, as `/db:/web/database`.
+        api_version: The client's.
+    """
     path, arguments = command_of(state)
     ids = list(exec_ids)
     return {
@@ -269,8 +285,7 @@ def _apparmor(state: ContainerState, *, available: bool) -> str:
 
 
 def log_path(state: ContainerState, folder: str) -> str:
-    """Return the log's path, only for json-file, as in Docker. The files of other drivers are only for `docker
-    logs`."""
+    """Return the log's path. As in Docker, only json-file has one: other drivers' files are for `docker logs` alone."""
     file = readable_log(state, folder)
     return file.path if file is not None and file.format == "json-file" else ""
 
@@ -317,7 +332,7 @@ def _config(state: ContainerState, env: Sequence[str], api_version: tuple[int, i
     ):
         if not document[absent] and not (absent == "StopTimeout" and document[absent] == 0):
             del document[absent]
-    main = next((each for each in state.networks if each.name == state.host.network_mode), None)
+    main = next((attachment for attachment in state.networks if attachment.name == state.host.network_mode), None)
     mac_address = document.pop("MacAddress") or (main.config.mac_address if main is not None else "")
     if mac_address and api_version < (1, 52):
         document["MacAddress"] = mac_address
@@ -327,7 +342,7 @@ def _config(state: ContainerState, env: Sequence[str], api_version: tuple[int, i
     return document
 
 
-def _network_settings(state: ContainerState, networks: Any, api_version: tuple[int, int]) -> dict[str, Any]:
+def _network_settings(state: ContainerState, networks: Networks, api_version: tuple[int, int]) -> dict[str, Any]:
     per_network = endpoint_settings(state, networks, api_version)
     sandbox_key = f"/proc/{state.pid}/ns/net" if state.pid else ""
     document: dict[str, Any] = {
@@ -337,7 +352,7 @@ def _network_settings(state: ContainerState, networks: Any, api_version: tuple[i
         "Networks": per_network,
     }
     if api_version < (1, 52):
-        first = per_network.get("bridge", {})
+        bridge = per_network.get("bridge", {})
         document |= {
             "Bridge": "",
             "HairpinMode": False,
@@ -356,5 +371,5 @@ def _network_settings(state: ContainerState, networks: Any, api_version: tuple[i
             ("IPv6Gateway", ""),
             ("MacAddress", ""),
         ):
-            document[name] = first.get(name, empty)
+            document[name] = bridge.get(name, empty)
     return document

@@ -1,4 +1,4 @@
-"""The response of `GET /distribution/{name}/json`: an image in a registry (IMG-19). Pure.
+"""The response of `GET /distribution/{name}/json`: an image in a registry. Pure.
 
 Platforms are copied from the registry's document and not normalised, because an index may have platforms that this
 engine does not know. Source: moby daemon/server/router/distribution.
@@ -42,14 +42,14 @@ def index_platforms(body: bytes) -> list[Platform]:
 def config_platforms(body: bytes) -> list[Platform]:
     """Return the platform in an image's configuration; an empty list if it has none."""
     try:
-        said = bounded_json.decode_as(body, Platform)
+        platform = bounded_json.decode_as(body, Platform)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return []  # not an image: the configuration of an artifact can be anything
-    return [_complete(said)] if said.os or said.architecture else []
+    return [_complete(platform)] if platform.os or platform.architecture else []
 
 
 def inspect(descriptor: Descriptor, media_type: str, platforms: Sequence[Platform]) -> dict[str, Any]:
-    """media_type: from the document itself, because the registry may send another one."""
+    """Return the response. The media type is that of the document itself, because the registry may send another one."""
     return {
         "Descriptor": {"mediaType": media_type, "digest": descriptor.digest, "size": descriptor.size},
         "Platforms": list(platforms) or None,

@@ -1,6 +1,6 @@
 """Messages of `/events` in Docker's format, and their filters.
 
-Source: moby daemon/events/filter.go; Engine API `EventMessage`; old keys for clients before 1.52 (API-33).
+Source: moby daemon/events/filter.go; Engine API `EventMessage`; old keys for clients before 1.52.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ IMAGE_CREATE_SINCE = (1, 46)
 
 
 def message(item: FeedMessage, api_version: ApiVersion) -> dict[str, Any]:
-    """Before 1.52, includes `status`, `id` and `from`, without which older CLIs crash."""
-    shape: dict[str, Any] = {}
+    """Return one message. Before 1.52 it has `status`, `id` and `from`, without which older CLIs crash."""
+    legacy_fields: dict[str, Any] = {}
     if api_version < (1, 52) and item.type in ("container", "image"):
-        shape = {"status": item.action, "id": item.actor_id}
+        legacy_fields = {"status": item.action, "id": item.actor_id}
         if item.type == "container":
-            shape["from"] = item.attributes.get("image", "")
+            legacy_fields["from"] = item.attributes.get("image", "")
     return {
-        **shape,
+        **legacy_fields,
         "Type": item.type,
         "Action": item.action,
         "Actor": {"ID": item.actor_id, "Attributes": item.attributes},
@@ -36,34 +36,34 @@ def message(item: FeedMessage, api_version: ApiVersion) -> dict[str, Any]:
     }
 
 
-def wanted(item: FeedMessage, filters: Filters, api_version: ApiVersion) -> bool:
+def matches(item: FeedMessage, filters: Filters, api_version: ApiVersion) -> bool:
     """Whether a message passes all filters."""
     if item.type == "image" and item.action == "create" and api_version < IMAGE_CREATE_SINCE:
         return False
     if not filters.values:
         return True
     return (
-        _event(item, filters)
+        _matches_event(item, filters)
         and filters.exact("type", item.type)
         and filters.exact("scope", item.scope)
-        and all(_name(item, filters, key) for key in BY_NAME)
-        and _image(item, filters)
+        and all(_matches_name(item, filters, key) for key in BY_NAME)
+        and _matches_image(item, filters)
         and filters.labels("label", item.attributes)
     )
 
 
-def _event(item: FeedMessage, filters: Filters) -> bool:
+def _matches_event(item: FeedMessage, filters: Filters) -> bool:
     """`event=health_status` matches every `health_status: ...`."""
     if WITH_DETAIL.intersection(filters.get("event")):
         return filters.prefix("event", item.action)
     return filters.exact("event", item.action)
 
 
-def _name(item: FeedMessage, filters: Filters, key: str) -> bool:
+def _matches_name(item: FeedMessage, filters: Filters, key: str) -> bool:
     return filters.prefix(key, item.actor_id) or filters.prefix(key, item.attributes.get("name", ""))
 
 
-def _image(item: FeedMessage, filters: Filters) -> bool:
+def _matches_image(item: FeedMessage, filters: Filters) -> bool:
     """Match messages of an image, and of containers made from it, with or without the tag."""
     if "image" not in filters:
         return True

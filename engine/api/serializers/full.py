@@ -23,11 +23,10 @@ def full(value: Any) -> Any:
 
 
 def sparse(value: Any) -> Any:
-    """Like `full`, for types whose Go fields are all `omitempty`: omits empty fields. A Struct without values becomes
-    `{}`."""
+    """Like `full`, but omit empty fields, as Go's `omitempty` does. A Struct without values becomes `{}`."""
     if isinstance(value, msgspec.Struct):
-        found = ((encoded, getattr(value, name)) for name, encoded in _names(type(value)))
-        return {encoded: sparse(item) for encoded, item in found if item or isinstance(item, msgspec.Struct)}
+        fields = ((encoded, getattr(value, name)) for name, encoded in _names(type(value)))
+        return {encoded: sparse(item) for encoded, item in fields if item or isinstance(item, msgspec.Struct)}
     return full(value)
 
 

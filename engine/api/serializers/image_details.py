@@ -35,11 +35,7 @@ class ImageSerializer:
         manifests: bool,
         identity: bool,
     ) -> dict[str, Any]:
-        """Return an entry of the list.
-
-        Args:
-            layer_uses: How many images have each layer, if the size of shared layers is requested.
-        """
+        """Return an entry of the list. The size of shared layers is computed only if `layer_uses` is given."""
         containers = len(self._views.containers.using_image(state.image_id))
         facts = serializers.ListFacts(containers=containers, shared=layer_uses)
         target = await self._target(state, version, manifests=manifests, identity=identity)
@@ -76,9 +72,9 @@ class ImageSerializer:
             fields["Manifests"] = []
         return fields
 
-    def _local_image(self, state: ImageState, *, identity: bool) -> image_manifests.Part:
+    def _local_image(self, state: ImageState, *, identity: bool) -> image_manifests.LocalImage:
         containers = tuple(container.container_id for container in self._views.containers.using_image(state.image_id))
-        return image_manifests.Part(
+        return image_manifests.LocalImage(
             state=state, containers=containers, identity=self._identity(state) if identity else {}
         )
 

@@ -19,44 +19,53 @@ from engine.projections.images import Images
 _DESCRIPTOR_KEYS = ("mediaType", "digest", "size", "urls", "annotations", "data", "platform", "artifactType")
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True):
-    """A local image, and the containers that use it. identity: that field, if it is wanted and known."""
+class LocalImage(msgspec.Struct, frozen=True, kw_only=True):
+    """A local image, and the containers that use it.
+
+    Attributes:
+        identity: The field `Identity`, if it is requested and known.
+    """
 
     state: ImageState
     containers: tuple[str, ...] = ()
     identity: Mapping[str, Any] = {}
 
 
-def of_entry(entry: Mapping[str, Any], parts: Mapping[Digest, Part], index: Digest) -> dict[str, Any]:
-    """Return one entry of an index. entry: as in the index. parts: its local images, by their manifests."""
-    shown = {key: entry[key] for key in _DESCRIPTOR_KEYS if key in entry}
+def of_entry(entry: Mapping[str, Any], local_images: Mapping[Digest, LocalImage], index: Digest) -> dict[str, Any]:
+    """Return the summary of one entry of an index.
+
+    Args:
+        entry: As it stands in the index.
+        local_images: Those of the index, by the digests of their manifests.
+        index: The digest of the index.
+    """
+    manifest = {key: entry[key] for key in _DESCRIPTOR_KEYS if key in entry}
     annotations = entry.get("annotations") or {}
     if ATTESTATION in annotations:
-        kept = (part.state.indexes[index].attestations for part in parts.values())
-        blobs = next((blobs for blobs in kept if blobs and blobs[0].digest == entry["digest"]), ())
+        attestations = (image.state.indexes[index].attestations for image in local_images.values())
+        blobs = next((blobs for blobs in attestations if blobs and blobs[0].digest == entry["digest"]), ())
         content = sum(blob.size for blob in blobs)
-        shape = _summary(shown, "attestation", content=content, unpacked=0, available=bool(blobs))
-        return shape | {"AttestationData": {"For": annotations.get(ATTESTATION_OF, "")}}
-    if part := parts.get(entry["digest"]):
-        return _image(shown, msgspec.structs.replace(part, state=part.state.as_in(index)))
+        document = _summary(manifest, "attestation", content=content, unpacked=0, available=bool(blobs))
+        return document | {"AttestationData": {"For": annotations.get(ATTESTATION_OF, "")}}
+    if image := local_images.get(entry["digest"]):
+        return _image(manifest, msgspec.structs.replace(image, state=image.state.as_in(index)))
     if entry.get("mediaType") not in MANIFESTS:
-        return _summary(shown, "unknown", content=0, unpacked=0, available=False)
-    shape = _summary(shown, "image", content=0, unpacked=0, available=False)
+        return _summary(manifest, "unknown", content=0, unpacked=0, available=False)
+    document = _summary(manifest, "image", content=0, unpacked=0, available=False)
     platform = entry.get("platform") or {"architecture": "", "os": ""}
-    return shape | {"ImageData": {"Platform": platform, "Containers": [], "Size": {"Unpacked": 0}}}
+    return document | {"ImageData": {"Platform": platform, "Containers": [], "Size": {"Unpacked": 0}}}
 
 
-def of_image(part: Part) -> dict[str, Any]:
+def of_image(image: LocalImage) -> dict[str, Any]:
     """Return the only manifest of an image that does not belong to an index."""
-    assert part.state.manifest is not None, "the caller looks"
-    return _image(descriptor(part.state.manifest), part)
+    assert image.state.manifest is not None, "the caller checks"
+    return _image(descriptor(image.state.manifest), image)
 
 
 def manifest_descriptor(images: Images, image_id: str, name: str) -> dict[str, Any] | None:
-    """Return the descriptor of one image's manifest, with its platform; None if it has no manifest or is gone.
+    """Return the descriptor of one image's manifest, with its platform; None if it has no manifest or is removed.
 
-    Args:
-        name: The user's reference, which chooses among the indexes that contain the image.
+    The name, as the user wrote it, chooses among the indexes that contain the image.
     """
     state = images.get(image_id)
     if state is None:
@@ -69,22 +78,22 @@ def manifest_descriptor(images: Images, image_id: str, name: str) -> dict[str, A
     return descriptor(manifest) | {"platform": platform}
 
 
-def _image(shown: Mapping[str, Any], part: Part) -> dict[str, Any]:
-    state = part.state
+def _image(manifest: Mapping[str, Any], image: LocalImage) -> dict[str, Any]:
+    state = image.state
     blobs = {blob.digest: blob.size for blob in (state.config, *(layer.blob for layer in state.layers)) if blob}
-    content = int(shown["size"]) + sum(blobs.values())
-    platform = shown.get("platform") or msgspec.to_builtins(state.platform)
+    content = int(manifest["size"]) + sum(blobs.values())
+    platform = manifest.get("platform") or msgspec.to_builtins(state.platform)
     # An image that came with another manifest has other blobs than this one lists.
-    available = state.manifest is not None and state.manifest.digest == shown["digest"]
-    shape = _summary(shown, "image", content=content, unpacked=state.size, available=available)
-    data = {"Platform": platform, "Containers": list(part.containers), "Size": {"Unpacked": state.size}}
-    return shape | {"ImageData": {**data, **part.identity}}
+    available = state.manifest is not None and state.manifest.digest == manifest["digest"]
+    document = _summary(manifest, "image", content=content, unpacked=state.size, available=available)
+    data = {"Platform": platform, "Containers": list(image.containers), "Size": {"Unpacked": state.size}}
+    return document | {"ImageData": {**data, **image.identity}}
 
 
-def _summary(shown: Mapping[str, Any], kind: str, *, content: int, unpacked: int, available: bool) -> dict[str, Any]:
+def _summary(manifest: Mapping[str, Any], kind: str, *, content: int, unpacked: int, available: bool) -> dict[str, Any]:
     return {
-        "ID": shown["digest"],
-        "Descriptor": dict(shown),
+        "ID": manifest["digest"],
+        "Descriptor": dict(manifest),
         "Available": available,
         "Size": {"Content": content, "Total": content + unpacked},
         "Kind": kind,

@@ -26,8 +26,12 @@ ONE_SIZE_SINCE = (1, 44)
 
 
 class ListFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """Data for an entry besides the image. containers: how many use it, -1 if not requested. shared: how often all
-    images use each layer, None if sizes were not requested."""
+    """What an entry of the list shows besides the image.
+
+    Attributes:
+        containers: How many use it; -1 if that was not requested.
+        shared: How many images have each layer; None if sizes were not requested.
+    """
 
     containers: int = -1
     shared: Counter[str] | None = None
@@ -42,7 +46,7 @@ def summary(state: ImageState, facts: ListFacts, version: ApiVersion) -> dict[st
     tags, digests = familiar(state.references), familiar(state.repository_digests)
     if version < (1, 43) and not tags and not digests:
         tags, digests = ["<none>:<none>"], ["<none>@<none>"]
-    shape: dict[str, Any] = {
+    document: dict[str, Any] = {
         "Containers": facts.containers if version >= (1, 51) else -1,
         "Created": state.created_at // NS,
         "Id": state.image_id,
@@ -54,8 +58,8 @@ def summary(state: ImageState, facts: ListFacts, version: ApiVersion) -> dict[st
         "Size": state.size,
     }
     if version < ONE_SIZE_SINCE:
-        shape["VirtualSize"] = state.size
-    return shape
+        document["VirtualSize"] = state.size
+    return document
 
 
 def shared_size(state: ImageState, shared: Counter[str] | None) -> int:
@@ -70,9 +74,9 @@ def layer_uses(states: Iterable[ImageState]) -> Counter[str]:
 
 
 def inspect(state: ImageState, config: ImageConfig, daemon: DaemonConfig, version: ApiVersion) -> dict[str, Any]:
-    """`GET /images/{name}/json` (IMG-09, API-31)."""
+    """Return `GET /images/{name}/json`."""
     comment = config.history[-1].comment if config.history else ""
-    shape: dict[str, Any] = {
+    document: dict[str, Any] = {
         "Id": state.image_id,
         "RepoTags": familiar(state.references),
         "RepoDigests": familiar(state.repository_digests),
@@ -86,34 +90,38 @@ def inspect(state: ImageState, config: ImageConfig, daemon: DaemonConfig, versio
         "Metadata": {"LastTagTime": rfc3339_nano(state.tagged_at)},
     }
     if config.variant:
-        shape["Variant"] = config.variant
+        document["Variant"] = config.variant
     if config.os_version:
-        shape["OsVersion"] = config.os_version
-    said = {"Parent": state.parent, "Comment": comment, "DockerVersion": config.docker_version, "Author": config.author}
-    shape |= said if version < (1, 52) else {key: value for key, value in said.items() if value}
-    if not shape["Created"]:
-        del shape["Created"]
+        document["OsVersion"] = config.os_version
+    optional = {
+        "Parent": state.parent,
+        "Comment": comment,
+        "DockerVersion": config.docker_version,
+        "Author": config.author,
+    }
+    document |= optional if version < (1, 52) else {key: value for key, value in optional.items() if value}
+    if not document["Created"]:
+        del document["Created"]
     if version < ONE_SIZE_SINCE:
-        shape["VirtualSize"] = state.size
+        document["VirtualSize"] = state.size
     if version < (1, 45):
-        shape["Container"] = ""
-        shape["ContainerConfig"] = container_config(ContainerConfig(), (1, 44))
-    return shape
+        document["Container"] = ""
+        document["ContainerConfig"] = container_config(ContainerConfig(), (1, 44))
+    return document
 
 
 def identity(state: ImageState, repositories: Iterable[str]) -> dict[str, Any]:
-    """Return the field `Identity`, or no field for an image of unknown origin (IMG-27)."""
+    """Return the field `Identity`, or no field for an image of unknown origin."""
     origins = {
         "Pull": [{"Repository": repository} for repository in repositories],
         "Build": [{"Ref": build, "CreatedAt": rfc3339_nano(at)} for build, at in sorted(state.builds)],
     }
-    known = {kind: entries for kind, entries in origins.items() if entries}
-    return {"Identity": known} if known else {}
+    known_origins = {kind: entries for kind, entries in origins.items() if entries}
+    return {"Identity": known_origins} if known_origins else {}
 
 
 def graph_driver(state: ImageState, daemon: DaemonConfig) -> dict[str, Any]:
-    """Return the paths of the layers as overlay2 reports them: the topmost as upper, the others as lowers. vfs reports
-    none."""
+    """Return the paths of the layers as overlay2 reports them: the topmost as upper, the others as lowers."""
     if daemon.storage_driver == "vfs":
         return {"Name": "vfs", "Data": None}
     paths = [f"{daemon.data_root}/layers/{chain_id.partition(':')[2]}/diff" for chain_id in reversed(state.chain)]
@@ -124,17 +132,19 @@ def graph_driver(state: ImageState, daemon: DaemonConfig) -> dict[str, Any]:
 
 
 def container_config(config: ContainerConfig, version: ApiVersion) -> dict[str, Any]:
-    """Return the configuration that containers inherit. Before 1.50 with all fields of a container's configuration,
-    before 1.52 with empty ones."""
-    shape: dict[str, Any] = {}
+    """Return the configuration that containers inherit.
+
+    Before 1.52 it includes empty fields, and before 1.50 all fields of a container's configuration.
+    """
+    document: dict[str, Any] = {}
     if version < (1, 52):
-        shape |= {"User": "", "Env": None, "Cmd": None, "Volumes": None, "WorkingDir": "", "Entrypoint": None}
-        shape |= {"OnBuild": None, "Labels": None}
+        document |= {"User": "", "Env": None, "Cmd": None, "Volumes": None, "WorkingDir": "", "Entrypoint": None}
+        document |= {"OnBuild": None, "Labels": None}
     if version < (1, 50):
         flags = ("AttachStdin", "AttachStdout", "AttachStderr", "Tty", "OpenStdin", "StdinOnce")
-        shape |= {"Hostname": "", "Domainname": "", "Image": "", **dict.fromkeys(flags, False)}
-    own: dict[str, Any] = msgspec.to_builtins(config)
-    return shape | own
+        document |= {"Hostname": "", "Domainname": "", "Image": "", **dict.fromkeys(flags, False)}
+    fields: dict[str, Any] = msgspec.to_builtins(config)
+    return document | fields
 
 
 def history(state: ImageState, config: ImageConfig) -> list[dict[str, Any]]:

@@ -12,11 +12,15 @@ from urllib.parse import quote_plus
 from engine.drivers.interfaces.logs import LogEntry
 from engine.gocompat.rfc3339 import fixed_time
 
-_NUMBERS = {"stdin": 0, "stdout": 1, "stderr": 2}
+_STREAM_NUMBERS = {"stdin": 0, "stdout": 1, "stderr": 2}
 
 
 class LogRenderer:
-    """Formats the batches of one response, in order. multiplexed: 8-byte frames, else (tty) plain bytes."""
+    """Formats the batches of one response, in order.
+
+    Args:
+        multiplexed: Put each line into a frame; otherwise, for a terminal, send its bytes alone.
+    """
 
     def __init__(self, *, multiplexed: bool, timestamps: bool = False, details: bool = False) -> None:
         self._multiplexed = multiplexed
@@ -26,14 +30,14 @@ class LogRenderer:
         """Streams whose last entry was a partial line: the next part continues it, without a timestamp."""
 
     def __call__(self, entries: list[LogEntry]) -> bytes:
-        line: Callable[[LogEntry], bytes] = self._line if self._timestamps or self._details else _plain
+        line: Callable[[LogEntry], bytes] = self._line if self._timestamps or self._details else _undecorated
         if not self._multiplexed:
             return b"".join([line(entry) for entry in entries])
         pack = struct.Struct(">BxxxL").pack
         pieces: list[bytes] = []
         for entry in entries:
             data = line(entry)
-            pieces.append(pack(_NUMBERS.get(entry.stream, 1), len(data)))
+            pieces.append(pack(_STREAM_NUMBERS.get(entry.stream, 1), len(data)))
             pieces.append(data)
         return b"".join(pieces)
 
@@ -56,5 +60,5 @@ def attributes(attrs: Mapping[str, str] | None) -> str:
     return ",".join(f"{quote_plus(key)}={quote_plus(value)}" for key, value in sorted((attrs or {}).items()))
 
 
-def _plain(entry: LogEntry) -> bytes:
+def _undecorated(entry: LogEntry) -> bytes:
     return entry.log.encode()

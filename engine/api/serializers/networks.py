@@ -20,11 +20,15 @@ from engine.version import ApiVersion
 
 
 class ConnectBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The body of `POST /networks/{id}/connect`."""
+
     container: str = ""
     endpoint_config: EndpointConfig | None = None
 
 
 class DisconnectBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The body of `POST /networks/{id}/disconnect`."""
+
     container: str = ""
     force: bool = False
 
@@ -32,7 +36,7 @@ class DisconnectBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
 def summary(state: NetworkState, version: ApiVersion) -> dict[str, Any]:
     """Return an entry of `GET /networks`. It lists no containers since 1.28; the key stayed, empty, until 1.52."""
     settings = state.settings
-    shape: dict[str, Any] = {
+    document: dict[str, Any] = {
         "Name": settings.name,
         "Id": state.network_id,
         "Created": rfc3339_nano(state.created_at),
@@ -50,24 +54,32 @@ def summary(state: NetworkState, version: ApiVersion) -> dict[str, Any]:
         "Labels": dict(settings.labels),
     }
     if version < (1, 48):
-        del shape["EnableIPv4"]
+        del document["EnableIPv4"]
     if version < (1, 52):
-        shape["Containers"] = {}
-    return shape
+        document["Containers"] = {}
+    return document
 
 
 def inspect(
-    state: NetworkState, names: Mapping[str, str], version: ApiVersion, elsewhere: Iterable[str] = ()
+    state: NetworkState, names: Mapping[str, str], version: ApiVersion, swarm_addresses: Iterable[str] = ()
 ) -> dict[str, Any]:
-    """`GET /networks/{id}`. names: container id -> name, for containers with an endpoint. elsewhere: the addresses
-    that a swarm has allocated."""
-    containers = {owner: attachment(held, names.get(owner, "")) for owner, held in state.endpoints.items()}
-    shape = {**summary(state, version), "Containers": containers}
+    """Return `GET /networks/{id}`.
+
+    Args:
+        state: With its secret options decrypted.
+        names: The names of the containers with an endpoint, by their ids.
+        version: The client's.
+        swarm_addresses: Those that a swarm has allocated, on any node.
+    """
+    containers = {owner: attachment(endpoint, names.get(owner, "")) for owner, endpoint in state.endpoints.items()}
+    document = {**summary(state, version), "Containers": containers}
     if version >= (1, 52):
-        held = {address for each in state.endpoints.values() for address in (each.ipv4_address, each.ipv6_address)}
-        held = held.union(elsewhere) - {""}
-        shape["Status"] = {"IPAM": {"Subnets": {pool.subnet: usage(pool, held) for pool in _allocated(state)}}}
-    return shape
+        addresses = set(swarm_addresses)
+        for endpoint in state.endpoints.values():
+            addresses |= {endpoint.ipv4_address, endpoint.ipv6_address}
+        addresses.discard("")
+        document["Status"] = {"IPAM": {"Subnets": {pool.subnet: usage(pool, addresses) for pool in _allocated(state)}}}
+    return document
 
 
 def _allocated(state: NetworkState) -> tuple[Pool, ...]:
@@ -82,14 +94,14 @@ def ipam(state: NetworkState) -> dict[str, Any]:
 
 
 def ipam_config(pool: Pool) -> dict[str, Any]:
-    shape: dict[str, Any] = {"Subnet": pool.subnet}
+    document: dict[str, Any] = {"Subnet": pool.subnet}
     if pool.ip_range:
-        shape["IPRange"] = pool.ip_range
+        document["IPRange"] = pool.ip_range
     if pool.gateway:
-        shape["Gateway"] = pool.gateway
+        document["Gateway"] = pool.gateway
     if pool.auxiliary:
-        shape["AuxiliaryAddresses"] = dict(pool.auxiliary)
-    return shape
+        document["AuxiliaryAddresses"] = dict(pool.auxiliary)
+    return document
 
 
 def attachment(endpoint: Endpoint, name: str) -> dict[str, Any]:
@@ -107,16 +119,19 @@ def with_prefix(address: str, prefix_length: int) -> str:
 
 
 def usage(pool: Pool, addresses: Iterable[str]) -> dict[str, int]:
-    """Return how many addresses are taken (including network, broadcast, gateway and auxiliary ones), and how many are
-    free. Numbers beyond 64 bits, as for a /64, become the maximum."""
+    """Return how many addresses of a pool are taken, and how many are free.
+
+    The network, broadcast, gateway and auxiliary addresses count as taken. Numbers beyond 64 bits, as for a /64, become
+    the maximum.
+    """
     subnet = ipaddress.ip_network(pool.subnet, strict=False)
-    chosen = ipaddress.ip_network(pool.ip_range, strict=False) if pool.ip_range else subnet
-    ends = {str(subnet.network_address)} | ({str(subnet.broadcast_address)} if subnet.version == 4 else set())
-    held = {address for address in addresses if ipaddress.ip_address(address) in subnet}
-    taken = {address for address in held | ends | {pool.gateway} | set(pool.auxiliary.values()) if address}
-    in_range = sum(ipaddress.ip_address(address) in chosen for address in taken)
-    cap = (1 << 64) - 1
+    dynamic_range = ipaddress.ip_network(pool.ip_range, strict=False) if pool.ip_range else subnet
+    reserved = {str(subnet.network_address)} | ({str(subnet.broadcast_address)} if subnet.version == 4 else set())
+    in_subnet = {address for address in addresses if ipaddress.ip_address(address) in subnet}
+    taken = {address for address in in_subnet | reserved | {pool.gateway} | set(pool.auxiliary.values()) if address}
+    in_range = sum(ipaddress.ip_address(address) in dynamic_range for address in taken)
+    uint64_max = (1 << 64) - 1
     return {
-        "IPsInUse": min(len(taken), cap),
-        "DynamicIPsAvailable": min(max(chosen.num_addresses - in_range, 0), cap),
+        "IPsInUse": min(len(taken), uint64_max),
+        "DynamicIPsAvailable": min(max(dynamic_range.num_addresses - in_range, 0), uint64_max),
     }

@@ -1,4 +1,4 @@
-"""Nodes of a cluster in Docker's shape. Source: Engine API `Node`; moby daemon/cluster/convert/node.go."""
+"""Nodes of a cluster in Docker's format. Source: Engine API `Node`; moby daemon/cluster/convert/node.go."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from engine.errors import Reason, Rejected
 
 
 class NodeSpecBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The body of `POST /nodes/{id}/update`."""
+
     name: str = ""
     labels: Mapping[str, str] | None = None
     role: str = ""
@@ -35,12 +37,12 @@ def node_spec(body: NodeSpecBody) -> NodeSpec:
 
 
 def node(state: NodeState, cluster: SwarmState, *, leads: bool, reachable: bool) -> dict[str, Any]:
-    """leads, reachable: only used for managers."""
+    """Return a node. `leads` and `reachable` matter only for a manager."""
     spec: dict[str, Any] = {"Name": state.spec.name} if state.spec.name else {}
     status: dict[str, Any] = {"State": state.status.value}
     if message := state.message or state.warnings:
         status["Message"] = message
-    shape: dict[str, Any] = {
+    document: dict[str, Any] = {
         "ID": state.id,
         **meta(state.version, state.created_at, state.updated_at),
         "Spec": {
@@ -55,39 +57,41 @@ def node(state: NodeState, cluster: SwarmState, *, leads: bool, reachable: bool)
     if state.peer:
         leader = {"Leader": True} if leads else {}
         reachability = "reachable" if reachable else "unreachable"
-        shape["ManagerStatus"] = {**leader, "Reachability": reachability, "Addr": state.manager_address}
-    return shape
+        document["ManagerStatus"] = {**leader, "Reachability": reachability, "Addr": state.manager_address}
+    return document
 
 
 def _description(state: NodeState, cluster: SwarmState) -> dict[str, Any]:
-    said = state.description
-    generic = {"GenericResources": generic_resources(said.generic_resources)} if said.generic_resources else {}
-    engine: dict[str, Any] = {"EngineVersion": said.engine_version}
-    if said.engine_labels:
-        engine["Labels"] = dict(said.engine_labels)
-    engine["Plugins"] = [{"Type": kind, "Name": name} for kind, name in said.plugins]
+    description = state.description
+    generic = (
+        {"GenericResources": generic_resources(description.generic_resources)} if description.generic_resources else {}
+    )
+    engine: dict[str, Any] = {"EngineVersion": description.engine_version}
+    if description.engine_labels:
+        engine["Labels"] = dict(description.engine_labels)
+    engine["Plugins"] = [{"Type": kind, "Name": name} for kind, name in description.plugins]
     return {
-        "Hostname": said.hostname,
-        "Platform": {"Architecture": said.architecture, "OS": said.os},
-        "Resources": {"NanoCPUs": said.nano_cpus, "MemoryBytes": said.memory_bytes, **generic},
+        "Hostname": description.hostname,
+        "Platform": {"Architecture": description.architecture, "OS": description.os},
+        "Resources": {"NanoCPUs": description.nano_cpus, "MemoryBytes": description.memory_bytes, **generic},
         "Engine": engine,
-        "TLSInfo": tls(said.trust, cluster),
-        **({"CSIInfo": list(map(_csi, said.csi))} if said.csi else {}),
+        "TLSInfo": tls(description.trust, cluster),
+        **({"CSIInfo": list(map(_csi, description.csi))} if description.csi else {}),
     }
 
 
-def _csi(said: CsiNode) -> dict[str, object]:
+def _csi(csi: CsiNode) -> dict[str, object]:
     fields = {
-        "PluginName": said.plugin,
-        "NodeID": said.node_id,
-        "MaxVolumesPerNode": said.volumes_max,
-        "AccessibleTopology": {"Segments": said.topology} if said.topology else None,
+        "PluginName": csi.plugin,
+        "NodeID": csi.node_id,
+        "MaxVolumesPerNode": csi.volumes_max,
+        "AccessibleTopology": {"Segments": csi.topology} if csi.topology else None,
     }
     return {name: value for name, value in fields.items() if value}
 
 
 def generic_resources(amounts: Mapping[str, int]) -> list[object]:
-    """amounts: see `NodeDescription.generic_resources`."""
+    """Convert the amounts of `NodeDescription.generic_resources`."""
     parts = ((*key.partition("="), amount) for key, amount in amounts.items())
     return [
         {"NamedResourceSpec" if name else "DiscreteResourceSpec": {"Kind": kind, "Value": name or amount}}

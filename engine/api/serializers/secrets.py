@@ -1,4 +1,4 @@
-"""Secrets and configs in Docker's shape. Source: Engine API `Secret`, `Config`, `SecretSpec`, `ConfigSpec`."""
+"""Secrets and configs in Docker's format. Source: Engine API `Secret`, `Config`, `SecretSpec`, `ConfigSpec`."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from engine.errors import Reason, Rejected
 
 
 class DriverBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """A secret's driver, or a templating driver."""
+
     name: str = ""
     options: Mapping[str, str] | None = None
 
@@ -25,7 +27,7 @@ class DriverBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class ContentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """`SecretSpec` and `ConfigSpec`. data: base64."""
+    """`SecretSpec` and `ConfigSpec`, whose data is in base64."""
 
     name: str = ""
     labels: Mapping[str, str] | None = None
@@ -38,7 +40,7 @@ class ContentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     @property
     def value(self) -> bytes | None:
-        """None if the client sent no value. Raises Rejected."""
+        """The decoded data; None if the client sent none. Raises Rejected if it is not base64."""
         if self.data is None:
             return None
         try:

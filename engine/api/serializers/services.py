@@ -1,4 +1,4 @@
-"""Services and tasks in Docker's shape. Source: Engine API `Service`, `Task`; moby daemon/cluster/convert."""
+"""Services and tasks in Docker's format. Source: Engine API `Service`, `Task`; moby daemon/cluster/convert."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from engine.planning.swarm.assignment.containers import generic_claims
 from engine.planning.swarm.specs import with_defaults
 from engine.projections.swarm.views import SwarmViews
 
-Shape = dict[str, Any]
+Document = dict[str, Any]
 MESSAGES = {
     Phase.PENDING: "pending task scheduling",
     Phase.ASSIGNED: "scheduler assigned task to node",
@@ -36,50 +36,50 @@ MESSAGES = {
 """For the other phases, the message is their name."""
 
 
-class ServiceShapes:
-    """For one response: each revision is decrypted and converted once."""
+class ServiceSerializer:
+    """Makes the documents of one response, for which each revision is decrypted and converted once."""
 
     def __init__(self, views: SwarmViews, decrypt: Callable[[EncryptedValue], bytes]) -> None:
         self._views = views
         self._decrypt = decrypt
-        self._templates: dict[tuple[str, int], Shape] = {}
+        self._templates: dict[tuple[str, int], Document] = {}
 
-    def service(self, state: ServiceState, *, defaults: bool = False, status: bool = False) -> Shape:
+    def service(self, state: ServiceState, *, defaults: bool = False, status: bool = False) -> Document:
         spec = state.revisions[state.version].opened(self._decrypt)
         vips = [
-            {"NetworkID": key, "Addr": address}
-            for key, held in state.vips.items()
-            for address in self._with_prefixes(key, held)
+            {"NetworkID": network_id, "Addr": address}
+            for network_id, addresses in state.vips.items()
+            for address in self._with_prefixes(network_id, addresses)
         ]
         if not vips:
             nodes = sorted(self._views.nodes, key=lambda node: (node.status is not NodeStatus.READY, not node.peer))
             entrance = self._mesh_entrance(state, next(iter(nodes), None))
             vips = [{"NetworkID": network.id, "Addr": address} for network, address in entrance]
-        shape = {
+        document = {
             "ID": state.id,
             **meta(state.version, state.created_at, state.updated_at),
             "Spec": _spec(with_defaults(spec) if defaults else spec),
-            "Endpoint": {"Spec": spec.endpoint_spec or {}, **_filled(Ports=state.ports, VirtualIPs=vips)},
+            "Endpoint": {"Spec": spec.endpoint_spec or {}, **_non_empty(Ports=state.ports, VirtualIPs=vips)},
         }
         if state.previous:
-            shape["PreviousSpec"] = _spec(state.revisions[state.previous].opened(self._decrypt))
+            document["PreviousSpec"] = _spec(state.revisions[state.previous].opened(self._decrypt))
         if (update := state.update) is not None:
-            shape["UpdateStatus"] = _filled(
+            document["UpdateStatus"] = _non_empty(
                 State=update.state.value,
                 StartedAt=rfc3339_nano(update.started_at),
                 CompletedAt=update.completed_at and rfc3339_nano(update.completed_at),
                 Message=update.message,
             )
         if spec.mode.is_job:
-            shape["JobStatus"] = {
+            document["JobStatus"] = {
                 "JobIteration": {"Index": state.version - 1},
                 "LastExecution": rfc3339_nano(state.updated_at),
             }
         if status:
-            shape["ServiceStatus"] = self._status(state)
-        return shape
+            document["ServiceStatus"] = self._status(state)
+        return document
 
-    def _status(self, state: ServiceState) -> Shape:
+    def _status(self, state: ServiceState) -> Document:
         """A task on a node that is down does not count as running, whatever that node has reported last."""
         mode, nodes = state.spec.mode, self._views.nodes
         tasks = [task for task in self._views.tasks.of(state.id) if not mode.is_job or task.revision == state.version]
@@ -91,11 +91,12 @@ class ServiceShapes:
         running = sum(node is not None and node.runs_tasks for node in hosts)
         return {"RunningTasks": running, "DesiredTasks": max(0, desired), "CompletedTasks": completed}
 
-    def task(self, state: TaskState, service: ServiceState) -> Shape:
-        key, seen = (service.id, state.revision), state.seen
+    def task(self, state: TaskState, service: ServiceState) -> Document:
+        key = (service.id, state.revision)
+        observed = state.seen
         if key not in self._templates:
             self._templates[key] = _spec(service.revisions[state.revision].opened(self._decrypt))["TaskTemplate"]
-        container = {"ContainerID": container_of(state.id), "PID": seen.pid, "ExitCode": seen.exit_code}
+        container = {"ContainerID": container_of(state.id), "PID": observed.pid, "ExitCode": observed.exit_code}
         networks = filter(None, map(self._views.networks.get, state.addresses))
         entrance = self._mesh_entrance(service, self._views.nodes.get(state.node_id))
         return {
@@ -106,22 +107,27 @@ class ServiceShapes:
             "ServiceID": service.id,
             "Status": {
                 "Timestamp": rfc3339_nano(state.seen_at),
-                "State": seen.phase.value,
-                "Message": MESSAGES.get(seen.phase, seen.phase.value),
-                **_filled(Err=seen.error, ContainerStatus=seen.has_container and container),
-                "PortStatus": _filled(Ports=seen.ports),
+                "State": observed.phase.value,
+                "Message": MESSAGES.get(observed.phase, observed.phase.value),
+                **_non_empty(Err=observed.error, ContainerStatus=observed.has_container and container),
+                "PortStatus": _non_empty(Ports=observed.ports),
             },
             "DesiredState": desired_state(state, service),
-            **_filled(
+            **_non_empty(
                 Slot=state.slot_number,
                 NodeID=node_of(state, service),
                 NetworksAttachments=[
-                    {"Network": _network(each), "Addresses": self._with_prefixes(each.id, state.addresses[each.id])}
-                    for each in networks
+                    {
+                        "Network": _network(network),
+                        "Addresses": self._with_prefixes(network.id, state.addresses[network.id]),
+                    }
+                    for network in networks
                 ]
                 or [{"Network": _network(network), "Addresses": [address]} for network, address in entrance],
                 GenericResources=generic_resources(generic_claims(state.claims)),
-                Volumes=[{"ID": each.id, "Source": each.source, "Target": each.target} for each in state.volumes],
+                Volumes=[
+                    {"ID": volume.id, "Source": volume.source, "Target": volume.target} for volume in state.volumes
+                ],
                 JobIteration=service.spec.mode.is_job and {"Index": state.revision - 1},
             ),
         }
@@ -146,24 +152,24 @@ class ServiceShapes:
         return [f"{address}/{pool.subnet.partition('/')[2]}" for address, pool in pairs if pool is not None]
 
 
-def _filled(**fields: object) -> Shape:
+def _non_empty(**fields: object) -> Document:
     return {name: value for name, value in fields.items() if value}
 
 
-def _spec(spec: ServiceSpec) -> Shape:
-    """With the fields that Go writes even if they are empty."""
-    shape: Shape = {"Name": spec.name, "Labels": {}, **msgspec.to_builtins(spec)}
-    shape["TaskTemplate"].setdefault("ForceUpdate", 0)
+def _spec(spec: ServiceSpec) -> Document:
+    """Return a spec with the fields that Go writes even if they are empty."""
+    document: Document = {"Name": spec.name, "Labels": {}, **msgspec.to_builtins(spec)}
+    document["TaskTemplate"].setdefault("ForceUpdate", 0)
     if spec.task_template.plugin_spec is not None:
-        shape["TaskTemplate"].pop("ContainerSpec", None)
-    for name in shape.keys() & {"UpdateConfig", "RollbackConfig"}:
-        shape[name] = {"Parallelism": 0, "MaxFailureRatio": 0, **shape[name]}
-    return shape
+        document["TaskTemplate"].pop("ContainerSpec", None)
+    for name in document.keys() & {"UpdateConfig", "RollbackConfig"}:
+        document[name] = {"Parallelism": 0, "MaxFailureRatio": 0, **document[name]}
+    return document
 
 
-def _network(state: SwarmNetworkState) -> Shape:
+def _network(state: SwarmNetworkState) -> Document:
     settings = state.settings
-    pools = [_filled(Subnet=pool.subnet, Range=pool.ip_range, Gateway=pool.gateway) for pool in settings.pools]
+    pools = [_non_empty(Subnet=pool.subnet, Range=pool.ip_range, Gateway=pool.gateway) for pool in settings.pools]
     return {
         "ID": state.id,
         **meta(1, state.created_at, state.created_at),
@@ -171,7 +177,7 @@ def _network(state: SwarmNetworkState) -> Shape:
             "Name": settings.name,
             "Labels": settings.labels,
             "DriverConfiguration": {"Name": settings.driver},
-            **_filled(IPv6Enabled=settings.enable_ipv6, Internal=settings.internal, Attachable=settings.attachable),
+            **_non_empty(IPv6Enabled=settings.enable_ipv6, Internal=settings.internal, Attachable=settings.attachable),
             "Scope": "swarm",
         },
         "DriverState": {"Name": settings.driver, "Options": settings.options},

@@ -1,4 +1,4 @@
-"""One document of `docker stats` (CTR-26): a cgroup's measurements in Docker's format, with the keys of v1 or v2."""
+"""One document of `docker stats`: a cgroup's measurements in Docker's format, with the keys of v1 or v2."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def render_stats(state: ContainerState, reading: Reading | None, previous: Readi
     return msgspec.json.encode(stats_document(state, reading, previous)) + b"\n"
 
 
-def stats_document(state: ContainerState, reading: Reading | None, before: Reading | None) -> dict[str, Any]:
-    """reading: None if the container does not run."""
+def stats_document(state: ContainerState, reading: Reading | None, previous: Reading | None) -> dict[str, Any]:
+    """Return one document. The reading is None if the container is not running."""
     sample = reading.sample if reading is not None else None
     document: dict[str, Any] = {
         "name": f"/{state.name}",
@@ -37,8 +37,8 @@ def stats_document(state: ContainerState, reading: Reading | None, before: Readi
         "blkio_stats": _blkio(sample),
         "num_procs": 0,  # for Windows; the key is always in Docker's response
         "storage_stats": {},
-        "preread": rfc3339_nano(before.sample.read_at_ns) if before is not None else ZERO_TIME,
-        "precpu_stats": _cpu(before),
+        "preread": rfc3339_nano(previous.sample.read_at_ns) if previous is not None else ZERO_TIME,
+        "precpu_stats": _cpu(previous),
     }
     if sample is not None and sample.networks:
         document["networks"] = sample.networks

@@ -1,4 +1,4 @@
-"""Clusters in Docker's shape, and the bodies of `/swarm/...`.
+"""A swarm in Docker's format, and the bodies of `/swarm/...`.
 
 Source: Engine API `Swarm`, `SwarmSpec`, `SwarmInfo`; moby daemon/cluster/convert/swarm.go.
 """
@@ -50,13 +50,15 @@ class Dispatcher(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class ExternalCABody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """An entry of `CAConfig.ExternalCAs`."""
+
     protocol: str = ""
     url: str = msgspec.field(default="", name="URL")
     options: Mapping[str, str] | None = None
     certificate: str | None = msgspec.field(default=None, name="CACert")
 
     def checked(self) -> ExternalCA:
-        """Raises Rejected."""
+        """Return the authority. Raises Rejected for an unknown protocol or an invalid URL."""
         if self.protocol.lower() != "cfssl":
             raise Rejected(Reason.INVALID, f'invalid protocol: "{self.protocol}"')
         ca_address(self.url)
@@ -92,6 +94,8 @@ class SpecBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class InitBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The body of `POST /swarm/init`."""
+
     listen_addr: str = ""
     advertise_addr: str = ""
     data_path_addr: str = ""
@@ -105,6 +109,8 @@ class InitBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class JoinBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The body of `POST /swarm/join`."""
+
     listen_addr: str = ""
     advertise_addr: str = ""
     data_path_addr: str = ""
@@ -114,11 +120,13 @@ class JoinBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class UnlockBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The body of `POST /swarm/unlock`."""
+
     unlock_key: str = ""
 
 
-NEW = SwarmSpec()
-UNSAID = SwarmSpec(
+DEFAULT_SPEC = SwarmSpec()
+ZERO_SPEC = SwarmSpec(
     task_history_limit=0,
     snapshot_interval=0,
     slow_follower_entries=0,
@@ -130,8 +138,15 @@ UNSAID = SwarmSpec(
 
 
 def cluster_spec(body: SpecBody, base: SwarmSpec) -> SwarmSpec:
-    """base: the values of fields that the client omitted: NEW at init; UNSAID at an update, which sends the whole spec.
-    Raises Rejected."""
+    """Convert a `SwarmSpec`.
+
+    Args:
+        body: What the client sent.
+        base: The values of omitted fields: DEFAULT_SPEC at init; ZERO_SPEC at an update, which sends the whole spec.
+
+    Raises:
+        Rejected: The name is not "default", or an external CA is invalid.
+    """
     if body.name not in ("", CLUSTER_NAME):
         raise Rejected(Reason.INVALID, 'swarm spec must be named "default"')
     history, old_snapshots = body.orchestration.task_history_retention_limit, body.raft.keep_old_snapshots
@@ -145,7 +160,7 @@ def cluster_spec(body: SpecBody, base: SwarmSpec) -> SwarmSpec:
         election_tick=body.raft.election_tick or base.election_tick,
         heartbeat_period_ns=body.dispatcher.heartbeat_period or base.heartbeat_period_ns,
         certificate_expiry_ns=body.ca_config.node_cert_expiry or base.certificate_expiry_ns,
-        external_cas=tuple(each.checked() for each in body.ca_config.external_certificate_authorities or ()),
+        external_cas=tuple(authority.checked() for authority in body.ca_config.external_certificate_authorities or ()),
         force_rotate=body.ca_config.force_rotate,
         autolock=body.encryption_config.auto_lock_managers,
     )
@@ -170,7 +185,7 @@ def init_request(body: InitBody) -> InitSwarm:
         raise Rejected(Reason.INVALID, 'invalid ListenAddr "": invalid empty address')
     return InitSwarm(
         addresses=AddressRequest(listen=body.listen_addr, advertise=body.advertise_addr, data_path=body.data_path_addr),
-        spec=merged_spec(body, NEW),
+        spec=merged_spec(body, DEFAULT_SPEC),
         signing_root=body.spec.signing_root,
         availability=availability(body.availability),
         pools=tuple(body.default_addr_pool or ()),
@@ -221,10 +236,10 @@ def cluster(state: SwarmState) -> dict[str, Any]:
 
 
 def tls(trust: TrustRoot, state: SwarmState) -> dict[str, str]:
-    """trust: the issuer. As in Docker, the next root becomes the `TrustRoot` only when its rotation ends."""
-    shown = state.root.trust if state.root and state.next_root and trust == state.next_root.trust else trust
+    """Return `TLSInfo` for an issuer. As in Docker, the next root becomes `TrustRoot` only when its rotation ends."""
+    root = state.root.trust if state.root and state.next_root and trust == state.next_root.trust else trust
     return {
-        "TrustRoot": shown.certificate,
+        "TrustRoot": root.certificate,
         "CertIssuerSubject": base64.b64encode(trust.subject).decode(),
         "CertIssuerPublicKey": base64.b64encode(trust.public_key).decode(),
     }
@@ -240,8 +255,10 @@ def meta(version: int, created_at: int, updated_at: int) -> dict[str, Any]:
 
 def _spec(spec: SwarmSpec) -> dict[str, Any]:
     signers = [
-        ExternalCABody(protocol="cfssl", url=one.url, options=one.options, certificate=one.certificate)
-        for one in spec.external_cas
+        ExternalCABody(
+            protocol="cfssl", url=authority.url, options=authority.options, certificate=authority.certificate
+        )
+        for authority in spec.external_cas
     ]
     external = {"ExternalCAs": msgspec.to_builtins(signers)} if signers else {}
     return {
@@ -263,24 +280,26 @@ def _spec(spec: SwarmSpec) -> dict[str, Any]:
 
 
 def local_info(status: SwarmStatus, state: SwarmState | None, nodes: Sequence[NodeState]) -> dict[str, Any]:
-    """`Info.Swarm`. state, nodes: the cluster's, if this node is a manager."""
+    """Return `Info.Swarm`. Only a manager has the swarm's state and its nodes."""
     ids = {node.manager_address: str(node.id) for node in nodes if node.peer} or status.manager_ids
-    shape: dict[str, Any] = {
+    document: dict[str, Any] = {
         "NodeID": status.node_id,
         "NodeAddr": status.address,
         "LocalNodeState": status.state.value,
         "ControlAvailable": status.manages,
         "Error": status.error,
-        "RemoteManagers": [{"NodeID": ids.get(each, ""), "Addr": each} for each in sorted(ids) or status.managers]
+        "RemoteManagers": [
+            {"NodeID": ids.get(address, ""), "Addr": address} for address in sorted(ids) or status.managers
+        ]
         or None,
     }
     if state is None:
-        return shape
+        return document
     managers = sum(1 for node in nodes if node.peer)
-    shape |= {"Nodes": len(nodes), "Managers": managers, "Cluster": cluster(state)}
+    document |= {"Nodes": len(nodes), "Managers": managers, "Cluster": cluster(state)}
     if managers == 2:
-        shape["Warnings"] = [TWO_MANAGERS]
-    return shape
+        document["Warnings"] = [TWO_MANAGERS]
+    return document
 
 
 def ping_header(status: SwarmStatus) -> str:

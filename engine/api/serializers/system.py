@@ -21,7 +21,7 @@ from engine.printable import without_password
 from engine.version import API_VERSION_MAX, DOCKER_VERSION, ENGINE_VERSION, ApiVersion, format_api_version
 
 INDEX_SERVER = "https://index.docker.io/v1/"
-INSECURE_BY_NATURE = ("::1/128", "127.0.0.0/8")
+ALWAYS_INSECURE = ("::1/128", "127.0.0.0/8")
 
 _LIMIT_KEYS = {
     "MemoryLimit": "memory",
@@ -36,9 +36,17 @@ _LIMIT_KEYS = {
 
 
 class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """The data for `/info`. containers: running, paused, stopped. tasks: of the event loop. listeners: clients that
-    follow `/events`. file_system: of the data root, in Docker's words. init_path: the binary for `--init`. problems:
-    sentences about what is wrong. swarm: `Info.Swarm`."""
+    """The data for `/info`.
+
+    Attributes:
+        containers: How many are running, paused and stopped.
+        file_system: That of the data root, by Docker's name for it.
+        tasks: How many the event loop has.
+        listeners: How many clients follow `/events`.
+        init_path: The binary for `--init`.
+        problems: Sentences about what is wrong.
+        swarm: `Info.Swarm`.
+    """
 
     host: HostFacts
     config: DaemonConfig
@@ -61,7 +69,7 @@ class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def version(host: HostFacts, oldest: str, *, experimental: bool = False) -> dict[str, Any]:
-    """oldest: the oldest supported API version."""
+    """Return `/version`, given the oldest supported API version."""
     details = {
         "ApiVersion": format_api_version(API_VERSION_MAX),
         "Arch": host.architecture,
@@ -149,11 +157,11 @@ def info(facts: InfoFacts, api_version: ApiVersion) -> dict[str, Any]:
         "DefaultAddressPools": [{"Base": pool.base, "Size": pool.size} for pool in config.default_address_pools],
         "CDISpecDirs": list(config.cdi_spec_dirs),
         "Warnings": warnings(facts),
-        **gated(facts, api_version),
+        **_versioned_keys(facts, api_version),
     }
 
 
-def gated(facts: InfoFacts, api_version: ApiVersion) -> dict[str, Any]:
+def _versioned_keys(facts: InfoFacts, api_version: ApiVersion) -> dict[str, Any]:
     """Return keys that exist only in some versions."""
     keys: dict[str, Any] = {}
     if api_version >= (1, 49):
@@ -176,31 +184,33 @@ def registry_config(config: DaemonConfig, api_version: ApiVersion) -> dict[str, 
     mirrors = [f"{mirror.rstrip('/')}/" for mirror in config.registry_mirrors]
     hub = {"Name": "docker.io", "Mirrors": mirrors, "Secure": True, "Official": True}
     index = {name: {"Name": name, "Mirrors": [], "Secure": False, "Official": False} for name in names}
-    shape: dict[str, Any] = {
+    document: dict[str, Any] = {
         "IndexConfigs": {"docker.io": hub, **index},
-        "InsecureRegistryCIDRs": [*INSECURE_BY_NATURE, *networks],
+        "InsecureRegistryCIDRs": [*ALWAYS_INSECURE, *networks],
         "Mirrors": mirrors,
     }
     if api_version < (1, 48):
-        shape |= {"AllowNondistributableArtifactsCIDRs": [], "AllowNondistributableArtifactsHostnames": []}
-    return shape
+        document |= {"AllowNondistributableArtifactsCIDRs": [], "AllowNondistributableArtifactsHostnames": []}
+    return document
 
 
 def runtimes(config: DaemonConfig, features: Mapping[str, str]) -> dict[str, Any]:
-    shape: dict[str, dict[str, Any]] = {"native": {"path": "native"}}
+    by_name: dict[str, dict[str, Any]] = {"native": {"path": "native"}}
     for name, runtime in config.runtimes.items():
-        shape[name] = {"path": runtime.path}
+        by_name[name] = {"path": runtime.path}
         if runtime.runtime_args:
-            shape[name]["runtimeArgs"] = list(runtime.runtime_args)
+            by_name[name]["runtimeArgs"] = list(runtime.runtime_args)
     for name, document in features.items():
         if document:
-            shape[name]["status"] = {"org.opencontainers.runtime-spec.features": document}
-    return shape
+            by_name[name]["status"] = {"org.opencontainers.runtime-spec.features": document}
+    return by_name
 
 
 def driver_status(facts: InfoFacts) -> list[tuple[str, str]] | None:
-    """Return the lines that `docker info` prints below the storage driver. Clients conclude from `driver-type` that a
-    load takes indexes and attestations (SYS-21)."""
+    """Return the lines that `docker info` prints below the storage driver.
+
+    Clients conclude from `driver-type` that a load takes indexes and attestations.
+    """
     kind = [] if facts.config.classic_store else [("driver-type", "io.containerd.snapshotter.v1")]
     if facts.config.storage_driver != "overlay2":
         return kind or None
@@ -209,7 +219,7 @@ def driver_status(facts: InfoFacts) -> list[tuple[str, str]] | None:
 
 
 def security_options(facts: InfoFacts) -> list[str]:
-    """Return `name=seccomp,profile=builtin`, `name=cgroupns`, ... (SEC-13)."""
+    """Return `name=seccomp,profile=builtin`, `name=cgroupns`, ..."""
     options = []
     if "apparmor" in facts.host.security:
         options.append("name=apparmor")
@@ -228,15 +238,14 @@ def security_options(facts: InfoFacts) -> list[str]:
     return options
 
 
-V1_IS_OLD = (
+CGROUP_V1_WARNING = (
     "WARNING: Support for cgroup v1 is deprecated and planned to be removed by no later than May 2029 "
     "(https://github.com/moby/moby/issues/51111)"
 )
 
 
 def warnings(facts: InfoFacts) -> list[str]:
-    """Return the warnings that the CLI prints below `docker info`, in moby's words. The engine's conditions
-    come first."""
+    """Return what the CLI prints below `docker info`: the engine's conditions, then moby's warnings."""
     unified = facts.host.cgroup_version == "2"
     missing = [("memory", "No memory limit support"), ("swap", "No swap limit support")]
     if not unified:
@@ -251,32 +260,32 @@ def warnings(facts: InfoFacts) -> list[str]:
     if unified:
         missing.append(("blkio-weight", "No io.weight support"))
         missing.append(("blkio-weight-device", "No io.weight (per device) support"))
-    for limit, word, file in (
+    for limit, key, file in (
         ("blkio-read-bps", "rbps", "read_bps_device"),
         ("blkio-write-bps", "wbps", "write_bps_device"),
         ("blkio-read-iops", "riops", "read_iops_device"),
         ("blkio-write-iops", "wiops", "write_iops_device"),
     ):
-        missing.append((limit, f"No io.max ({word}) support" if unified else f"No blkio throttle.{file} support"))
-    found = [f"WARNING: {words}" for words in facts.problems]
+        missing.append((limit, f"No io.max ({key}) support" if unified else f"No blkio throttle.{file} support"))
+    lines = [f"WARNING: {message}" for message in facts.problems]
     if facts.config.cgroup_driver == "none":
-        found.append("WARNING: Running in rootless-mode without cgroups. They need cgroup v2 and systemd's user bus.")
+        lines.append("WARNING: Running in rootless-mode without cgroups. They need cgroup v2 and systemd's user bus.")
     else:
-        found += [f"WARNING: {words}" for limit, words in missing if limit not in facts.host.limits]
+        lines += [f"WARNING: {message}" for limit, message in missing if limit not in facts.host.limits]
     if not unified:
-        found.append(V1_IS_OLD)
+        lines.append(CGROUP_V1_WARNING)
     if not facts.host.ip_forwarding:
-        found.append("WARNING: IPv4 forwarding is disabled")
+        lines.append("WARNING: IPv4 forwarding is disabled")
     for host in facts.config.hosts:
         if host.startswith("tcp://") and not facts.config.tlsverify:
             scheme, lack = ("https", "TLS client verification") if facts.config.tls else ("http", "encryption")
-            found.append(
+            lines.append(
                 f"WARNING: API is accessible on {scheme}://{host.removeprefix('tcp://')} without {lack}.\n"
                 "         Access to the remote API is equivalent to root access on the host. Refer\n"
                 "         to the 'Docker daemon attack surface' section in the documentation for\n"
                 "         more information: https://docs.docker.com/go/attack-surface/"
             )
-    return found
+    return lines
 
 
 def commit(api_version: ApiVersion) -> dict[str, str]:

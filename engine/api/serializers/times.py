@@ -1,4 +1,4 @@
-"""Formats times and durations as Go does: RFC3339Nano, and the words of `docker ps`.
+"""Formats times as Go's RFC3339Nano, and the STATUS column of `docker ps`.
 
 Source: Go's time package (trailing zeros of the fraction are cut) and docker/go-units `HumanDuration`.
 """
@@ -25,7 +25,7 @@ def rfc3339_nano(time_ns: int) -> str:
     return f"{text}.{fraction:09d}".rstrip("0") + "Z" if fraction else text + "Z"
 
 
-def status_words(
+def format_status(
     status: str,
     *,
     now_ns: int,
@@ -36,8 +36,7 @@ def status_words(
 ) -> str:
     """Return the STATUS column of `docker ps`: `Up 3 minutes (healthy)`, `Exited (0) 2 hours ago`.
 
-    status: Docker's (created, running, paused, restarting, removing, exited, dead). health: "", starting, healthy or
-    unhealthy. Source: moby daemon/container/state.go `String`.
+    The status and the health are Docker's names for them. Source: moby daemon/container/state.go `String`.
     """
     up = human_duration(now_ns - started_at_ns)
     ago = human_duration(now_ns - finished_at_ns)

@@ -1,4 +1,4 @@
-"""Volumes in Docker's shape. Source: Engine API `Volume`, `VolumeListResponse`."""
+"""Volumes in Docker's format. Source: Engine API `Volume`, `VolumeListResponse`."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def mountpoint(data_root: str, name: str) -> str:
 
 
 def volume(state: VolumeState, mountpoint: str, size: int | None = None) -> dict[str, Any]:
-    """size: bytes on disk, if requested (`system df`)."""
-    shape: dict[str, Any] = {
+    """Return a local volume, with `UsageData` if its size in bytes is given."""
+    document: dict[str, Any] = {
         "CreatedAt": rfc3339_nano(state.created_at // 1_000_000_000 * 1_000_000_000),
         "Driver": state.driver,
         "Labels": dict(state.labels) or None,
@@ -42,8 +42,8 @@ def volume(state: VolumeState, mountpoint: str, size: int | None = None) -> dict
         "Scope": "local",
     }
     if size is not None:
-        shape["UsageData"] = {"RefCount": len(state.references), "Size": size}
-    return shape
+        document["UsageData"] = {"RefCount": len(state.references), "Size": size}
+    return document
 
 
 def cluster_volume(state: ClusterVolumeState) -> dict[str, object]:

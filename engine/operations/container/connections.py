@@ -77,10 +77,8 @@ class ContainerConnections:
     async def disconnect(self, network_name: str, container_name: str, cause: Cause, *, force: bool) -> None:
         """Disconnect a container, and from the gateway network too if no other network needs that.
 
-        A stopped container can be disconnected from a removed network, because otherwise it could not start again.
-
-        Args:
-            force: Also remove the endpoint of a container that no longer exists.
+        A stopped container can be disconnected from a removed network, because otherwise it could not start again. With
+        `force`, the endpoint of a container that no longer exists is removed too.
         """
         context = self._context
         try:

@@ -58,10 +58,7 @@ class ContainerConsole:
         """Attach a socket until the client disconnects, or until the exit of the process is in the log.
 
         Only then may the client see the end of its stream, so that later requests (`inspect`, `network rm`) agree with
-        it.
-
-        Args:
-            early_input: What has been read from the socket already.
+        it. `early_input` is what has been read from the socket already.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._cancel_without_process, state, nursery.cancel_scope)

@@ -138,9 +138,12 @@ class ExecOperations:
         """Attach the client, start the exec, and return when the client has left or the exit is in the log.
 
         Args:
-            command: Its `tty` decides whether the client gets frames, whatever the process has. A client without
-                frames has one output, and so no standard error (moby daemon/server/router/container/exec.go).
+            state: As `starting` yields it.
+            command: Its `tty` decides whether the client gets frames, whatever the process has. A client without frames
+                has one output, and so no standard error (moby daemon/server/router/container/exec.go).
+            client: Attached before the process starts, so that it gets all output.
             send_error: Tells the client why the start has failed.
+            cause: Who starts the exec.
         """
         async with trio.open_nursery() as nursery:
             await nursery.start(self._attach, state, command.tty, client, cause, name="exec attach")

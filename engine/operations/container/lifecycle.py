@@ -79,8 +79,7 @@ class ContainerOperations:
     async def create(self, name: str, request: Request, options: CreateOptions, cause: Cause) -> CreatedContainer:
         """Create a client's container, and get it addresses on the swarm's networks that it names.
 
-        Args:
-            name: A valid name, or "" for a random one.
+        The name must be valid, or "" for a random one.
         """
         context = self._context
         container_id = await context.vault.new_container_id()
@@ -323,9 +322,7 @@ class ContainerOperations:
     async def remove(self, state: ContainerState, cause: Cause, *, force: bool, volumes: bool) -> None:
         """Remove a container, and wait until that is done.
 
-        Args:
-            force: Kill it if it is running.
-            volumes: Remove its anonymous volumes too.
+        With `force` a running container is killed, and with `volumes` its anonymous volumes are removed too.
         """
         context, container_id = self._context, state.container_id
 

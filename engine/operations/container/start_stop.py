@@ -45,9 +45,7 @@ async def request_start(
 ) -> None:
     """Record a start, together with the addresses and ports that it takes.
 
-    Args:
-        state: The container's newest state (`EngineContext.newest`).
-        command: By default a plain start.
+    The state must be the newest one (`EngineContext.newest`). Without a command, it is an ordinary start.
 
     Raises:
         Rejected: The container cannot be started now, or a network, an address or a port is not available.
@@ -84,9 +82,8 @@ async def request_stop(
 ) -> None:
     """Record a stop.
 
-    Args:
-        default_timeout_s: For a container without a stop timeout.
-        shutdown: The engine stops the container for its own end, so the restart policy still applies.
+    The default timeout applies if neither the options nor the container have one. With `shutdown`, the engine stops the
+    container for its own end, so the restart policy still applies.
 
     Raises:
         Rejected: The container is not running, or the signal is invalid.
@@ -116,14 +113,12 @@ def stop_timeout_s(state: ContainerState, default_s: int, options: StopOptions =
 async def wait_until_settled(
     context: EngineContext, container_id: ContainerID, *, pauses: bool = False
 ) -> ContainerState:
-    """Return the container when no start is in progress, as moby's container lock does.
+    """Return the container when no start is in progress, and with `pauses` no pause or unpause either.
 
-    Otherwise a stop during a restart by the policy would be answered with "not running" although the container then
-    runs, and a network that is disconnected during a start would keep the container's address. A command that is
-    executed right after the return, without an `await` before it, is decided before any other.
-
-    Args:
-        pauses: Also wait for a pause or an unpause in progress.
+    This does what moby's container lock does. Otherwise a stop during a restart by the policy would be answered with
+    "not running" although the container then runs, and a network that is disconnected during a start would keep the
+    container's address. A command that is executed right after the return, without an `await` before it, is decided
+    before any other.
     """
 
     def is_settled(state: ContainerState) -> bool:

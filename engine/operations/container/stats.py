@@ -69,8 +69,7 @@ class StatsSampler:
     async def once(self, state: ContainerState, *, one_shot: bool) -> bytes:
         """Return one document, which is empty if the container is not running.
 
-        Args:
-            one_shot: Measure once and now, instead of waiting for two measurements.
+        It compares two measurements, unless `one_shot` asks for a single one, now.
         """
         if not _is_running(state):
             return self._document(state, None, None)

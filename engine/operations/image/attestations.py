@@ -31,10 +31,7 @@ class _Manifest(msgspec.Struct, frozen=True):
 async def read_statements(
     context: EngineContext, state: ImageState, predicate_types: Collection[str], *, with_bodies: bool
 ) -> list[dict[str, object]]:
-    """Return an image's `AttestationStatement`s.
-
-    Args:
-        predicate_types: The only ones to return; empty for all.
+    """Return an image's `AttestationStatement`s of the given predicate types, or all if none is given.
 
     Raises:
         Rejected: A statement is invalid, or they are too large together.

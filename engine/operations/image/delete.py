@@ -1,4 +1,4 @@
-"""`docker rmi` (IMG-12): executes the plan of planning/image/removal.py, and waits for the outcome.
+"""`docker rmi` and `docker image prune`: executes the plan of planning/image/removal.py, and waits for the outcome.
 
 The images reactor discards the content. Source: moby daemon/images/image_delete.go.
 """
@@ -28,6 +28,8 @@ Record = dict[str, str]
 
 
 class ImageRemovals:
+    """Removes images and their names. Methods raise Rejected: NOT_FOUND, or CONFLICT for an image in use."""
+
     def __init__(self, context: EngineContext, images: ImageManager) -> None:
         self._context = context
         self._images = images
@@ -36,34 +38,38 @@ class ImageRemovals:
         self._lock = trio.Lock()
         """A plan is valid only until another removal changes the names."""
 
-    async def remove(self, text: str, *, force: bool, prune: bool, cause: Cause) -> list[Record]:
-        """Raises Rejected: NOT_FOUND, CONFLICT. Returns when the removed layers are no longer in the store."""
+    async def remove(self, reference: str, *, force: bool, prune: bool, cause: Cause) -> list[Record]:
+        """Remove a name or an image, and wait until its layers have left the store."""
         async with self._lock:
-            state, removal = self._plans.of(text, force=force)
+            state, removal = self._plans.of(reference, force=force)
             return await self._perform(state, removal, prune=prune, cause=cause)
 
     async def remove_platforms(
-        self, text: str, platforms: Sequence[Platform], *, force: bool, cause: Cause
+        self, reference: str, platforms: Sequence[Platform], *, force: bool, cause: Cause
     ) -> list[Record]:
-        """Remove single images of an index. Its names move to the remaining local images of the index. Raises as
-        `remove`. Source: moby daemon/containerd/image_delete.go."""
+        """Remove single images of an index, whose names move to its remaining local images.
+
+        Source: moby daemon/containerd/image_delete.go.
+        """
         if not force:
-            words = "Content will be removed from all images referencing this variant. Use —-force to force delete."
-            raise Rejected(Reason.INVALID, words)
+            message = "Content will be removed from all images referencing this variant. Use —-force to force delete."
+            raise Rejected(Reason.INVALID, message)
         images = self._context.views.images
         records: list[Record] = []
-        for wanted in platforms:
-            state = images.for_platform(text, wanted)
-            if state.platform is None or state.platform.normalized != wanted:
-                raise Rejected(Reason.NOT_FOUND, f"no image of {text} is for {wanted}, only for {state.platform}")
+        for platform in platforms:
+            state = images.for_platform(reference, platform)
+            if state.platform is None or state.platform.normalized != platform:
+                raise Rejected(
+                    Reason.NOT_FOUND, f"no image of {reference} is for {platform}, only for {state.platform}"
+                )
             conflict = self._plans.conflict(state, references=(), force=True)
             if conflict is not None:
                 raise conflict.refusal()
             for index in state.indexes:
                 await self._images.hand_over(state.image_id, index, cause)
             state = self._context.application.state(IMAGE, state.image_id)
-            whole = Removal(names=names_of(state), delete=True)
-            records += await self._perform(state, whole, prune=False, cause=cause)
+            removal = Removal(names=names_of(state), delete=True)
+            records += await self._perform(state, removal, prune=False, cause=cause)
         return records
 
     async def prune(self, filters: Filters, cause: Cause) -> tuple[list[Record], int]:
@@ -119,8 +125,8 @@ class ImageRemovals:
         records = [{"Untagged": parse(name).familiar} for name in removal.names]
         if removal.delete:
             records += await self._deleted(state, committed.position, prune=prune, cause=cause)
-        for part in self._plans.parts_left(state, removal.names):
-            records += await self._perform(part, Removal(names=(), delete=True), prune=prune, cause=cause)
+        for sibling in self._plans.parts_left(state, removal.names):
+            records += await self._perform(sibling, Removal(names=(), delete=True), prune=prune, cause=cause)
         return records
 
     async def _deleted(self, state: ImageState, after: int, *, prune: bool, cause: Cause) -> list[Record]:
@@ -134,8 +140,10 @@ class ImageRemovals:
         return records
 
     async def _removed_layers(self, image_id: str, after: int) -> tuple[str, ...]:
-        """Wait until the reactor has removed the image. No deadline, because it only renames files, and a disconnect
-        cancels the wait."""
+        """Wait until the reactor has removed the image, and return the layers that went with it.
+
+        There is no deadline, because the reactor only renames files, and a disconnect cancels the wait.
+        """
         async with aclosing(cast(Any, self._context.pump.subscribe(after, "image"))) as events:
             async for recorded in events:
                 if recorded.stream == f"image:{image_id}" and isinstance(recorded.event, ImageRemoved):

@@ -23,8 +23,7 @@ _GLOB_PART = regexp.compile(r"(?s)\\.|\[[^\]]*\]?|.")
 def select_images(images: Images, filters: Filters, now_ns: int, *, include_all: bool) -> list[ImageState]:
     """Return the images that match the filters, newest first.
 
-    Args:
-        include_all: Also return intermediate images, and the unnamed images of an index.
+    Intermediate images, and the unnamed images of an index, are returned only with `include_all`.
 
     Raises:
         Rejected: A filter is invalid, or names an image that does not exist.
@@ -67,12 +66,12 @@ def _reference_matcher(globs: Sequence[str]) -> Callable[[str], bool]:
         Rejected: A pattern is invalid, or they are too large.
     """
     literals = {glob for glob in globs if _WILDCARDS.isdisjoint(glob)}
-    wild = [glob for glob in globs if glob not in literals]
+    patterns = [glob for glob in globs if glob not in literals]
     too_large = Rejected(Reason.INVALID, "invalid filter 'reference': too many or too large patterns")
-    if sum(map(len, wild)) > regexp_limits.PATTERNS_LENGTH_MAX:
+    if sum(map(len, patterns)) > regexp_limits.PATTERNS_LENGTH_MAX:
         raise too_large
     try:
-        expressions = regexp_limits.all_compiled([_expression_of(glob) for glob in wild]).values()
+        expressions = regexp_limits.all_compiled([_expression_of(glob) for glob in patterns]).values()
     except regexp.PatternTooLargeError as error:
         raise too_large from error
     except regexp.PatternError as error:

@@ -117,10 +117,9 @@ class NetworkOperations:
             raise AmbiguousPrefixError(Reason.INVALID, message) from error
 
     async def find(self, reference: str, scope: str = "") -> NetworkState:
-        """Find a network. A manager tries the swarm's after the names of local ones, and before prefixes of ids.
+        """Find a network of a scope: "local", "swarm", or "" for any.
 
-        Args:
-            scope: "local", "swarm", or "" for any.
+        A manager tries the swarm's networks after the names of local ones, and before prefixes of their ids.
         """
         networks = self._context.views.networks
         local = networks.get(reference) or networks.named(reference)

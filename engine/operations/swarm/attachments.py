@@ -23,9 +23,7 @@ async def swarm_endpoints(
 ) -> dict[str, EndpointConfig]:
     """Return the endpoints that replace the requested one, by network; none if the swarm has no such network.
 
-    Args:
-        attachments: None outside a swarm.
-        stack: The container must have the endpoints when it ends.
+    The container must have these endpoints when the stack is closed.
 
     Raises:
         Rejected: The swarm refused the attachment.

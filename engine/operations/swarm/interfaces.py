@@ -31,7 +31,7 @@ class SwarmManager(Protocol):
 
     @property
     def swarm(self) -> SwarmState:
-        """Raises Rejected while there is no log yet."""
+        """The swarm's own state. Raises Rejected while there is no log yet."""
         ...
 
     async def execute(self, *commands: Command, cause: Cause) -> Any: ...
@@ -70,7 +70,7 @@ class SwarmManager(Protocol):
 
 
 class SwarmSettings(Protocol):
-    """What users change of a swarm (engine/reactors/swarm/manager/settings.py). Verbs raise Rejected."""
+    """What users change of a swarm (engine/reactors/swarm/manager/settings.py). Methods raise Rejected."""
 
     def unlock_key(self) -> str:
         """`SWMKEY-1-...`; "" while managers are not locked."""
@@ -86,7 +86,7 @@ class SwarmSettings(Protocol):
 
 
 class SwarmAttachments(Protocol):
-    """Plain containers on the swarm's networks (engine/reactors/swarm/agent/attachments.py)."""
+    """Standalone containers on the swarm's networks (engine/reactors/swarm/agent/attachments.py)."""
 
     def attaching(
         self, container_id: str, network: str, config: EndpointConfig
@@ -94,15 +94,14 @@ class SwarmAttachments(Protocol):
 
 
 class Swarm(Protocol):
-    """This node's membership in a swarm (engine/reactors/swarm/reactor.py). Verbs raise Rejected in Docker's
-    words."""
+    """This node's membership in a swarm (engine/reactors/swarm/reactor.py). Methods raise Rejected."""
 
     @property
     def status(self) -> SwarmStatus: ...
 
     @property
     def manager(self) -> SwarmManager:
-        """Raises Rejected UNAVAILABLE where this node is none."""
+        """This node's manager. Raises Rejected if the node is not one."""
         ...
 
     @property

@@ -1,4 +1,4 @@
-"""The swarm's part of `/networks`, on a manager (SWM-24)."""
+"""Creates, finds and removes the swarm's networks, on a manager."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from engine.planning.swarm.networks import NODE_NETWORKS, create_swarm_network, 
 from engine.planning.swarm.orchestration.allocator import taken_addresses
 
 ATTEMPTS = 20
-REPORTS_S = 2.0
-PLUGINS_S = 120.0
+REPORTS_WAIT_S = 2.0
+PLUGINS_WAIT_S = 120.0
 
 
 class SwarmNetworks:
-    """For one request. Methods raise Rejected and DriverError."""
+    """The swarm's networks, for one request. Methods raise Rejected and DriverError."""
 
     def __init__(self, context: EngineContext, manager: SwarmManager) -> None:
         self._context = context
@@ -52,7 +52,7 @@ class SwarmNetworks:
         return replace(copy, status=NetworkStatus.READY, created_at=network.created_at)
 
     def addresses(self, network_id: str) -> set[str]:
-        """Return those of tasks, services and attachments on all nodes."""
+        """Return the addresses of a network's tasks, services and attached containers on all nodes."""
         network = self.views.networks.get(network_id)
         return taken_addresses(self.views, network) if network is not None else set()
 
@@ -71,15 +71,15 @@ class SwarmNetworks:
         network_id = NetworkID(new_id(context.entropy.token(ID_BYTES)))
         for _ in range(ATTEMPTS):
             if driver is not None and driver.spans_nodes:  # The subnets of all others must be known.
-                while earlier := next((each for each in self.views.networks if each.awaits_plugins), None):
-                    await self._answered(earlier.id)
+                while earlier := next((network for network in self.views.networks if network.awaits_plugins), None):
+                    await self._wait_for_plugins(earlier.id)
             commands = create_swarm_network(self.views, body, network_id, context.clock.now_ns(), plugin)
             try:
                 await self._manager.execute(*map(self._encrypted, commands), cause=cause)
             except Rejected:  # See `unique_names`.
                 await self._manager.refresh()
                 continue
-            if error := (await self._answered(network_id)).error:
+            if error := (await self._wait_for_plugins(network_id)).error:
                 raise DriverError("create network", error)
             return network_id
         raise Rejected(Reason.UNAVAILABLE, "too many networks are being created at once: try again")
@@ -90,9 +90,9 @@ class SwarmNetworks:
         public, secrets = command.settings.split_secrets()
         return replace(command, settings=replace(public, secrets=self._manager.seal(secrets) if secrets else None))
 
-    async def _answered(self, network_id: NetworkID) -> SwarmNetworkState:
+    async def _wait_for_plugins(self, network_id: NetworkID) -> SwarmNetworkState:
         """Wait until the leader has asked the network's plugins, if it has any."""
-        with trio.move_on_after(PLUGINS_S):
+        with trio.move_on_after(PLUGINS_WAIT_S):
             return await self._manager.until(SWARM_NETWORK, network_id, lambda now: now.name and not now.awaits_plugins)
         raise Rejected(Reason.UNAVAILABLE, f"network {network_id} still waits for its plugins")
 
@@ -106,9 +106,12 @@ class SwarmNetworks:
         return not (network.ingress or network.attachments)
 
     async def remove(self, network_id: str, cause: Cause) -> None:
-        """A container that has just ended counts as running until its node has reported that, so the removal waits a
-        moment for such reports."""
-        with trio.move_on_after(REPORTS_S):
+        """Remove a network.
+
+        A container that has just ended counts as running until its node has reported that, so the removal waits a
+        moment for such reports.
+        """
+        with trio.move_on_after(REPORTS_WAIT_S):
             await self._manager.until(
                 SWARM_NETWORK,
                 network_id,

@@ -70,8 +70,7 @@ class FileOperations(Generic[S]):
     ) -> str:
         """Return the new id. No view is read, so this does not wait for a read index.
 
-        Args:
-            driver: The plugin that provides a secret's value instead. A config ignores it.
+        With a driver, a plugin provides the secret's value instead. A config ignores it.
         """
         resource = self._resource
         manager = self._swarm.membership.manager

@@ -131,8 +131,12 @@ class ServiceOperations:
         """Replace a service's spec.
 
         Args:
+            service: As `find` returns it.
             version: The version of the service on which the client has based the spec.
+            spec: The whole new one.
+            registry: How its image is resolved.
             fallback_revision: The revision whose credentials are kept if the client sent none.
+            cause: Who updates the service.
         """
         now_ns = self._context.clock.now_ns()
         spec = await self._with_digest(self._checked(spec, service.id), registry)

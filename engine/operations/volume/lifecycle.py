@@ -82,9 +82,7 @@ class VolumeOperations:
     ) -> VolumeState:
         """Return the new volume, or the existing one with this name.
 
-        Args:
-            name: "" for an anonymous volume.
-            driver: "" for the local driver.
+        Without a name the volume is anonymous, and without a driver it is local.
         """
         context = self._context
         if not name:
@@ -114,8 +112,7 @@ class VolumeOperations:
     async def remove(self, name: str, cause: Cause, *, force: bool) -> None:
         """Remove a volume that is not in use, and wait until its directory is deleted.
 
-        Args:
-            force: Ignore a missing volume, and forget one whose plugin fails.
+        With `force`, a missing volume is no error, and one whose plugin fails is forgotten.
         """
         context = self._context
         try:

@@ -28,15 +28,15 @@ async def with_encrypted_options(
     Raises:
         DriverError: A key cannot be stored.
     """
-    safe_commands: list[CreateVolume] = []
+    encrypted_commands: list[CreateVolume] = []
     try:
         for command in commands:
-            safe_commands.append(await _encrypted(context, command))
-        yield safe_commands
+            encrypted_commands.append(await _encrypted(context, command))
+        yield encrypted_commands
     finally:
         unused = [
             command.secrets.owner
-            for command in safe_commands
+            for command in encrypted_commands
             if command.secrets and command.secrets != context.application.newest(VOLUME, command.name).secrets
         ]
         if unused:

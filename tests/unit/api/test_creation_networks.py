@@ -12,7 +12,7 @@ from engine.aggregates.values.container.config import (
     PortBinding,
 )
 from engine.aggregates.values.network.endpoint_options import SYSCTLS
-from engine.api.creation_networks import NetworkRequests, networks_as_meant
+from engine.api.creation_networks import NetworkRequests, convert_network_settings
 from engine.errors import Rejected
 
 MAC = "02:42:ac:11:00:99"
@@ -24,7 +24,7 @@ def meant(
 ) -> NetworkRequests:
     """given: settings of endpoints, by network."""
     endpoints = {name: EndpointConfig(**each) for name, each in given.items()}  # type: ignore[arg-type]
-    return networks_as_meant(
+    return convert_network_settings(
         ContainerConfig(mac_address=mac),
         HostConfig(network_mode=mode, sysctls=sysctls),
         NetworkingConfig(endpoints_config=endpoints or None),
@@ -78,6 +78,6 @@ def test_sysctls_of_eth0_are_the_main_networks() -> None:
 def test_an_empty_list_of_bindings_asks_for_any_port(bindings: tuple[PortBinding, ...] | None) -> None:
     for version in ((1, 40), (1, 53)):
         host = HostConfig(port_bindings={"80/tcp": bindings})
-        requests = networks_as_meant(ContainerConfig(), host, NetworkingConfig(), version)
+        requests = convert_network_settings(ContainerConfig(), host, NetworkingConfig(), version)
         assert requests.host.port_bindings == {"80/tcp": (PortBinding(),)}
         assert bool(requests.warnings) is (version >= (1, 52))

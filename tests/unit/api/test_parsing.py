@@ -21,7 +21,7 @@ from engine.api.http.responses import json_response
 from engine.api.http.streaming import frame
 from engine.api.params import Query, decode_credentials
 from engine.api.serializers.container_filters import ContainerFilter
-from engine.api.serializers.times import ZERO_TIME, rfc3339_nano, status_words
+from engine.api.serializers.times import ZERO_TIME, format_status, rfc3339_nano
 from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
 from engine.gocompat import timestamps
@@ -296,12 +296,12 @@ def test_durations_are_said_as_go_units_says_them(duration: int, words: str) -> 
 
 def test_the_status_column_is_dockers() -> None:
     now = 10 * HOUR
-    assert status_words("running", now_ns=now, started_at_ns=now - 3 * MINUTE) == "Up 3 minutes"
-    assert status_words("running", now_ns=now, started_at_ns=now, health="healthy").endswith("(healthy)")
-    assert status_words("running", now_ns=now, started_at_ns=now, health="starting").endswith("(health: starting)")
-    assert status_words("paused", now_ns=now, started_at_ns=now - 2 * NS) == "Up 2 seconds (Paused)"
-    assert status_words("exited", now_ns=now, finished_at_ns=now - HOUR, exit_code=3) == "Exited (3) About an hour ago"
-    assert status_words("created", now_ns=now) == "Created"
+    assert format_status("running", now_ns=now, started_at_ns=now - 3 * MINUTE) == "Up 3 minutes"
+    assert format_status("running", now_ns=now, started_at_ns=now, health="healthy").endswith("(healthy)")
+    assert format_status("running", now_ns=now, started_at_ns=now, health="starting").endswith("(health: starting)")
+    assert format_status("paused", now_ns=now, started_at_ns=now - 2 * NS) == "Up 2 seconds (Paused)"
+    assert format_status("exited", now_ns=now, finished_at_ns=now - HOUR, exit_code=3) == "Exited (3) About an hour ago"
+    assert format_status("created", now_ns=now) == "Created"
 
 
 def test_frames_have_the_head_of_stdcopy() -> None:

@@ -1,4 +1,4 @@
-"""`POST /build`: builds an image from a build context, which is sent as a tar (BLD-01, BLD-02, BLD-15, BLD-22).
+"""`POST /build`: builds an image from a build context, which is sent as a tar.
 
 Source: moby daemon/server/router/build/build_routes.go.
 """
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _LIMITS = ("memory", "memswap", "cpushares", "cpuperiod", "cpuquota", "cpusetcpus", "cpusetmems")
 _CACHE_FILTERS = frozenset("until unused-for id parent type description inuse shared private".split())
-_OWN_NETWORKS = frozenset({"", "default", "bridge"})
+_DEFAULT_NETWORKS = frozenset({"", "default", "bridge"})
 
 
 class _Ulimit(msgspec.Struct, frozen=True):
@@ -51,15 +51,15 @@ def blueprint(context: EngineContext, builder: BuilderLoader | None) -> Blueprin
     async def build() -> Response:
         request = current_request()
         query = Query.of(request)
-        _refuse_what_is_missing(query, experimental=context.config.experimental)
-        wish, cause, builds = (
-            wish_of(query, request, context.host_profile.platform),
+        _refuse_unsupported(query, experimental=context.config.experimental)
+        archive_build, cause, builds = (
+            _parse_build(query, request, context.host_profile.platform),
             cause_of(request),
             await load_builder(builder),
         )
 
         async def produce(emit: Emit) -> None:
-            await builds.build_archive(wish, request.body, emit, cause)
+            await builds.build_archive(archive_build, request.body, emit, cause)
 
         return await progress_stream(produce)
 
@@ -73,34 +73,34 @@ def blueprint(context: EngineContext, builder: BuilderLoader | None) -> Blueprin
 
     @routes.post("/build/prune")
     async def prune() -> Response:
-        """BLD-13."""
+
         request = current_request()
-        wanted = _prune_of(Query.of(request), request, context.clock.now_ns())
-        gone = await (await load_builder(builder)).prune(wanted, cause_of(request))
-        reclaimed = sum(record.size for record in gone)
+        options = _parse_prune(Query.of(request), request, context.clock.now_ns())
+        removed = await (await load_builder(builder)).prune(options, cause_of(request))
+        reclaimed = sum(record.size for record in removed)
         await record_prune(context, "builder", reclaimed, cause_of(request))
-        return json_response({"CachesDeleted": [record.id for record in gone], "SpaceReclaimed": reclaimed})
+        return json_response({"CachesDeleted": [record.id for record in removed], "SpaceReclaimed": reclaimed})
 
     return routes
 
 
-def _prune_of(query: Query, request: EngineRequest, now_ns: int) -> Prune:
-    """Raises Rejected(INVALID)."""
-    given = query.filters().validate(_CACHE_FILTERS)
-    until = [value for name in AGES for value in given.get(name)]
+def _parse_prune(query: Query, request: EngineRequest, now_ns: int) -> Prune:
+    """Parse the parameters of `/build/prune`. Raises Rejected."""
+    all_filters = query.filters().validate(_CACHE_FILTERS)
+    until = [value for name in AGES for value in all_filters.get(name)]
     if len(until) > 1:
         raise Rejected(Reason.INVALID, "more than one until filter specified")
-    moment = timestamps.timestamp_ns(until[0], now_ns=now_ns) if until else now_ns
-    filters = {name: given.get(name) for name in _CACHE_FILTERS - AGES if given.get(name)}
+    until_ns = timestamps.timestamp_ns(until[0], now_ns=now_ns) if until else now_ns
+    filters = {name: all_filters.get(name) for name in _CACHE_FILTERS - AGES if all_filters.get(name)}
     if any(len(values) > 1 for values in filters.values()):
         raise Rejected(Reason.INVALID, "filters expect only one value")
     terms = terms_of((name, values[0]) for name, values in filters.items())
     reserved = query.integer("keep-storage") or 0
     if request.api_version < (1, 48):
-        return Prune(all=query.flag("all"), unused_ns=now_ns - moment, filters=(terms,), reserved=reserved)
+        return Prune(all=query.flag("all"), unused_ns=now_ns - until_ns, filters=(terms,), reserved=reserved)
     return Prune(
         all=query.flag("all"),
-        unused_ns=now_ns - moment,
+        unused_ns=now_ns - until_ns,
         filters=(terms,),
         reserved=query.integer("reserved-space") or reserved,
         max_used=query.integer("max-used-space") or 0,
@@ -119,7 +119,7 @@ async def load_builder(builder: BuilderLoader | None) -> Builder:
     return await builder.load()
 
 
-def _refuse_what_is_missing(query: Query, *, experimental: bool) -> None:
+def _refuse_unsupported(query: Query, *, experimental: bool) -> None:
     if query.flag("squash") and experimental:
         raise Rejected(Reason.NOT_IMPLEMENTED, "squash is not implemented by this engine: use a multi-stage build")
     if query.flag("squash"):
@@ -132,8 +132,8 @@ def _refuse_what_is_missing(query: Query, *, experimental: bool) -> None:
         raise Rejected(Reason.INVALID, "security options are not supported on linux")
 
 
-def wish_of(query: Query, request: EngineRequest, host_platform: Platform) -> ArchiveBuild:
-    """Raises Rejected(INVALID) for invalid parameters."""
+def _parse_build(query: Query, request: EngineRequest, host_platform: Platform) -> ArchiveBuild:
+    """Parse the parameters of `/build`. Raises Rejected."""
     network = query.text("networkmode")
     is_buildkit, remote = query.text("version") == "2", query.text("remote")
     ulimits = _json(query, "ulimits", tuple[_Ulimit, ...], "ulimit settings")
@@ -160,7 +160,7 @@ def wish_of(query: Query, request: EngineRequest, host_platform: Platform) -> Ar
     return ArchiveBuild(
         options=options,
         names=_names(query),
-        network="" if network in _OWN_NETWORKS else network,
+        network="" if network in _DEFAULT_NETWORKS else network,
         pull=query.flag("pull"),
         quiet=query.flag("q"),
         cache_from=_json(query, "cachefrom", tuple[str, ...], "cache-from"),
@@ -175,7 +175,7 @@ def wish_of(query: Query, request: EngineRequest, host_platform: Platform) -> Ar
 
 def _remote(address: str) -> str:
     """Check the address of a context: empty, of a repository, or a URL."""
-    from engine.dockerfile.git import parse_git  # an engine that never builds does not load the frontend
+    from engine.dockerfile.git import parse_git  # noqa: PLC0415 - an engine that never builds loads no frontend
 
     if address and not address.startswith(("http://", "https://")) and parse_git(address) is None:
         raise Rejected(Reason.INVALID, f"remoteURL ({address}) could not be recognized as URL")
@@ -183,15 +183,15 @@ def _remote(address: str) -> str:
 
 
 def _names(query: Query) -> tuple[Reference, ...]:
-    found = []
+    references = []
     for text in query.all("t"):
         if not text:
             continue
         reference = parse(text)
         if reference.digest:
             raise Rejected(Reason.INVALID, "build tag cannot contain a digest")
-        found.append(reference.with_default_tag())
-    return tuple(dict.fromkeys(found))
+        references.append(reference.with_default_tag())
+    return tuple(dict.fromkeys(references))
 
 
 def _positive(query: Query, name: str) -> str:
@@ -205,14 +205,14 @@ def _host(entry: str) -> str:
     return f"{name}={address}"
 
 
-def _json(query: Query, name: str, kind: type[T], what: str) -> T:
+def _json(query: Query, name: str, kind: type[T], description: str) -> T:
     """Decode a JSON parameter; an empty value of its type if it is missing or null."""
     text = query.text(name)
     try:
-        found = msgspec.json.decode(text or "null", type=kind | None)
+        value = msgspec.json.decode(text or "null", type=kind | None)
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise Rejected(Reason.INVALID, f"error reading {what}: {error}") from error
-    return found or kind()
+        raise Rejected(Reason.INVALID, f"error reading {description}: {error}") from error
+    return value or kind()
 
 
 def _credentials(request: EngineRequest) -> Mapping[str, Credentials]:

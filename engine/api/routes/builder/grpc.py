@@ -1,4 +1,4 @@
-"""`/grpc` and `/session`: BuildKit's protocol for `docker build`, bake and compose (BLD-08).
+"""`/grpc` and `/session`: BuildKit's protocol for `docker build`, bake and compose.
 
 Both switch protocols: after a 101 response, the connection is HTTP/2. On `/session` the client is the server. Source:
 moby daemon/server/router/grpc, session.
@@ -32,7 +32,7 @@ def blueprint(builder: BuilderLoader | None) -> Blueprint:
             await builds.serve_call(call, cause)
             return empty(200)
         _check_upgrade(request)
-        async with hijack(request, multiplexed=False, answer=SWITCHING) as client:
+        async with hijack(request, multiplexed=False, response_head=SWITCHING) as client:
             await builds.serve_grpc(_Transport(client), b"", cause)
         return HIJACKED
 
@@ -45,7 +45,7 @@ def blueprint(builder: BuilderLoader | None) -> Blueprint:
             raise Rejected(Reason.INVALID, "no session id in the request")
         shared_key = request.headers.get(f"{_SESSION}sharedkey", "")
         methods = request.headers.getlist(f"{_SESSION}grpc-method")
-        async with hijack(request, multiplexed=False, answer=SWITCHING) as client:
+        async with hijack(request, multiplexed=False, response_head=SWITCHING) as client:
             await (await load_builder(builder)).serve_session(session_id, shared_key, methods, _Transport(client), b"")
         return HIJACKED
 
@@ -55,8 +55,8 @@ def blueprint(builder: BuilderLoader | None) -> Blueprint:
 def _check_upgrade(request: EngineRequest) -> None:
     protocol = request.headers.get("Upgrade", "")
     if protocol.lower() != "h2c":
-        words = f"protocol {protocol} not supported" if protocol else "no upgrade proto in request"
-        raise Rejected(Reason.INVALID, words)
+        message = f"protocol {protocol} not supported" if protocol else "no upgrade proto in request"
+        raise Rejected(Reason.INVALID, message)
 
 
 class _Transport:

@@ -1,4 +1,4 @@
-"""`POST /commit`: makes an image from a container's changes (CTR-34)."""
+"""`POST /commit`: makes an image from a container's changes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def blueprint(context: EngineContext, images: ImageManager) -> Blueprint:
         request = current_request()
         query = Query.of(request)
         config = await decode_body(request, ContainerConfig, required=False)
-        wanted = CommitRequest(
+        options = CommitRequest(
             reference=tag_reference(query.text("repo"), query.text("tag")),
             author=query.text("author"),
             comment=query.text("comment"),
@@ -40,7 +40,7 @@ def blueprint(context: EngineContext, images: ImageManager) -> Blueprint:
         state = await context.pump.until(
             CONTAINER, state.container_id, lambda now: now.status not in UNSETTLED or now.commits
         )
-        image_id = await images.commit(state, wanted, cause_of(request))
+        image_id = await images.commit(state, options, cause_of(request))
         return json_response({"Id": image_id}, 201)
 
     return routes

@@ -17,7 +17,7 @@ from engine.aggregates.values.container.health import Health
 from engine.api.http.request import current_request
 from engine.api.http.responses import JSON, json_response
 from engine.api.params import Query
-from engine.api.serializers import containers as shapes
+from engine.api.serializers import containers as serializers
 from engine.api.serializers.container_filters import ContainerFilter
 from engine.api.serializers.container_rows import ContainerRows
 from engine.eventlog.vault import decrypt_strings
@@ -36,17 +36,17 @@ RecentHealth = Callable[[ContainerState], Health]
 
 def blueprint(context: EngineContext, settings: LiveSettings, sizes: Sizes, recent_health: RecentHealth) -> Blueprint:
     routes = Blueprint("container_views", __name__)
-    reads = _Reads(context, settings, sizes, recent_health)
+    serializer = _ContainerSerializer(context, settings, sizes, recent_health)
 
     @routes.get("/containers/json")
-    async def listing() -> Response:
+    async def list_containers() -> Response:
         request = current_request()
         query, version = Query.of(request), request.api_version
         if query.flag("size"):
-            return Response(await reads.sized_listing(query, version), content_type=JSON)
+            return Response(await serializer.sized_listing(query, version), content_type=JSON)
         if query.filters().values or (query.integer("limit") or 0) > 0:
-            return Response(reads.listing(query, version), content_type=JSON)
-        return Response(reads.plain_listing(version, everything=query.flag("all")), content_type=JSON)
+            return Response(serializer.listing(query, version), content_type=JSON)
+        return Response(serializer.unfiltered_listing(version, include_stopped=query.flag("all")), content_type=JSON)
 
     @routes.get("/containers/<path:name>/json")
     async def inspect(name: str) -> Response:
@@ -57,16 +57,16 @@ def blueprint(context: EngineContext, settings: LiveSettings, sizes: Sizes, rece
             with trio.move_on_after(max(0.0, START_WAIT_S - age_s)):
                 await context.pump.until(CONTAINER, state.container_id, lambda now: not now.starting)
             state = context.views.containers.find(state.container_id)
-        inspection = reads.inspect(state, request.api_version)
+        inspection = serializer.inspect(state, request.api_version)
         if Query.of(request).flag("size"):
-            inspection |= await reads.sizes(state)
+            inspection |= await serializer.sizes(state)
         return json_response(inspection)
 
     return routes
 
 
-class _Reads:
-    """What the routes do, without HTTP."""
+class _ContainerSerializer:
+    """Makes the documents of `docker ps` and `docker inspect` from the views, the vault and the drivers."""
 
     def __init__(
         self, context: EngineContext, settings: LiveSettings, sizes: Sizes, recent_health: RecentHealth
@@ -77,34 +77,34 @@ class _Reads:
         self._context = context
         self._rows = ContainerRows(context.views, shows_manifests=not context.config.classic_store)
 
-    def plain_listing(self, api_version: ApiVersion, *, everything: bool) -> bytes:
-        return self._rows.listing(self._context.clock.now_ns(), api_version, everything=everything)
+    def unfiltered_listing(self, api_version: ApiVersion, *, include_stopped: bool) -> bytes:
+        return self._rows.listing(self._context.clock.now_ns(), api_version, include_stopped=include_stopped)
 
     def listing(self, query: Query, api_version: ApiVersion) -> bytes:
-        return b"[" + b",".join(row for _, row in self._chosen(query, api_version)) + b"]\n"
+        return b"[" + b",".join(row for _, row in self._select(query, api_version)) + b"]\n"
 
     async def sized_listing(self, query: Query, api_version: ApiVersion) -> bytes:
         rows = []
-        for state, row in self._chosen(query, api_version):
+        for state, row in self._select(query, api_version):
             sizes = {name: size for name, size in (await self.sizes(state)).items() if size}
             rows.append(row[:-1] + b"," + json_encode(sizes)[1:] if sizes else row)
         return b"[" + b",".join(rows) + b"]\n"
 
-    def _chosen(self, query: Query, api_version: ApiVersion) -> list[tuple[ContainerState, bytes]]:
+    def _select(self, query: Query, api_version: ApiVersion) -> list[tuple[ContainerState, bytes]]:
         """Return the rows of `docker ps` as JSON, newest first. `limit` counts containers of any state."""
         views = self._context.views
         limit = query.integer("limit") or 0
-        wanted = ContainerFilter(query.filters(), views)
-        everything = query.flag("all") or limit > 0 or wanted.names_states
+        selection = ContainerFilter(query.filters(), views)
+        include_stopped = query.flag("all") or limit > 0 or selection.includes_stopped
         now_ns = self._context.clock.now_ns()
-        chosen = []
+        rows = []
         for state in views.containers.newest_first():
-            if (everything or counts_as_running(state)) and wanted.accepts(state):
-                chosen.append((state, self._rows.row(state, now_ns, api_version)))
-                if len(chosen) == limit:
+            if (include_stopped or counts_as_running(state)) and selection.accepts(state):
+                rows.append((state, self._rows.row(state, now_ns, api_version)))
+                if len(rows) == limit:
                     break
-        self._rows.keep_only(len(views.containers))
-        return chosen
+        self._rows.evict_stale_rows(len(views.containers))
+        return rows
 
     def inspect(self, state: ContainerState, api_version: ApiVersion) -> dict[str, Any]:
         context = self._context
@@ -112,7 +112,7 @@ class _Reads:
         networks = tuple(attachment.opened(decrypt) for attachment in state.networks)
         state = replace(state, health=self._recent_health(state), networks=networks)
         execs = context.views.execs.of(state.container_id)
-        inspection = shapes.inspection(
+        inspection = serializers.inspection(
             with_mount_secrets(with_log_secrets(state, decrypt), decrypt),
             env=decrypt_strings(context.vault, state.env),
             probes=[result.opened(decrypt) for result in state.health.log],
@@ -130,8 +130,7 @@ class _Reads:
         return inspection | self._rows.manifest_field(state, api_version)
 
     def _links(self, state: ContainerState) -> list[str]:
-        """Return `/db:/web/database` for each legacy link. If the linked container no longer exists, its old name is
-        used."""
+        """Return `/db:/web/database` for each legacy link, with the old name of a container that no longer exists."""
         containers = self._context.views.containers
         others = ((containers.get(link.container_id) or link, link.alias) for link in state.links)
         return [f"/{other.name}:/{state.name}/{alias}" for other, alias in others]

@@ -15,7 +15,7 @@ from engine.api.create_request import CreateBody, convert_create_body
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
-from engine.api.http.streaming import outlasting
+from engine.api.http.streaming import run_detached
 from engine.api.params import Query, cause_of
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.container.checkpoints import CheckpointOperations
@@ -64,7 +64,7 @@ def blueprint(
         request_stop = partial(
             containers.stop, containers.find(name), _stop_options(Query.of(request)), cause_of(request)
         )
-        await containers.wait_for_stop(await outlasting(nursery, request_stop, request.new_charge()))
+        await containers.wait_for_stop(await run_detached(nursery, request_stop, request.new_charge()))
         return empty(204)
 
     @routes.post("/containers/<name>/restart")

@@ -48,12 +48,12 @@ def parse_log_query(query: Query, now_ns: int) -> LogQuery:
     tail = query.text("tail")
     # moby treats any value that is not a number as "all"
     lines = int(tail) if regexp.fullmatch(r"[0-9]{1,18}", tail) else ALL_LINES
-    until_ns = query.moment("until", now_ns=now_ns) or 0
+    until_ns = query.timestamp_ns("until", now_ns=now_ns) or 0
     return LogQuery(
         stdout=stdout,
         stderr=stderr,
         tail=lines,
-        since_ns=query.moment("since", now_ns=now_ns) or 0,
+        since_ns=query.timestamp_ns("since", now_ns=now_ns) or 0,
         until_ns=until_ns,
         follow=query.flag("follow") and not (0 < until_ns <= now_ns),
     )

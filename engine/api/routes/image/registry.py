@@ -1,4 +1,4 @@
-"""`/auth`, `/distribution/...`, `/images/search`: requests to a registry (IMG-17, IMG-19, IMG-20)."""
+"""`/auth`, `/distribution/...`, `/images/search`: requests to a registry."""
 
 from __future__ import annotations
 
@@ -23,15 +23,16 @@ from engine.aggregates.values.image.reference import (
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
-from engine.api.params import Query, forgiven_credentials
-from engine.api.serializers import distribution as shapes
+from engine.api.params import Query, optional_credentials
+from engine.api.serializers import distribution as serializers
 from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.errors import DriverError, Reason, Rejected
 from engine.gocompat import regexp
 from engine.operations.filters import Filters
 
 SEARCH_FILTERS = frozenset({"is-automated", "is-official", "stars"})
-SEARCH_LIMIT_DEFAULT, SEARCH_LIMIT_MAX = 25, 100
+SEARCH_LIMIT_DEFAULT = 25
+SEARCH_LIMIT_MAX = 100
 CONFIG_BYTES_MAX = 8 << 20
 
 
@@ -65,29 +66,29 @@ def blueprint(registry: Registry) -> Blueprint:
 
     @routes.get("/distribution/<path:name>/json")
     async def distribution(name: str) -> Response:
-        reference, credentials = parse(name).with_default_tag(), forgiven_credentials(request)
-        found = await registry.manifest(reference, credentials, to_pull=False)
-        parsed = parse_manifest(found.body, found.descriptor.media_type)
+        reference, credentials = parse(name).with_default_tag(), optional_credentials(request)
+        manifest = await registry.manifest(reference, credentials, to_pull=False)
+        parsed = parse_manifest(manifest.body, manifest.descriptor.media_type)
         if isinstance(parsed, ImageIndex):
-            platforms = shapes.index_platforms(found.body)
+            platforms = serializers.index_platforms(manifest.body)
         else:
-            platforms = shapes.config_platforms(await _config(registry, reference, parsed.config, credentials))
-        return json_response(shapes.inspect(found.descriptor, parsed.media_type, platforms))
+            platforms = serializers.config_platforms(await _config(registry, reference, parsed.config, credentials))
+        return json_response(serializers.inspect(manifest.descriptor, parsed.media_type, platforms))
 
     @routes.get("/images/search")
     async def search() -> Response:
-        query, credentials = Query.of(request), forgiven_credentials(request)
+        query, credentials = Query.of(request), optional_credentials(request)
         filters = query.filters().validate(SEARCH_FILTERS)
         official, stars = filters.boolean("is-official", default=False), _stars(filters)
         if filters.boolean("is-automated", default=False):
             return json_response([])  # according to moby, automated builds no longer exist
-        domain, term = search_place(query.text("term"))
+        domain, term = _split_search_term(query.text("term"))
         limit = _limit(query.text("limit"))
-        found = await registry.search(domain, term, limit, credentials)
+        results = await registry.search(domain, term, limit, credentials)
         return json_response(
             [
                 replace(result, is_automated=False)
-                for result in found
+                for result in results
                 if ("is-official" not in filters or result.is_official == official) and result.star_count >= stars
             ]
         )
@@ -103,8 +104,8 @@ async def _config(
     try:
         blob = cast("AsyncGenerator[bytes]", registry.blob(reference, descriptor.digest, credentials))
         async with aclosing(blob):
-            async for part in blob:
-                body += part
+            async for chunk in blob:
+                body += chunk
                 if len(body) > CONFIG_BYTES_MAX:
                     return b""
     except DriverError:
@@ -112,11 +113,11 @@ async def _config(
     return body if descriptor.digest == "sha256:" + hashlib.sha256(body).hexdigest() else b""
 
 
-def search_place(text: str) -> tuple[str, str]:
+def _split_search_term(text: str) -> tuple[str, str]:
     """Split a search into (registry, term): `ubuntu`, `registry.example.com/team/app`. Raises Rejected(INVALID)."""
     if "://" in text:
-        words = f"invalid repository name: repository name ({text}) should not have a scheme"
-        raise Rejected(Reason.INVALID, words)
+        message = f"invalid repository name: repository name ({text}) should not have a scheme"
+        raise Rejected(Reason.INVALID, message)
     head, slash, rest = text.partition("/")
     if not slash or ("." not in head and ":" not in head and head != "localhost"):
         head, rest = DEFAULT_DOMAIN, text
@@ -137,7 +138,7 @@ def _stars(filters: Filters) -> int:
     return max((_number(text, f"invalid filter 'stars={text}'") for text in filters.get("stars")), default=0)
 
 
-def _number(text: str, refusal: str) -> int:
+def _number(text: str, error_prefix: str) -> int:
     if not regexp.fullmatch(r"[+-]?[0-9]{1,18}", text):
-        raise Rejected(Reason.INVALID, f'{refusal}: strconv.Atoi: parsing "{text}": invalid syntax')
+        raise Rejected(Reason.INVALID, f'{error_prefix}: strconv.Atoi: parsing "{text}": invalid syntax')
     return int(text)

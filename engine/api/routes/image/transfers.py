@@ -1,4 +1,4 @@
-"""`/images/...`: pull, import, load, save, push (IMG-01 to IMG-07, IMG-14 to IMG-16)."""
+"""`/images/...`: pull, import, load, save, push."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.platform import parse as parse_platform
 from engine.api.http.request import request
 from engine.api.http.streaming import Emit, eager_raw_response, progress_stream
-from engine.api.params import Query, cause_of, decode_platform, forgiven_credentials
+from engine.api.params import Query, cause_of, decode_platform, optional_credentials
 from engine.errors import DriverError, MissingCredentialsError, Reason, Rejected
 from engine.gocompat import regexp
 from engine.operations.image.manager import ImageManager
@@ -28,18 +28,18 @@ def blueprint(images: ImageManager) -> Blueprint:
     async def create() -> Response:
         query = Query.of(request)
         text = query.text("platform") if request.api_version >= (1, 32) else ""
-        wanted = parse_platform(text, images.host_platform) if text else None
+        platform = parse_platform(text, images.host_platform) if text else None
         if query.text("fromImage"):
-            return await _pull(images, query, wanted)
-        return await _import(images, query, wanted)
+            return await _pull(images, query, platform)
+        return await _import(images, query, platform)
 
     @routes.post("/images/load")
     async def load() -> Response:
         cause, body = cause_of(request), request.body
-        wanted = LoadRequest(quiet=Query.of(request).flag("quiet", default=True), platforms=_platforms())
+        options = LoadRequest(quiet=Query.of(request).flag("quiet", default=True), platforms=_platforms())
 
         async def produce(emit: Emit) -> None:
-            await images.load(body, wanted, emit, cause)
+            await images.load(body, options, emit, cause)
 
         return await progress_stream(produce, always_ok=True)
 
@@ -56,13 +56,13 @@ def blueprint(images: ImageManager) -> Blueprint:
     async def push(name: str) -> Response:
         query = Query.of(request)
         reference = push_reference(name, query.text("tag"))
-        asked = query.text("platform") if request.api_version >= (1, 46) else ""
-        platform = decode_platform(asked) if asked else None
-        wanted = PushRequest(reference=reference, platform=platform, credentials=forgiven_credentials(request))
+        platform_text = query.text("platform") if request.api_version >= (1, 46) else ""
+        platform = decode_platform(platform_text) if platform_text else None
+        options = PushRequest(reference=reference, platform=platform, credentials=optional_credentials(request))
         cause = cause_of(request)
 
         async def produce(emit: Emit) -> None:
-            await images.push(wanted, emit, cause)
+            await images.push(options, emit, cause)
 
         return await progress_stream(produce)
 
@@ -73,14 +73,14 @@ async def _pull(images: ImageManager, query: Query, platform: Platform | None) -
     reference, all_tags = pull_reference(query.text("fromImage"), query.text("tag"))
     if reference.familiar_name == "scratch":
         raise Rejected(Reason.FORBIDDEN, "'scratch' is a reserved name")
-    wanted = PullRequest(
-        reference=reference, platform=platform, credentials=forgiven_credentials(request), all_tags=all_tags
+    options = PullRequest(
+        reference=reference, platform=platform, credentials=optional_credentials(request), all_tags=all_tags
     )
     cause = cause_of(request)
 
     async def produce(emit: Emit) -> None:
         try:
-            await images.pull(wanted, emit, cause)
+            await images.pull(options, emit, cause)
         except MissingCredentialsError as error:
             # dockerd answers 500 here. With 401 the CLI would ask for a password, even without a user.
             raise DriverError(error.operation, error.message) from error
@@ -95,21 +95,21 @@ async def _import(images: ImageManager, query: Query, platform: Platform | None)
     url = source if "://" in source else f"http://{source}"
     if escaped := _ESCAPED_HOST.match(url):
         raise Rejected(Reason.INVALID, f'parse "{url}": invalid URL escape "{escaped[1]}"')
-    wanted = ImportRequest(
+    options = ImportRequest(
         platform=platform or images.host_platform,
         reference=reference,
-        message=query.text("message") or f"Imported from {_shown_source(source)}",
+        message=query.text("message") or f"Imported from {_without_secrets(source)}",
         changes=tuple(query.all("changes")),
         url="" if source == "-" else url,
     )
 
     async def produce(emit: Emit) -> None:
-        await emit({"status": await images.import_image(body, wanted, emit, cause)})
+        await emit({"status": await images.import_image(body, options, emit, cause)})
 
     return await progress_stream(produce)
 
 
-def _shown_source(source: str) -> str:
+def _without_secrets(source: str) -> str:
     """Hide the secrets of a URL, whose scheme is optional. The comment is pushed with the image."""
     return without_url_secrets(source) if "://" in source else without_url_secrets(f"://{source}").removeprefix("://")
 
@@ -117,10 +117,10 @@ def _shown_source(source: str) -> str:
 def _platforms() -> tuple[Platform, ...]:
     """Return the requested platforms of an archive. Raises Rejected(INVALID)."""
     version = request.api_version
-    asked = Query.of(request).all("platform") if version >= (1, 48) else ()
-    if len(asked) > 1 and version < (1, 52):
+    texts = Query.of(request).all("platform") if version >= (1, 48) else ()
+    if len(texts) > 1 and version < (1, 52):
         raise Rejected(
             Reason.INVALID,
             "multiple platform parameters are not supported in this API version; use API version 1.52 or later",
         )
-    return tuple(decode_platform(text) for text in asked if text)
+    return tuple(decode_platform(text) for text in texts if text)

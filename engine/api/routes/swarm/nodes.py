@@ -1,4 +1,4 @@
-"""`/nodes/...`: list, inspect, update, remove (SWM-08, SWM-09)."""
+"""`/nodes/...`: list, inspect, update, remove."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
-from engine.api.serializers import nodes as shapes
+from engine.api.serializers import nodes as serializers
 from engine.clock import Clock
 from engine.errors import Reason, Rejected
 from engine.operations.filters import Filters
@@ -30,19 +30,19 @@ def blueprint(swarm: SwarmAccess, clock: Clock) -> Blueprint:
     @routes.get("/nodes")
     async def list_nodes() -> Response:
         filters = Query.of(request).filters()
-        _check(filters)
+        _check_filters(filters)
         manager = await swarm.manager()
-        return json_response([shown(manager, state) for state in manager.views.nodes if _wanted(state, filters)])
+        return json_response([_document(manager, state) for state in manager.views.nodes if _matches(state, filters)])
 
     @routes.get("/nodes/<path:reference>")
     async def inspect(reference: str) -> Response:
         manager = await swarm.manager()
-        return json_response(shown(manager, manager.views.nodes.find(reference)))
+        return json_response(_document(manager, manager.views.nodes.find(reference)))
 
     @routes.post("/nodes/<path:reference>/update")
     async def update(reference: str) -> Response:
-        body = await decode_body(request, shapes.NodeSpecBody)
-        version, spec = Query.of(request).object_version("node"), shapes.node_spec(body)
+        body = await decode_body(request, serializers.NodeSpecBody)
+        version, spec = Query.of(request).object_version("node"), serializers.node_spec(body)
         manager = await swarm.manager()
         await manager.settings.update_node(manager.views.nodes.find(reference), version, spec, cause_of(request))
         return empty(200)
@@ -58,21 +58,21 @@ def blueprint(swarm: SwarmAccess, clock: Clock) -> Blueprint:
     return routes
 
 
-def shown(manager: SwarmManager, state: NodeState) -> dict[str, Any]:
-    return shapes.node(state, manager.swarm, leads=manager.is_leader(state), reachable=manager.is_reachable(state))
+def _document(manager: SwarmManager, state: NodeState) -> dict[str, Any]:
+    return serializers.node(state, manager.swarm, leads=manager.is_leader(state), reachable=manager.is_reachable(state))
 
 
-def _check(filters: Filters) -> None:
+def _check_filters(filters: Filters) -> None:
     filters.validate(FILTERS)
     for role in filters.get("role"):
-        if role.lower() not in {each.value for each in Role} | {""}:
+        if role.lower() not in {known_role.value for known_role in Role} | {""}:
             raise Rejected(Reason.SYSTEM, f"Invalid role filter: '{role}'")
     for membership in filters.get("membership"):
         if membership.lower() not in ("", ACCEPTED, "pending"):
             raise Rejected(Reason.SYSTEM, f"Invalid membership filter: '{membership}'")
 
 
-def _wanted(state: NodeState, filters: Filters) -> bool:
+def _matches(state: NodeState, filters: Filters) -> bool:
     roles = [role.lower() for role in filters.get("role") if role]
     memberships = [membership.lower() for membership in filters.get("membership") if membership]
     return (

@@ -18,7 +18,7 @@ from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import frame, raw_response
-from engine.api.params import Query, cause_of, forgiven_credentials
+from engine.api.params import Query, cause_of, optional_credentials
 from engine.api.routes.container.logs import parse_log_query
 from engine.api.serializers.log_lines import LogRenderer
 from engine.clock import Clock
@@ -28,7 +28,7 @@ from engine.operations.swarm.access import SwarmAccess
 from engine.operations.swarm.registry_options import RegistryOptions
 
 if TYPE_CHECKING:
-    from engine.api.serializers.services import ServiceShapes
+    from engine.api.serializers.services import ServiceSerializer
     from engine.operations.swarm.services import ServiceOperations
 
 ERROR_STREAM = 3
@@ -125,15 +125,15 @@ def _add_reads(routes: Blueprint, swarm: SwarmAccess) -> None:
         return json_response(_serializer(services).task(*services.find_task(reference)))
 
 
-def _serializer(services: ServiceOperations) -> ServiceShapes:
-    from engine.api.serializers.services import ServiceShapes  # noqa: PLC0415 - only a manager loads the swarm
+def _serializer(services: ServiceOperations) -> ServiceSerializer:
+    from engine.api.serializers.services import ServiceSerializer  # noqa: PLC0415 - only a manager loads the swarm
 
-    return ServiceShapes(services.manager.views, services.manager.open)
+    return ServiceSerializer(services.manager.views, services.manager.open)
 
 
 def _registry_options() -> RegistryOptions:
     pin_digest = request.api_version < CLIENTS_PIN_SINCE
-    return RegistryOptions(credentials=forgiven_credentials(request), pin_digest=pin_digest)
+    return RegistryOptions(credentials=optional_credentials(request), pin_digest=pin_digest)
 
 
 def _revision_with_credentials(service: ServiceState, registry_auth_from: str) -> int:

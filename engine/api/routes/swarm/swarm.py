@@ -1,4 +1,4 @@
-"""`/swarm/...`: this node's cluster: init, join, leave, inspect, update, unlock (SWM-01 to SWM-07)."""
+"""`/swarm/...`: this node's swarm: init, join, leave, inspect, update, unlock."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
-from engine.api.serializers import swarm as shapes
+from engine.api.serializers import swarm as serializers
 from engine.config.daemon import DaemonConfig
 from engine.errors import Reason, Rejected
 from engine.operations.swarm.access import SwarmAccess
@@ -23,7 +23,7 @@ STALE = '110 - "no majority of managers has confirmed this state"'
 """The header `Warning` of such a response (RFC 7234, 5.5.1)."""
 _TRUE, _FALSE = frozenset("1 t T TRUE true True".split()), frozenset("0 f F FALSE false False".split())
 
-Entering = TypeVar("Entering", shapes.InitBody, shapes.JoinBody)
+EntryBody = TypeVar("EntryBody", serializers.InitBody, serializers.JoinBody)
 
 
 def blueprint(swarm: SwarmAccess, config: DaemonConfig) -> Blueprint:
@@ -39,17 +39,17 @@ def blueprint(swarm: SwarmAccess, config: DaemonConfig) -> Blueprint:
             "Worker": manager.open(state.worker_token).decode(),
             "Manager": manager.open(state.manager_token).decode(),
         }
-        return json_response({**shapes.cluster(state), "JoinTokens": tokens})
+        return json_response({**serializers.cluster(state), "JoinTokens": tokens})
 
     @routes.post("/swarm/init")
     async def init() -> Response:
-        body = _for_this_node(config, await decode_body(request, shapes.InitBody))
+        body = _with_default_address(config, await decode_body(request, serializers.InitBody))
         return json_response(await _init(swarm.membership, body))
 
     @routes.post("/swarm/join")
     async def join() -> Response:
-        body = _for_this_node(config, await decode_body(request, shapes.JoinBody))
-        await swarm.membership.join(shapes.join_request(body), cause_of(request))
+        body = _with_default_address(config, await decode_body(request, serializers.JoinBody))
+        await swarm.membership.join(serializers.join_request(body), cause_of(request))
         return empty(200)
 
     @routes.post("/swarm/leave")
@@ -59,7 +59,7 @@ def blueprint(swarm: SwarmAccess, config: DaemonConfig) -> Blueprint:
 
     @routes.post("/swarm/update")
     async def update() -> Response:
-        body = await decode_body(request, shapes.SpecBody)
+        body = await decode_body(request, serializers.SpecBody)
         query = Query.of(request)
         rotations = Rotations(
             worker_token=_flag(query, "rotateWorkerToken"),
@@ -67,7 +67,7 @@ def blueprint(swarm: SwarmAccess, config: DaemonConfig) -> Blueprint:
             unlock_key=_flag(query, "rotateManagerUnlockKey"),
         )
         version = query.object_version("swarm")
-        spec = shapes.cluster_spec(body, shapes.UNSAID)
+        spec = serializers.cluster_spec(body, serializers.ZERO_SPEC)
         await (await swarm.manager()).settings.update(version, spec, body.signing_root, rotations, cause_of(request))
         return empty(200)
 
@@ -78,21 +78,21 @@ def blueprint(swarm: SwarmAccess, config: DaemonConfig) -> Blueprint:
 
     @routes.post("/swarm/unlock")
     async def unlock() -> Response:
-        body = await decode_body(request, shapes.UnlockBody)
+        body = await decode_body(request, serializers.UnlockBody)
         await swarm.membership.unlock(body.unlock_key)
         return empty(200)
 
     return routes
 
 
-async def _init(swarm: Swarm, body: shapes.InitBody) -> str:
-    """Return the node's id. A manager that goes on alone then applies the request's settings like an update."""
-    goes_on = swarm.status.is_manager or bool(swarm.status.error)  # Without a swarm, that is a copied log.
+async def _init(swarm: Swarm, body: serializers.InitBody) -> str:
+    """Create a swarm, and return the node's id. A manager that continues alone applies the settings as an update."""
+    keeps_swarm = swarm.status.is_manager or bool(swarm.status.error)  # Without a swarm, that is a copied log.
     cause = cause_of(request)
-    node_id = await swarm.init(shapes.init_request(body), cause)
-    if goes_on:
+    node_id = await swarm.init(serializers.init_request(body), cause)
+    if keeps_swarm:
         state, root = swarm.manager.swarm, body.spec.signing_root
-        spec = shapes.merged_spec(body, state.spec)
+        spec = serializers.merged_spec(body, state.spec)
         if spec != state.spec or root.certificate or root.key:
             await swarm.manager.settings.update(state.version, spec, root, Rotations(), cause)
     return node_id
@@ -117,7 +117,7 @@ def _flag(query: Query, name: str) -> bool:
     return False
 
 
-def _for_this_node(config: DaemonConfig, body: Entering) -> Entering:
+def _with_default_address(config: DaemonConfig, body: EntryBody) -> EntryBody:
     """Complete a request to enter a swarm. Raises Rejected if this engine cannot."""
     if config.rootless:
         raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine cannot be part of a swarm: its tunnels need root")

@@ -1,4 +1,4 @@
-"""`/health`, and with `--debug` the pages below `/debug` (SYS-25)."""
+"""`/health`, and with `--debug` the pages below `/debug`."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def blueprint(
 def health(conditions: Sequence[Condition]) -> Response:
     """Return the conditions (docs/health.md), with the status 503 if one of them is an error."""
     problems = [condition.cause for condition in conditions if condition.severity is Severity.ERROR]
-    listed = [
+    documents = [
         {
             "Kind": condition.kind,
             "Subject": condition.subject,
@@ -68,7 +68,7 @@ def health(conditions: Sequence[Condition]) -> Response:
         for condition in conditions
     ]
     return json_response(
-        {"Healthy": not problems, "Problems": problems, "Conditions": listed}, 503 if problems else 200
+        {"Healthy": not problems, "Problems": problems, "Conditions": documents}, 503 if problems else 200
     )
 
 
@@ -84,7 +84,7 @@ async def _profile(kind: str, profiling: trio.Lock) -> Response:
 
 
 def _variables(context: EngineContext) -> dict[str, object]:
-    """Unlike Go's expvar without the command line, which may have passwords."""
+    """Return `/debug/vars`. Unlike Go's expvar it lacks the command line, which may have passwords."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return {
         "cpu_seconds": usage.ru_utime + usage.ru_stime,

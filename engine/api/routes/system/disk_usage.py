@@ -1,4 +1,4 @@
-"""`GET /system/df`: disk usage of images, containers, volumes and the build cache (SYS-17).
+"""`GET /system/df`: disk usage of images, containers, volumes and the build cache.
 
 The sizes of layers come from the log; which images and containers share them is computed from the read models.
 Read-write layers and volumes are measured (engine/operations/disk_usage.py).
@@ -15,9 +15,9 @@ from engine.aggregates.image.image import ImageStatus
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
 from engine.api.params import Query
-from engine.api.serializers import containers as container_shapes
-from engine.api.serializers import images as image_shapes
-from engine.api.serializers import volumes as volume_shapes
+from engine.api.serializers import containers as container_serializers
+from engine.api.serializers import images as image_serializers
+from engine.api.serializers import volumes as volume_serializers
 from engine.api.serializers.container_filters import image_name
 from engine.api.serializers.times import rfc3339_nano
 from engine.builder.loader import BuilderLoader
@@ -39,68 +39,71 @@ def blueprint(context: EngineContext, sizes: Sizes, builder: BuilderLoader | Non
     @routes.get("/system/df")
     async def disk_usage() -> Response:
         query, version = Query.of(request), request.api_version
-        wanted = query.all("type") if version >= (1, 42) and "type" in query else TYPES
-        for kind in wanted:
+        kinds = query.all("type") if version >= (1, 42) and "type" in query else TYPES
+        for kind in kinds:
             if kind not in TYPES:
                 raise Rejected(Reason.INVALID, f"unknown object type: {kind}")
         legacy, verbose = _detail(query, version)
-        shape: dict[str, Any] = {}
-        if "image" in wanted:
-            shape |= await usage.images(version, legacy=legacy, verbose=verbose)
-        if "container" in wanted:
-            shape |= await usage.containers(version, legacy=legacy, verbose=verbose)
-        if "volume" in wanted:
-            shape |= await usage.volumes(legacy=legacy, verbose=verbose)
-        if "build-cache" in wanted:
-            shape |= await usage.build_cache(legacy=legacy, verbose=verbose)
+        document: dict[str, Any] = {}
+        if "image" in kinds:
+            document |= await usage.images(version, legacy=legacy, verbose=verbose)
+        if "container" in kinds:
+            document |= await usage.containers(version, legacy=legacy, verbose=verbose)
+        if "volume" in kinds:
+            document |= await usage.volumes(legacy=legacy, verbose=verbose)
+        if "build-cache" in kinds:
+            document |= await usage.build_cache(legacy=legacy, verbose=verbose)
         if version < (1, 52):
-            shape = {key: value for key, value in shape.items() if not key.endswith("Usage")}
+            document = {key: value for key, value in document.items() if not key.endswith("Usage")}
             if version < (1, 42):
-                shape["BuilderSize"] = sum(record["Size"] for record in shape.get("BuildCache", ()))
-        return json_response(shape)
+                document["BuilderSize"] = sum(record["Size"] for record in document.get("BuildCache", ()))
+        return json_response(document)
 
     return routes
 
 
 def _detail(query: Query, version: ApiVersion) -> tuple[bool, bool]:
     """Return (legacy fields, items). Since API 1.52, a client that sends `verbose` understands the new objects."""
-    said = query.text("verbose")
-    if version < (1, 52) or not said:
+    text = query.text("verbose")
+    if version < (1, 52) or not text:
         return True, True
-    if said not in TRUE | FALSE:
-        raise Rejected(Reason.INVALID, f"invalid value for verbose: {said}")
-    return False, said in TRUE
+    if text not in TRUE | FALSE:
+        raise Rejected(Reason.INVALID, f"invalid value for verbose: {text}")
+    return False, text in TRUE
 
 
 class DiskUsage:
+    """Makes the sections of the response, one for each kind of object."""
+
     def __init__(self, context: EngineContext, sizes: Sizes, builder: BuilderLoader | None) -> None:
         self._sizes = sizes
         self._builder = builder
         self._context = context
 
     async def images(self, version: ApiVersion, *, legacy: bool, verbose: bool) -> dict[str, Any]:
-        """A layer counts once, even if several images have it or only containers still use it. Layers that no container
-        uses are reclaimable."""
+        """Return the images. A layer counts once, even if several images have it or only containers still use it."""
         views = self._context.views
         states = [state for state in views.images if state.status is ImageStatus.READY]
-        uses = image_shapes.layer_uses(states)
+        uses = image_serializers.layer_uses(states)
         sizes = {layer.chain_id: layer.size for state in states for layer in state.layers}
-        held = {each for state in views.containers for each in state.layers}
-        held |= {each for state in views.containers for point in state.mounts for each in point.layers}
-        sizes |= await self._sizes.layers(sorted(held - sizes.keys()))
+        used_by_containers = {chain_id for state in views.containers for chain_id in state.layers}
+        used_by_containers |= {
+            chain_id for state in views.containers for point in state.mounts for chain_id in point.layers
+        }
+        sizes |= await self._sizes.layers(sorted(used_by_containers - sizes.keys()))
         users = {state.image_id: len(views.containers.using_image(state.image_id)) for state in states}
         items = [
-            image_shapes.summary(
-                state, image_shapes.ListFacts(containers=users[state.image_id], shared=uses), max(version, (1, 51))
+            image_serializers.summary(
+                state, image_serializers.ListFacts(containers=users[state.image_id], shared=uses), max(version, (1, 51))
             )
-            | ({"VirtualSize": state.size} if version < image_shapes.ONE_SIZE_SINCE else {})
+            | ({"VirtualSize": state.size} if version < image_serializers.ONE_SIZE_SINCE else {})
             for state in states
         ]
         total = sum(sizes.values())
         usage = {
             "ActiveCount": sum(1 for count in users.values() if count),
             "TotalCount": len(states),
-            "Reclaimable": sum(size for chain_id, size in sizes.items() if chain_id not in held),
+            "Reclaimable": sum(size for chain_id, size in sizes.items() if chain_id not in used_by_containers),
             "TotalSize": total,
         }
         return _section("ImageUsage", usage, "Images", items, legacy=legacy, verbose=verbose) | (
@@ -112,7 +115,7 @@ class DiskUsage:
         measured = await sizes.containers()
         items = []
         for state, size in measured:
-            row = container_shapes.summary(
+            row = container_serializers.summary(
                 state,
                 now_ns=self._context.clock.now_ns(),
                 image_name=image_name(state, views.images),
@@ -135,7 +138,7 @@ class DiskUsage:
         measured = await self._sizes.volumes()
         root, decrypt = self._context.config.data_root, self._context.vault.decrypt_if_possible
         items = [
-            volume_shapes.volume(state.opened(decrypt), volume_shapes.mountpoint(root, state.name), size)
+            volume_serializers.volume(state.opened(decrypt), volume_serializers.mountpoint(root, state.name), size)
             for state, size in measured
         ]
         usage = {
@@ -179,9 +182,9 @@ def _section(
     name: str, usage: dict[str, int], legacy_name: str, items: list[dict[str, Any]], *, legacy: bool, verbose: bool
 ) -> dict[str, Any]:
     """One kind of object, in the new form and, if requested, also under its old name."""
-    shape: dict[str, Any] = {name: {key: value for key, value in usage.items() if value}}
+    document: dict[str, Any] = {name: {key: value for key, value in usage.items() if value}}
     if legacy:
-        shape[legacy_name] = items
+        document[legacy_name] = items
     elif verbose and items:
-        shape[name]["Items"] = items
-    return shape
+        document[name]["Items"] = items
+    return document

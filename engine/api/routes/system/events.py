@@ -22,7 +22,7 @@ from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import EVENT_STREAM, JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
 from engine.api.params import Query, cause_of
-from engine.api.serializers import events as shapes
+from engine.api.serializers import events as serializers
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 from engine.operations.context import EngineContext
@@ -33,13 +33,19 @@ from engine.version import ApiVersion
 
 T = TypeVar("T")
 NEGOTIATED_SINCE = (1, 52)
-DOCUMENTS_KEPT, PAGES_KEPT = 4096, 16
+DOCUMENTS_CACHED = 4096
+PAGES_CACHED = 16
 """A page has up to 512 messages."""
 
 
 class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """Times in UTC ns, both inclusive, None if not given. after: the cursor after which to continue, None if not
-    given."""
+    """The parameters of `/events`. Each is None if it is not given.
+
+    Attributes:
+        since_ns: In UTC, inclusive.
+        until_ns: In UTC, inclusive.
+        after: The cursor after which to continue.
+    """
 
     since_ns: int | None
     until_ns: int | None
@@ -48,19 +54,19 @@ class EventsQuery(msgspec.Struct, frozen=True, kw_only=True):
     api_version: ApiVersion
 
     @property
-    def wants_past(self) -> bool:
+    def includes_past(self) -> bool:
         """As in moby, past messages are sent only if one of the times is given."""
         return self.after is None and (self.since_ns is not None or self.until_ns is not None)
 
-    def wants(self, message: FeedMessage) -> bool:
+    def includes(self, message: FeedMessage) -> bool:
         """Whether the response includes the message."""
         in_time = self.until_ns is None or message.time_ns <= self.until_ns
-        return in_time and shapes.wanted(message, self.filters, self.api_version)
+        return in_time and serializers.matches(message, self.filters, self.api_version)
 
 
 def blueprint(context: EngineContext) -> Blueprint:
     routes = Blueprint("events", __name__)
-    written = Written()
+    encoder = MessageEncoder()
 
     @routes.get("/events")
     async def events() -> Response:
@@ -68,11 +74,15 @@ def blueprint(context: EngineContext) -> Blueprint:
         request = current_request()
         now_ns = context.clock.now_ns()
         name = Query.of(request).text("cursor")
-        wanted = parse(request, now_ns, context.application.state(CURSOR, name).existing().after if name else None)
-        cursor = _reached(feed, wanted.after)
+        events_query = parse(
+            request, now_ns, context.application.state(CURSOR, name).existing().after if name else None
+        )
+        cursor = _checked_cursor(feed, events_query.after)
         kind = EVENT_STREAM if EVENT_STREAM in request.headers.get("Accept", "") else content_type(request)
-        render = RENDERED.get(kind, line)
-        return Response(stream_messages(feed, wanted, now_ns, cursor, partial(written, render)), content_type=kind)
+        render = RENDERERS.get(kind, line)
+        return Response(
+            stream_messages(feed, events_query, now_ns, cursor, partial(encoder, render)), content_type=kind
+        )
 
     @routes.route("/cursors/<name>", methods=["GET", "PUT", "DELETE"])
     async def named_cursor(name: str) -> Response:
@@ -83,31 +93,31 @@ def blueprint(context: EngineContext) -> Blueprint:
             await log.execute(RemoveCursor(name=name), cause=cause_of(request))
             return empty(204)
         if request.method == "PUT":
-            after = _reached(context.views.events, cursor_of(Query.of(request).text("after")))
+            after = _checked_cursor(context.views.events, cursor_of(Query.of(request).text("after")))
             await log.execute(MoveCursor(name=name, after=after), cause=cause_of(request))
         return json_response({"Name": name, "After": log.state(CURSOR, name).existing().after})
 
     return routes
 
 
-def _reached(feed: Feed, after: int | None) -> int:
+def _checked_cursor(feed: Feed, after: int | None) -> int:
     """Return a cursor, by default the newest. Raises Rejected for one in the future."""
     if after is not None and after > feed.cursor:
         raise Rejected(Reason.INVALID, f"no message has the cursor {after} yet: the newest is {feed.cursor}")
     return feed.cursor if after is None else after
 
 
-def parse(request: EngineRequest, now_ns: int, kept: int | None = None) -> EventsQuery:
-    """kept: where the client's named cursor stands."""
+def parse(request: EngineRequest, now_ns: int, named_cursor: int | None = None) -> EventsQuery:
+    """Parse the parameters. The position of the client's named cursor is the default of `after`."""
     query = Query.of(request)
-    since_ns, until_ns = query.moment("since", now_ns=now_ns), query.moment("until", now_ns=now_ns)
+    since_ns, until_ns = query.timestamp_ns("since", now_ns=now_ns), query.timestamp_ns("until", now_ns=now_ns)
     if until_ns is not None and until_ns < (since_ns or 0):
         raise Rejected(
             Reason.INVALID,
             f"`since` time ({query.text('since')}) cannot be after `until` time ({query.text('until')})",
         )
     after = cursor_of(query.text("after") or request.headers.get("Last-Event-ID", ""))
-    after = kept if after is None else after
+    after = named_cursor if after is None else after
     if after is not None and since_ns is not None:
         raise Rejected(Reason.INVALID, "`since` and a cursor to go on behind exclude each other")
     return EventsQuery(
@@ -154,14 +164,14 @@ def server_sent(cursor: int, document: bytes) -> bytes:
     return b"id: %d\ndata: %b\n\n" % (cursor, document)
 
 
-RENDERED: Mapping[str, Render] = {JSON_SEQUENCE: record, EVENT_STREAM: server_sent}
+RENDERERS: Mapping[str, Render] = {JSON_SEQUENCE: record, EVENT_STREAM: server_sent}
 """By content type; all others send lines."""
 
 Page = tuple[bytes, ...]
 """Consecutive messages in the form in which they are sent."""
 
 
-class Written:
+class MessageEncoder:
     """Caches messages as bytes: each is encoded once for all clients, and clients without filters share whole pages."""
 
     def __init__(self) -> None:
@@ -176,24 +186,26 @@ class Written:
         key = (messages[0].cursor, messages[-1].cursor, render, query.api_version, query.after is None)
         page = self._pages.get(key)
         if page is None:
-            page = _kept(self._pages, PAGES_KEPT, key, self._page(render, messages, query))
+            page = _add_to_cache(self._pages, PAGES_CACHED, key, self._page(render, messages, query))
         return page
 
     def _page(self, render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Page:
         return tuple(
-            [render(message.cursor, self._document(message, query)) for message in messages if query.wants(message)]
+            [render(message.cursor, self._document(message, query)) for message in messages if query.includes(message)]
         )
 
     def _document(self, message: FeedMessage, query: EventsQuery) -> bytes:
         key = (message.cursor, query.api_version < NEGOTIATED_SINCE, query.after is None)
-        found = self._documents.get(key)
-        if found is None:
-            found = _kept(self._documents, DOCUMENTS_KEPT, key, self._encode(shape(message, query)))
-        return found
+        document = self._documents.get(key)
+        if document is None:
+            document = _add_to_cache(
+                self._documents, DOCUMENTS_CACHED, key, self._encode(_message_document(message, query))
+            )
+        return document
 
 
-def _kept(cache: dict[object, T], most: int, key: object, value: T) -> T:
-    if len(cache) >= most:
+def _add_to_cache(cache: dict[object, T], size_max: int, key: object, value: T) -> T:
+    if len(cache) >= size_max:
         cache.clear()
     cache[key] = value
     return value
@@ -204,30 +216,32 @@ async def stream_messages(
     query: EventsQuery,
     now_ns: int,
     cursor: int,
-    written: Callable[[Sequence[FeedMessage], EventsQuery], Page],
+    encode: Callable[[Sequence[FeedMessage], EventsQuery], Page],
 ) -> AsyncGenerator[bytes, None]:
     """Yield the messages of a response: requested past ones, then those after `cursor`, until `until`."""
-    if query.wants_past:
+    if query.includes_past:
         async with aclosing(cast(Any, feed.past(since_ns=query.since_ns or 0))) as past:
             async for message in past:
                 cursor = max(cursor, message.cursor)
-                for document in written([message], query):
+                for document in encode([message], query):
                     yield document
     deadline = math.inf if query.until_ns is None else trio.current_time() + (query.until_ns - now_ns) / 1e9
     while messages := await _next_before(feed, cursor, deadline):
         cursor = messages[-1].cursor
-        for document in written(messages, query):
+        for document in encode(messages, query):
             yield document
 
 
-def shape(message: FeedMessage, query: EventsQuery) -> dict[str, Any]:
-    document = shapes.message(message, query.api_version)
+def _message_document(message: FeedMessage, query: EventsQuery) -> dict[str, Any]:
+    document = serializers.message(message, query.api_version)
     return document if query.after is None else {**document, "cursor": message.cursor}
 
 
 async def _next_before(feed: Feed, cursor: int, deadline: float) -> list[FeedMessage]:
-    """Return the next messages, or nothing after the deadline. The cancel scope ends before anything is yielded,
-    because a generator must not yield inside one."""
+    """Return the next messages, or nothing after the deadline.
+
+    This is a function of its own, because a generator must not yield inside a cancel scope.
+    """
     if deadline == math.inf:
         return await feed.next_messages(cursor)
     with trio.move_on_at(deadline):

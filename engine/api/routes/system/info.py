@@ -15,8 +15,8 @@ from engine.aggregates.values.condition import Condition
 from engine.api.http import versions
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
-from engine.api.serializers import swarm as swarm_shapes
-from engine.api.serializers import system as shapes
+from engine.api.serializers import swarm as swarm_serializers
+from engine.api.serializers import system as serializers
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.host import Host
 from engine.drivers.interfaces.plugins import LOG, NETWORK, VOLUME
@@ -35,25 +35,27 @@ def blueprint(
 ) -> Blueprint:
     routes = Blueprint("system", __name__)
     experimental = settings.config.experimental
-    fixed = {**PING_HEADERS, "Docker-Experimental": str(experimental).lower()}
+    constant_headers = {**PING_HEADERS, "Docker-Experimental": str(experimental).lower()}
 
     @routes.get("/_ping")  # clients send HEAD first
     async def ping() -> Response:
-        builder = "2" if settings.config.features.get("buildkit", True) else "1"  # BLD-19
+        builder = "2" if settings.config.features.get("buildkit", True) else "1"
         response = Response(b"OK", content_type="text/plain; charset=utf-8")
-        response.headers.extend({**fixed, "Builder-Version": builder, "Swarm": swarm_shapes.ping_header(swarm.status)})
+        response.headers.extend(
+            {**constant_headers, "Builder-Version": builder, "Swarm": swarm_serializers.ping_header(swarm.status)}
+        )
         return response
 
     @routes.get("/version")
     async def version() -> Response:
         facts = context.drivers.host.facts()
-        return json_response(shapes.version(facts, settings.config.min_api_version, experimental=experimental))
+        return json_response(serializers.version(facts, settings.config.min_api_version, experimental=experimental))
 
     @routes.get("/info")
     async def info() -> Response:
         swarm_document = await swarm_info(swarm)
         specifications, invalid = await context.drivers.devices.specifications(settings.config.cdi_spec_dirs)
-        facts = shapes.InfoFacts(
+        facts = serializers.InfoFacts(
             runtime_features=await _runtime_features(context.drivers.host, settings.config),
             host=context.drivers.host.facts(),
             config=settings.config,
@@ -75,22 +77,22 @@ def blueprint(
             devices=tuple(cdi.by_name(specifications)),
             swarm=swarm_document,
         )
-        return json_response(shapes.info(facts, current_request().api_version))
+        return json_response(serializers.info(facts, current_request().api_version))
 
     return routes
 
 
 async def swarm_info(swarm: SwarmAccess) -> Mapping[str, Any]:
-    """`Info.Swarm`. What keeps a manager from answering stands in it: `/info` itself always answers."""
+    """Return `Info.Swarm`. What keeps a manager from answering is reported in it, because `/info` always answers."""
     status = swarm.status
     if not status.manages:
-        return swarm_shapes.local_info(status, None, ())
+        return swarm_serializers.local_info(status, None, ())
     try:
         manager = swarm.membership.manager
         await manager.refresh()
-        return swarm_shapes.local_info(status, manager.swarm, tuple(manager.views.nodes))
+        return swarm_serializers.local_info(status, manager.swarm, tuple(manager.views.nodes))
     except Rejected as error:
-        return swarm_shapes.local_info(replace(status, error=error.message), None, ())
+        return swarm_serializers.local_info(replace(status, error=error.message), None, ())
 
 
 def count_containers(containers: Iterable[ContainerState]) -> tuple[int, int, int]:
