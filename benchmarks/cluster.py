@@ -24,7 +24,7 @@ from engine.builder.facade import Builder
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
 from engine.daemon import memory
-from engine.daemon.engine import Engine
+from engine.daemon.engine import Engine, Loaders
 from engine.drivers.linux.peers import TlsNetwork
 from engine.entropy import SystemEntropy
 from engine.reactors.swarm.manager.manager import Manager
@@ -69,8 +69,7 @@ async def lead(root: str, address: str) -> None:
             HOST_PROFILE,
             SystemClock(),
             SystemEntropy(),
-            load_builder=lambda: Builder,
-            load_swarm=lambda: Membership,
+            Loaders(builder=lambda: Builder, swarm=lambda: Membership),
         )
         async with engine.running():
             swarm = engine._reactors.swarm

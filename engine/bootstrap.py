@@ -32,17 +32,13 @@ from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.config import proxies, rootless
 from engine.config.daemon import ConfigError, DaemonConfig, accepted_mark, split_host
 from engine.daemon import memory, process, roots, systemd
-from engine.daemon.engine import Engine
+from engine.daemon.engine import Engine, Loaders
 from engine.daemon.host_facts import read_host_profile
 from engine.daemon.listeners import check_exposure, close_listeners, metrics_listeners, open_listeners
 from engine.daemon.stalls import StallReporter
 from engine.daemon.start_errors import explained
 from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.interfaces.host import HostFacts
-from engine.drivers.interfaces.network_plugins import NetworkPlugins
-from engine.drivers.interfaces.nri import NriPlugins
-from engine.drivers.interfaces.runtime import Checkpoints
-from engine.drivers.interfaces.storage import ContainerFolders
 from engine.drivers.linux.diagnostics import requirements
 from engine.drivers.linux.diagnostics.facts import LinuxHost
 from engine.drivers.linux.diagnostics.mounts import LinuxMountInspector
@@ -277,24 +273,8 @@ async def _open_engine(config: DaemonConfig, id_map: IdMap | None, *, read_only:
             _host_profile(config, host, id_map),
             clock,
             entropy,
-            load_builder=_load_builder,
-            load_swarm=_load_swarm,
-            load_tracer=_load_tracer,
+            Loaders(builder=_load_builder, swarm=_load_swarm, tracer=_load_tracer),
         )
-
-
-def _load_builder() -> type[Builder]:
-    """Import the builder. Many engines never build, so this waits for the first request that needs it."""
-    from engine.builder.facade import Builder
-
-    return Builder
-
-
-def _load_swarm() -> type[Membership]:
-    """Import the swarm, with Raft and the certificates. Only a node that is or becomes a member needs them."""
-    from engine.reactors.swarm.node.membership import Membership
-
-    return Membership
 
 
 def _check_requirements(config: DaemonConfig) -> None:
@@ -346,11 +326,7 @@ def _drivers(
     config: DaemonConfig, host: LinuxHost, logs: FileLogs, id_map: IdMap | None, *, read_only: bool = False
 ) -> Drivers:
     """Create all concrete drivers. They change nothing before `begin`, and read-only drivers never do."""
-    parser = apparmor.parser_of() if "apparmor" in host.security else None
-    confinement = apparmor.AppArmor(parser) if parser else None
-    runtime = LinuxRuntime(
-        config.exec_root, config.data_root, confinement, log_drivers=LOG_DRIVERS, read_only=read_only
-    )
+    runtime = _runtime(config, host, read_only=read_only)
     registry = RegistryClient(_registry_policy(config))
     storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver, confirm_pid=runtime.confirm)
     networking = _networking(config, id_map, runtime, read_only=read_only)
@@ -392,25 +368,17 @@ def _drivers(
         registry=registry,
         plugins=plugins,
         plugin_files=LinuxPluginFiles(storage.layout, storage.workers, config.exec_root),
-        network_plugins=partial(_network_plugins, plugins),
+        network_plugins=partial(RemoteNetworks, plugins),
         repositories=LinuxRepositories(storage.workers.launcher),
         peers=TlsNetwork(),
         swarm=functools.cache(partial(_swarm_drivers, config, networking, plugins, id_map)),
-        checkpoints=_checkpoints(runtime, folders, config) if config.experimental else None,
-        nri=_nri,
+        checkpoints=LinuxCheckpoints(runtime, folders, config.checkpoint_timeout_s) if config.experimental else None,
+        nri=partial(HostNriPlugins, ENGINE_VERSION),
         begin=begin,
         end_processes=runtime.shutdown,
         leave_clients_attached=runtime.leave_clients_attached,
         configure=lambda config: registry.configure(_registry_policy(config)),
     )
-
-
-def _nri() -> NriPlugins:
-    return HostNriPlugins(ENGINE_VERSION)
-
-
-def _checkpoints(runtime: LinuxRuntime, folders: ContainerFolders, config: DaemonConfig) -> Checkpoints:
-    return LinuxCheckpoints(runtime, folders, config.checkpoint_timeout_s)
 
 
 def _swarm_drivers(
@@ -421,6 +389,20 @@ def _swarm_drivers(
     from engine.drivers.linux.volume.memory_files import LinuxMemoryFiles
 
     return SwarmDrivers(networking.overlays(), LinuxMemoryFiles(config.exec_root, id_map), CsiStorage(plugins))
+
+
+def _load_builder() -> type[Builder]:
+    """Import the builder. Many engines never build, so this waits for the first request that needs it."""
+    from engine.builder.facade import Builder
+
+    return Builder
+
+
+def _load_swarm() -> type[Membership]:
+    """Import the swarm, with Raft and the certificates. Only a node that is or becomes a member needs them."""
+    from engine.reactors.swarm.node.membership import Membership
+
+    return Membership
 
 
 def _load_metrics() -> type[Metrics]:
@@ -435,8 +417,10 @@ def _load_tracer() -> type[Tracer]:
     return Tracer
 
 
-def _network_plugins(plugins: HostPlugins) -> NetworkPlugins:
-    return RemoteNetworks(plugins)
+def _runtime(config: DaemonConfig, host: LinuxHost, *, read_only: bool) -> LinuxRuntime:
+    parser = apparmor.parser_of() if "apparmor" in host.security else None
+    confinement = apparmor.AppArmor(parser) if parser else None
+    return LinuxRuntime(config.exec_root, config.data_root, confinement, log_drivers=LOG_DRIVERS, read_only=read_only)
 
 
 def _networking(

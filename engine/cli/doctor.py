@@ -69,6 +69,7 @@ def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
     if is_named_by_socket or (not config.userns_remap and _is_engine_running(config.data_root)):
         return _query_engine(unix_socket(config, arguments), repair=arguments.repair)
     reexec_if_rootless(config)
+    # Imported late: asking a running engine needs neither, and a rootless command would import them twice.
     import trio
 
     from engine import bootstrap

@@ -86,6 +86,11 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     if (backup / "cluster").is_dir():
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
+    yield from _lost_files(root, containers, images)
+
+
+def _lost_files(root: Path, containers: Containers, images: Images) -> Iterator[str]:
+    """Yield advice about the objects of the backup that have been removed since it was made."""
     if names := sorted(
         state.name for state in containers if state.run and not (root / "rootfs" / state.container_id).exists()
     ):

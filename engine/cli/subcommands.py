@@ -6,10 +6,13 @@ They are parsed before the engine is imported, which a rootless command would ot
 from __future__ import annotations
 
 import argparse
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from engine.config import options
 from engine.config.daemon import DaemonConfig
+
+AddParser = Callable[..., argparse.ArgumentParser]
+"""The method `add_parser` of the root's subparsers."""
 
 
 def parser() -> argparse.ArgumentParser:
@@ -20,83 +23,115 @@ def parser() -> argparse.ArgumentParser:
     """
     root = argparse.ArgumentParser(prog="ishmaeld", usage="ishmaeld COMMAND [OPTION]...", allow_abbrev=False)
     commands = root.add_subparsers(dest="command", metavar="COMMAND", prog="ishmaeld", required=True)
+    _add_doctor(commands.add_parser)
+    _add_erase(commands.add_parser)
+    _add_dry_run(commands.add_parser)
+    _add_import_docker(commands.add_parser)
+    _add_restore(commands.add_parser)
+    _add_restore_swarm(commands.add_parser)
+    _add_teardown(commands.add_parser)
+    return root
 
-    def add(
-        name: str, usage: str, description: str, *, listed: Collection[str] = (), epilog: str | None = None
-    ) -> argparse.ArgumentParser:
-        """Add a subcommand that takes the engine's options. Its help shows only the `listed` ones, after its own."""
-        return commands.add_parser(
-            name,
-            usage=f"ishmaeld {name} {usage}",
-            description=description,
-            epilog=epilog,
-            parents=[options.engine_options(listed)],
-            allow_abbrev=False,
-        )
 
-    doctor = add(
+def _add_doctor(add_parser: AddParser) -> None:
+    command = _add_with_engine_options(
+        add_parser,
         "doctor",
         "[--repair] [--json] [OPTION OF THE ENGINE]...",
         "List what is wrong with the engine, and every difference between its log and the host.",
         listed=("config-file", "host", "data-root", "exec-root", "rootless"),
         epilog="Name a running engine with DOCKER_HOST or -H, and a stopped one with its own options.",
     )
-    doctor.add_argument("--repair", action="store_true", help="make the host as the log says")
-    doctor.add_argument("--json", action="store_true", help="one JSON array instead of sentences")
+    command.add_argument("--repair", action="store_true", help="make the host as the log says")
+    command.add_argument("--json", action="store_true", help="one JSON array instead of sentences")
 
-    erase = commands.add_parser(
+
+def _add_erase(add_parser: AddParser) -> None:
+    command = add_parser(
         "erase",
         description="Destroy the keys of encrypted values (environment, exec arguments). Stop the engine first.",
     )
-    erase.add_argument("containers", nargs="+", metavar="CONTAINER", help="full container id")
-    erase.add_argument("--data-root", default=DaemonConfig().data_root)
+    command.add_argument("containers", nargs="+", metavar="CONTAINER", help="full container id")
+    command.add_argument("--data-root", default=DaemonConfig().data_root)
 
-    add(
+
+def _add_dry_run(add_parser: AddParser) -> None:
+    _add_with_engine_options(
+        add_parser,
         "dry-run",
         "[OPTION OF THE ENGINE]...",
         "Read the configuration and the whole log with this version, and say what a start would do. Changes nothing; "
         "another version may be running.",
     )
 
-    import_docker = add(
+
+def _add_import_docker(add_parser: AddParser) -> None:
+    command = _add_with_engine_options(
+        add_parser,
         "import-docker",
         "[OPTION OF THE ENGINE]... [ROOT]",
         "Copy the images, volumes, networks and containers of a stopped Docker into the engine that runs at -H. "
         "Docker's files are only read.",
     )
-    import_docker.add_argument(
-        "root", nargs="?", default="/var/lib/docker", metavar="ROOT", help="default: %(default)s"
-    )
-    import_docker.add_argument(
+    command.add_argument("root", nargs="?", default="/var/lib/docker", metavar="ROOT", help="default: %(default)s")
+    command.add_argument(
         "--containerd-root",
         default="",
         metavar="FOLDER",
         help="with containerd's image store: its root, if that is neither in ROOT nor beside it",
     )
 
-    restore = add(
+
+def _add_restore(add_parser: AddParser) -> None:
+    command = _add_with_engine_options(
+        add_parser,
         "restore",
         "[OPTION OF THE ENGINE]... [--force] BACKUP",
         "Replace the log by a copy from `replay backup`. Stop the engine first.",
     )
-    restore.add_argument("backup", metavar="BACKUP", help="its folder")
-    restore.add_argument("--force", action="store_true", help="although it lacks newer containers")
+    command.add_argument("backup", metavar="BACKUP", help="its folder")
+    command.add_argument("--force", action="store_true", help="although it lacks newer containers")
 
-    restore_swarm = add(
+
+def _add_restore_swarm(add_parser: AddParser) -> None:
+    command = _add_with_engine_options(
+        add_parser,
         "restore-swarm",
         "[OPTION OF THE ENGINE]... [OPTION]... BACKUP",
         "Make this node the only manager of the swarm in a copy from `replay backup --keys`, on the same machine or on "
         "another one. Stop the engine first.",
     )
-    restore_swarm.add_argument("backup", metavar="BACKUP", help="its folder")
+    command.add_argument("backup", metavar="BACKUP", help="its folder")
     for flag in ("--advertise-addr", "--listen-addr", "--data-path-addr"):
-        restore_swarm.add_argument(flag, default="", metavar="ADDRESS", help="as for `docker swarm init`")
-    restore_swarm.add_argument("--unlock-key-file", default="", metavar="FILE", help="if the managers are locked")
+        command.add_argument(flag, default="", metavar="ADDRESS", help="as for `docker swarm init`")
+    command.add_argument("--unlock-key-file", default="", metavar="FILE", help="if the managers are locked")
 
-    add(
+
+def _add_teardown(add_parser: AddParser) -> None:
+    _add_with_engine_options(
+        add_parser,
         "teardown",
         "[OPTION OF THE ENGINE]...",
         "Stop all containers, and remove their networks and the supervisor from the kernel. The data stays. Stop the "
         "engine first.",
     )
-    return root
+
+
+def _add_with_engine_options(
+    add_parser: AddParser,
+    name: str,
+    usage: str,
+    description: str,
+    *,
+    listed: Collection[str] = (),
+    epilog: str | None = None,
+) -> argparse.ArgumentParser:
+    """Add a subcommand that takes the engine's options. Its help shows only the `listed` ones, after its own."""
+    return add_parser(
+        name,
+        usage=f"ishmaeld {name} {usage}",
+        description=description,
+        epilog=epilog,
+        parents=[options.engine_options(listed)],
+        allow_abbrev=False,
+    )

@@ -16,6 +16,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
 import trio
 
 from engine.aggregates.catalog import ALL_DECIDERS
@@ -82,6 +83,18 @@ HISTORY_AFTER_S = 5.0
 """The delay after a start before old events are archived."""
 
 
+class Loaders(msgspec.Struct, frozen=True, kw_only=True):
+    """Functions that import the engine's large parts at their first use, and return their classes.
+
+    Attributes:
+        tracer: None for an engine that never traces.
+    """
+
+    builder: LoadBuilder
+    swarm: LoadSwarm
+    tracer: Callable[[], type[Tracer]] | None = None
+
+
 class Engine:
     """A whole engine, except for listening on sockets.
 
@@ -93,8 +106,7 @@ class Engine:
         host_profile: Facts about the host.
         clock: The source of event times.
         entropy: The source of ids and keys.
-        load_builder: Imports the builder at its first use.
-        load_tracer: Imports the tracer, if the environment asks for traces; None for no tracing.
+        loaders: For the parts that are imported at first use.
     """
 
     app: EngineApp
@@ -116,20 +128,15 @@ class Engine:
         host_profile: HostProfile,
         clock: Clock,
         entropy: Entropy,
-        *,
-        load_builder: LoadBuilder,
-        load_swarm: LoadSwarm,
-        load_tracer: Callable[[], type[Tracer]] | None = None,
+        loaders: Loaders,
     ) -> None:
-        self._load_builder = load_builder
-        self._load_swarm = load_swarm
         self.config = config
         self._settings = LiveSettings(config, host_profile.rules)
         self._drivers = drivers
         self._host_profile = host_profile
         self._clock = clock
         self._entropy = entropy
-        self._load_tracer = load_tracer
+        self._loaders = loaders
         self._tracing: tuple[Middleware, ...] = ()
         self.reloads = Notifier()
         """Notified by each reload that succeeds."""
@@ -204,8 +211,8 @@ class Engine:
         )
         await self._configure_nri()
         self.app = create_app(self._backends)
-        if self._load_tracer is not None:
-            self._tracing = start_tracing(self.reactor_context, nursery, os.environ, self._load_tracer)
+        if self._loaders.tracer is not None:
+            self._tracing = start_tracing(self.reactor_context, nursery, os.environ, self._loaders.tracer)
         self.app.middleware = self._tracing + await authorization(self.reactor_context, self.config)
         self.metrics_app = cache(partial(self._begin_metrics, nursery, trio.current_time() - self._began))
 
@@ -243,7 +250,7 @@ class Engine:
         context = self.reactor_context
         self._nri = NriManager(context, nursery, unix_listener)
         self._reactors = Reactors(
-            context, self._settings, nursery, self._nri, self._describe_node, self._load_builder, self._load_swarm
+            context, self._settings, nursery, self._nri, self._describe_node, self._loaders.builder, self._loaders.swarm
         )
         self.conditions = self._monitor_conditions(context)
 

@@ -30,7 +30,7 @@ async def run_attached(
     stdin: bool = False,
     drain_s: float = math.inf,
 ) -> T:
-    """Run a process with its output attached, and return the result of `run`.
+    """Run a process with its output attached, and return the result of `run`, or raise its DriverError.
 
     Args:
         streams: The driver that attaches.
@@ -41,9 +41,6 @@ async def run_attached(
         multiplexed: Whether the output has Docker's 8-byte frame headers.
         stdin: Whether what `read` writes to the socket is the input of the process.
         drain_s: How long to wait for the end of the output after the process has ended.
-
-    Raises:
-        DriverError: From `run`.
     """
     engine_end, copier_end = socket.socketpair()
     engine_end.setblocking(False)

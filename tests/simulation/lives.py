@@ -31,7 +31,7 @@ from engine.api.http.app import EngineApp
 from engine.api.http.peer import Peer
 from engine.builder.facade import Builder
 from engine.config.daemon import ConfigError, DaemonConfig
-from engine.daemon.engine import Engine
+from engine.daemon.engine import Engine, Loaders
 from engine.errors import DriverError
 from engine.planning import transactions
 from engine.reactors.swarm.node.membership import Membership
@@ -191,8 +191,7 @@ class Lives:
             HOST_PROFILE,
             SimulatedClock(),
             self._entropy,
-            load_builder=lambda: Builder,
-            load_swarm=lambda: Membership,
+            Loaders(builder=lambda: Builder, swarm=lambda: Membership),
         )
 
     def die(self, *, views_lost: bool = False) -> None:

@@ -30,7 +30,7 @@ from engine.api.routes.swarm import nodes, secrets, services, swarm
 from engine.api.routes.system import diagnosis
 from engine.builder.facade import Builder
 from engine.config.daemon import DaemonConfig
-from engine.daemon.engine import Engine
+from engine.daemon.engine import Engine, Loaders
 from engine.errors import Rejected
 from engine.eventlog.fingerprint import fingerprint_of
 from engine.eventlog.write.log_file import LogFile
@@ -90,8 +90,7 @@ class Host(Lives):
             HOST_PROFILE,
             self.clock,
             self._entropy,
-            load_builder=lambda: Builder,
-            load_swarm=lambda: Membership,
+            Loaders(builder=lambda: Builder, swarm=lambda: Membership),
         )
 
     async def ask(self, method: str, path: str, body: Any = None) -> Answer:
