@@ -99,7 +99,8 @@ class _Editor:
 
     def _with_command(self, instruction: instructions.Command) -> ContainerConfig:
         """As in a Dockerfile, a new entrypoint drops the command that was meant for the old one."""
-        config, command = self.config, instruction.command
+        config = self.config
+        command = instruction.command
         if instruction.is_shell:
             command = (*(config.shell or _SHELL), " ".join(command))
         if instruction.is_entrypoint:

@@ -104,7 +104,8 @@ def _set_platform(conversion: Conversion, target: StageState) -> None:
 def _convert_stage(conversion: Conversion, state: StageState, ignored: Matcher) -> None:
     state.inherit()
     if conversion.options.is_classic:  # arguments end with their stage
-        state.environment, state.arguments = {}, {}
+        state.environment = {}
+        state.arguments = {}
     state.is_ready = True
     state.platform = state.platform or conversion.target_platform
     if "PATH" not in state.image.environment and state.platform.os != "windows":

@@ -84,7 +84,8 @@ def _external(options: Mapping[str, str], file: SourceFile) -> ExternalFrontend 
     command = options.get("build-arg:BUILDKIT_SYNTAX", "").strip()
     position = None
     if not command and (directive := directives.syntax(file.data)):
-        command, position = directive.value, Excerpt(file, directive.ranges)
+        command = directive.value
+        position = Excerpt(file, directive.ranges)
     image = command.partition(" ")[0]
     if not image or "cmdline" in options or is_builtin(image):
         return None
@@ -168,7 +169,8 @@ def _image(
     if options.is_classic:
         graph, listing = classic.listed_graph(conversion, target, file)
     else:
-        graph, listing = assemble(target.output, file), Listing()
+        graph = assemble(target.output, file)
+        listing = Listing()
     return BuiltImage(
         id=platforms.format_platform(image_platform),
         platform=image_platform,

@@ -209,7 +209,8 @@ def _add_tree(context: InstructionContext, mount: MountOptions, source: StageSta
         raise DockerfileSyntaxError(f"invalid mount target {quoted(target)}")
     type_fields: dict[str, Any] = {}
     if mount.type == "tmpfs":
-        tree, type_fields = None, {"type": MountType.TMPFS, "tmpfs": TmpfsOptions(size=mount.size)}
+        tree = None
+        type_fields = {"type": MountType.TMPFS, "tmpfs": TmpfsOptions(size=mount.size)}
     if mount.type == "cache":
         name = mount.id or clean(mount.target)
         cache = CacheOptions(id=f"{context.conversion.options.cache_namespace}/{name}", sharing=_SHARING[mount.sharing])
@@ -218,7 +219,8 @@ def _add_tree(context: InstructionContext, mount: MountOptions, source: StageSta
     if selector == "/":
         selector = ""
         if (mount.uid, mount.gid, mount.mode) != (None, None, None):
-            tree, selector = _with_permissions(mount, tree), "/cache"
+            tree = _with_permissions(mount, tree)
+            selector = "/cache"
     mounts.add(Mount(dest=target, selector=selector, output=NONE, readonly=mount.is_readonly, **type_fields), tree)
     paths = source.paths if mount.stage or mount.type == "cache" else state.context_paths
     paths[join("/", mount.source)] = None

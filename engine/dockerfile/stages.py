@@ -462,7 +462,8 @@ class Conversion:
         if context is not None:
             mode = self.options.resolve_mode
             loaded = yield from self.contexts.load(context, platform, mode, state.paths)
-            state.output, state.base_config = loaded.output, loaded.config
+            state.output = loaded.output
+            state.base_config = loaded.config
             if loaded.image is not None:
                 state.image = loaded.image
             elif state.context is None:

@@ -222,7 +222,8 @@ def _files(instruction: Transfer, source: str, common: Copy) -> Copy:
     if instruction.has_parents:
         pivot, separator, pattern = source.partition("/./")
         if not separator:
-            pivot, pattern = "/", source
+            pivot = "/"
+            pattern = source
         pattern = pattern if pattern.startswith("/") else join("/", pattern)
         include = (pattern.removeprefix("/"),)
         if not _has_wildcards(pivot) and not _has_wildcards(pattern):

@@ -115,6 +115,8 @@ class Resources(msgspec.Struct, frozen=True):
 
 
 class ExportCache(msgspec.Struct, frozen=True):
+    """Whether the client wants a vertex in exported caches."""
+
     value: bool = False
 
 

@@ -362,6 +362,8 @@ Operation = Exec | Source | File | Build | Merge | Diff | Passthrough
 
 
 class WorkerConstraints(msgspec.Struct, frozen=True):
+    """Filters for the worker that may execute a vertex. The engine has only one, and ignores them."""
+
     filter: tuple[str, ...] = ()
 
 

@@ -198,7 +198,8 @@ def _wildcard_matches(pattern: str, identifier: str) -> tuple[str, ...] | None:
     prefix, *middle, suffix = pattern.split("*")
     if not identifier.startswith(prefix):
         return None
-    matches, rest = [], identifier.removeprefix(prefix)
+    matches = []
+    rest = identifier.removeprefix(prefix)
     for literal in middle:
         end = rest.find(literal)
         if end < 0:

@@ -45,7 +45,8 @@ class Joiner:
         view = memoryview(data)
         end = len(data)
         parts: list[memoryview] = []
-        kind, total = b"", 0
+        kind = b""
+        total = 0
         while (start := position + _HEAD_BYTES) <= end:
             size = int.from_bytes(data[position : position + 3])
             if size > size_max:
@@ -55,7 +56,8 @@ class Joiner:
             head = data[position + 3 : start]
             if parts and (head != kind or total + size > joined_max or not head.startswith(_PLAIN_DATA)):
                 yield b"".join((total.to_bytes(3), kind, *parts))
-                parts, total = [], 0
+                parts = []
+                total = 0
             kind = head
             total += size
             position = start + size

@@ -135,7 +135,8 @@ class Stream:
             if view and sendable <= 0:
                 await self._wait()
                 continue
-            chunk, view = bytes(view[:sendable]), view[sendable:]
+            chunk = bytes(view[:sendable])
+            view = view[sendable:]
             is_last = end and not view
             self._connection.queue_frames(partial(self._send_frame, chunk, is_last))
             if not view:
@@ -274,7 +275,8 @@ class Connection:
 
     def _return_window(self) -> None:
         if self._withheld >= STREAM_WINDOW_BYTES and self._unread <= UNREAD_BYTES_MAX:
-            size, self._withheld = self._withheld, 0
+            size = self._withheld
+            self._withheld = 0
             with suppress(StreamClosedError):
                 self.queue_frames(lambda frames: frames.increment_flow_control_window(size))
 

@@ -46,7 +46,7 @@ def test_a_build_does_not_lend_its_session_for_ever(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_a_session_whose_client_is_frozen_is_given_up(tmp_path: Path) -> None:
+def test_a_session_whose_client_is_frozen_is_closed(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await world.ask("GET", "/networks", status=200)
         assert world.lives.engine is not None

@@ -67,6 +67,8 @@ class ChangedFiles(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BuildCommand(Command, frozen=True, kw_only=True):
+    """A command for one build. `at` is a Unix time in ns."""
+
     build_id: str
     at: int
 
@@ -101,6 +103,8 @@ class BeginStep(BuildCommand, frozen=True, kw_only=True):
 
 
 class ReportStepDone(BuildCommand, frozen=True, kw_only=True):
+    """Report the result of a step that has run."""
+
     step: Step
 
 
@@ -112,6 +116,8 @@ class ReportStepsFound(BuildCommand, frozen=True, kw_only=True):
 
 
 class ReportStepFailed(BuildCommand, frozen=True, kw_only=True):
+    """Report a failed step, by the id of its snapshot."""
+
     part: str
     error: str
 
@@ -123,11 +129,15 @@ class ReportBuildFinished(BuildCommand, frozen=True, kw_only=True):
 
 
 class ReportBuildFailed(BuildCommand, frozen=True, kw_only=True):
+    """Report that the build has failed or was cancelled."""
+
     error: str
     cancelled: bool = False
 
 
 class BuildStarted(Event, frozen=True, kw_only=True):
+    """A client has requested a build."""
+
     NAME: ClassVar[str] = "build.started"
     at: int
     frontend: str = ""
@@ -164,6 +174,8 @@ class BuildStepDone(Event, frozen=True, kw_only=True):
 
 
 class BuildStepFailed(Event, frozen=True, kw_only=True):
+    """A step has failed or was cancelled. `part` is the id of its snapshot."""
+
     NAME: ClassVar[str] = "build.step_failed"
     at: int
     part: str
@@ -171,12 +183,16 @@ class BuildStepFailed(Event, frozen=True, kw_only=True):
 
 
 class BuildFinished(Event, frozen=True, kw_only=True):
+    """The build has succeeded."""
+
     NAME: ClassVar[str] = "build.finished"
     at: int
     images: tuple[ImageID, ...] = ()
 
 
 class BuildFailed(Event, frozen=True, kw_only=True):
+    """The build has ended with an error."""
+
     NAME: ClassVar[str] = "build.failed"
     at: int
     error: str
@@ -191,6 +207,8 @@ class BuildCancelled(Event, frozen=True, kw_only=True):
 
 
 class BuildStatus(enum.Enum):
+    """Where a build is in its life cycle."""
+
     ABSENT = "absent"
     RUNNING = "running"
     FINISHED = "finished"

@@ -62,7 +62,8 @@ def result_of(outcome: Outcome, refer: Callable[[Graph], pb.Ref]) -> pb.Result:
 
 def images_of(result: pb.Result, graph_of: Callable[[str], Graph], host: Platform) -> tuple[BuiltImage, ...]:
     """Return at least one image, with the graphs that `graph_of` finds. Raises Rejected(INVALID)."""
-    refs, platforms = refs_of(result), _platforms(result, host)
+    refs = refs_of(result)
+    platforms = _platforms(result, host)
     is_by_platform = result.HasField("refs")
     if not is_by_platform and len(platforms) > 1:
         raise invalid("cannot export multiple platforms without multi-platform enabled")

@@ -132,7 +132,8 @@ class Layout:
         return (self._document(types.OCI_MANIFEST, fields), config, *statements)
 
     def _index(self) -> Descriptor:
-        entries, attested = [], []
+        entries = []
+        attested = []
         for image, manifest, blobs in zip(self.images, self.manifests, self.attestations, strict=True):
             annotations = self._output.annotated("manifest-descriptor", format_platform(image.platform))
             entries.append(entry(manifest, annotations=annotations, platform=platform_json(image.platform)))

@@ -28,7 +28,8 @@ def without_arguments(text: str, options: Mapping[str, str]) -> str:
         if name.startswith(ARGUMENT) and len(value) >= _SECRET_LENGTH_MIN and value in text
     }
     # Longer values come first. Where one was found, the text is blanked, so that no shorter one is found inside it.
-    remaining, occurrences = text, []
+    remaining = text
+    occurrences = []
     for value in sorted(names, key=len, reverse=True):
         start = remaining.find(value)
         while start >= 0:

@@ -107,7 +107,8 @@ class ImageExporter:
     ) -> Image:
         compress = partial(self._images.compression.encoded, codec=output.codec, hold=build.hold)
         layers = await together(compress, [layer.blob for layer in packed.layers])
-        platform, latest_s = packed.product.image.platform, packed.product.latest_s
+        platform = packed.product.image.platform
+        latest_s = packed.product.latest_s
         written = [blob for snapshot, blob in zip(packed.product.tree, layers, strict=True) if not is_layer(snapshot)]
         return Image(
             platform=platform,

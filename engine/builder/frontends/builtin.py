@@ -78,7 +78,8 @@ class FrontendRunner:
             if isinstance(outcome, StopIteration):
                 return cast(T, outcome.value)
             try:
-                reply, failure = await self._answer(build, outcome), None
+                reply = await self._answer(build, outcome)
+                failure = None
             except Rejected as error:
                 failure = error
             except DriverError as error:

@@ -191,7 +191,8 @@ class Bridge:
             options=options, session=build.session, platform=self._dependencies.worker.platform, inputs=graphs
         )
         if not self._is_image:
-            build.frontend, build.options = frontend, options
+            build.frontend = frontend
+            build.options = options
         self._admit_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
         names = [name for name in options.get("cache-from", "").split(",") if name]
         await self._import_caches([Exporter(type="registry", attributes={"ref": name}) for name in names])

@@ -297,7 +297,8 @@ class _Pipes:
         while True:
             end = _FRAME_HEAD_BYTES + int.from_bytes(buffer[4:_FRAME_HEAD_BYTES], "big")
             if len(buffer) >= end:
-                stream, data = buffer[0], bytes(buffer[_FRAME_HEAD_BYTES:end])
+                stream = buffer[0]
+                data = bytes(buffer[_FRAME_HEAD_BYTES:end])
                 del buffer[:end]
                 if stream == _STDOUT and data:
                     return data

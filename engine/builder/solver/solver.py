@@ -80,7 +80,8 @@ class SolveError(Exception):
     @property
     def excerpts(self) -> tuple[Excerpt, ...]:
         """The positions of the vertex in its source files. As in BuildKit, the last comes first."""
-        files, locations = self.graph.files, self.graph.locations.get(self.digest, ())
+        files = self.graph.files
+        locations = self.graph.locations.get(self.digest, ())
         valid = [location for location in locations if 0 <= location.source < len(files)]
         return tuple(Excerpt(files[location.source], location.ranges) for location in reversed(valid[:EXCERPTS_MAX]))
 
@@ -121,7 +122,7 @@ class _RunningStep:
         self._written_bytes = 0
 
     def join(self, build: Build, digest: Digest) -> None:
-        """Let a build wait for the run. It also gets the earlier output."""
+        """Let a build wait for the step. It also gets the earlier output."""
         self.builds.append((build, digest))
         for output in self._written:
             build.progress.show(replace(output, vertex=digest))
@@ -242,7 +243,7 @@ class Solver:
             raise
 
     @contextmanager
-    def _showing(self, pending: _PendingStep) -> Iterator[VertexState]:
+    def _reporting_progress(self, pending: _PendingStep) -> Iterator[VertexState]:
         """Show a vertex as started; the block shows its success. Its errors are shown, and raised as SolveError."""
         started = replace(pending.state, started_at=self._context.clock.now_ns())
         pending.build.progress.show(started)
@@ -257,18 +258,19 @@ class Solver:
             raise
 
     async def _source_or_step(self, pending: _PendingStep) -> Result:
-        with self._showing(pending) as started:
+        is_cached = False
+        with self._reporting_progress(pending) as started:
             match pending.vertex.operation:
                 case Source():
-                    result, is_cached = await self._sources.fetch(pending.vertex, pending.build), False
+                    result = await self._sources.fetch(pending.vertex, pending.build)
                 case Nested() as operation:
-                    result, is_cached = await self._nested(pending, operation), False
+                    result = await self._nested(pending, operation)
                 case Passthrough(outputs=outputs):
                     trees = await together(pending.tree, range(len(pending.inputs)))
                     selected = tuple(() if index == NONE else trees[index] for index in outputs)
-                    result, is_cached = Result(outputs=selected), False
+                    result = Result(outputs=selected)
                 case _:
-                    result, is_cached = await self._cached_or_execute(replace(pending, state=started))
+                    result, is_cached = await self._lookup_or_produce(replace(pending, state=started))
         pending.build.progress.show(replace(started, completed_at=self._context.clock.now_ns(), cached=is_cached))
         return result
 
@@ -286,7 +288,7 @@ class Solver:
             raise Rejected(Reason.INVALID, "a nested build contains itself")
         return Result(outputs=(await self.solve(pending.build, graph),))
 
-    async def _cached_or_execute(self, pending: _PendingStep) -> tuple[Result, bool]:
+    async def _lookup_or_produce(self, pending: _PendingStep) -> tuple[Result, bool]:
         """Return the result, and whether it was in a cache."""
         build = pending.build
         digest = pending.vertex.digest
@@ -303,13 +305,14 @@ class Solver:
             return _record_result(pending, solved, cached), True
         imported = None if step.run else build.imported.get(step.key)
         if imported is None:
-            return await self._execute(pending, solved), False
+            return await self._produce(pending, solved), False
         solved = replace(solved, step=replace(step, run=imported.step.run))
         build.cache_hits.append(solved.step)
-        deferred = Deferred(partial(self._fetch_or_execute, pending, solved, imported))
+        deferred = Deferred(partial(self._fetch_or_produce, pending, solved, imported))
         return replace(_record_result(pending, solved, solved.step), deferred=deferred), True
 
-    async def _execute(self, pending: _PendingStep, solved: SolvedStep) -> Result:
+    async def _produce(self, pending: _PendingStep, solved: SolvedStep) -> Result:
+        """Get the result of a step that is not cached, by running it or by waiting for another build's."""
         build = pending.build
         metadata = pending.graph.metadata.get(pending.vertex.digest)
         request = StepRequest(
@@ -321,14 +324,16 @@ class Solver:
         )
         build.executed.add(pending.vertex.digest)
         build.progress.show(replace(pending.state, missed=True))
-        return _record_result(pending, solved, await self._join_run(build, pending.vertex, solved.step, request))
+        return _record_result(
+            pending, solved, await self._await_running_step(build, pending.vertex, solved.step, request)
+        )
 
-    async def _fetch_or_execute(self, pending: _PendingStep, solved: SolvedStep, imported: ImportedStep) -> Result:
+    async def _fetch_or_produce(self, pending: _PendingStep, solved: SolvedStep, imported: ImportedStep) -> Result:
         """Make the files of a deferred step. It runs after all if the cache lacks them, or cannot deliver them."""
         build = pending.build
         below = bases(pending.vertex)
         with suppress(ValueError):
-            build.cache_hits.remove(solved.step)  # the run records it
+            build.cache_hits.remove(solved.step)  # the running step records it
         if below and len(below) == len(imported.step.layers):
             with suppress(DriverError):
                 layers = await self._sources.cached_layers(build, imported, pending.state.name)
@@ -337,16 +342,18 @@ class Solver:
                     build=build, inputs=inputs, new_snapshot=self._context.entropy.hex_id, restore=Restore(layers)
                 )
                 step = replace(solved.step, made_at=imported.step.made_at)
-                return _record_result(pending, solved, await self._join_run(build, pending.vertex, step, request))
+                return _record_result(
+                    pending, solved, await self._await_running_step(build, pending.vertex, step, request)
+                )
         await together(pending.tree, range(len(pending.inputs)))
-        with self._showing(pending) as started:
-            result = await self._execute(replace(pending, state=started), solved)
+        with self._reporting_progress(pending) as started:
+            result = await self._produce(replace(pending, state=started), solved)
         build.progress.show(replace(started, completed_at=self._context.clock.now_ns()))
         return result
 
     # -- running steps -------------------------------------------------------------------------------------------------
 
-    async def _join_run(self, build: Build, vertex: Vertex, step: Step, request: StepRequest) -> Step:
+    async def _await_running_step(self, build: Build, vertex: Vertex, step: Step, request: StepRequest) -> Step:
         """Wait for the running step with this key, and start it if there is none.
 
         If it has lost its inputs or secrets with another build, it is started again. `--no-cache` shares only with
@@ -383,7 +390,7 @@ class Solver:
     async def _run_shared(
         self, running: _RunningStep, build: Build, vertex: Vertex, step: Step, request: StepRequest
     ) -> None:
-        """Never raises: the waiting builds get the error."""
+        """Run a step for all builds that wait for it. They get its error; this never raises."""
         error: Exception | None = None
         result: Step | None = None
         with running.scope:

@@ -192,7 +192,8 @@ class RemoteSources:
     async def _git_authorization(self, build: Build, url: str, attributes: Mapping[str, str]) -> str:
         """Return the header for a git server from the client's secrets. One for the host wins over a general one."""
         host = urlsplit(url).netloc.rpartition("@")[2]
-        header, token = attributes.get("git.authheadersecret", ""), attributes.get("git.authtokensecret", "")
+        header = attributes.get("git.authheadersecret", "")
+        token = attributes.get("git.authtokensecret", "")
         if not url.startswith(("http://", "https://")):
             return ""
         for suffix in (f".{host}", ""):

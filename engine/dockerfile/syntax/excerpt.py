@@ -18,7 +18,8 @@ def excerpt(filename: str, lines: Sequence[str], ranges: Ranges) -> str:
     if not 1 <= start <= len(lines):
         return ""
     end = min(end, len(lines))
-    padding, added = (4 if start == end else 2), 0
+    padding = 4 if start == end else 2
+    added = 0
     while added < padding:
         if start > 1:
             start -= 1

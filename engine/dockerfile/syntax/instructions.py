@@ -61,18 +61,26 @@ class Argument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Arg(Instruction, frozen=True):
+    """ARG."""
+
     arguments: tuple[Argument, ...]
 
 
 class Env(Instruction, frozen=True):
+    """ENV."""
+
     pairs: tuple[Pair, ...]
 
 
 class Label(Instruction, frozen=True):
+    """LABEL."""
+
     pairs: tuple[Pair, ...]
 
 
 class Maintainer(Instruction, frozen=True):
+    """MAINTAINER."""
+
     name: str
 
 
@@ -129,30 +137,44 @@ class Command(Instruction, frozen=True):
 
 
 class Healthcheck(Instruction, frozen=True):
+    """HEALTHCHECK."""
+
     health: HealthConfig
 
 
 class Expose(Instruction, frozen=True):
+    """EXPOSE, with its arguments sorted."""
+
     ports: tuple[str, ...]
 
 
 class User(Instruction, frozen=True):
+    """USER."""
+
     name: str
 
 
 class Volume(Instruction, frozen=True):
+    """VOLUME."""
+
     paths: tuple[str, ...]
 
 
 class Workdir(Instruction, frozen=True):
+    """WORKDIR."""
+
     path: str
 
 
 class StopSignal(Instruction, frozen=True):
+    """STOPSIGNAL."""
+
     signal: str
 
 
 class Shell(Instruction, frozen=True):
+    """SHELL."""
+
     command: tuple[str, ...]
 
 
@@ -301,7 +323,8 @@ def _from(line: Line, linter: Linter) -> Stage:
     if len(values) == 3 and values[2] != values[2].lower():
         linter.report(lint.STAGE_NAME_CASING, line.ranges, values[2])
     if len(values) >= 3:
-        keyword, word = line.keyword, values[1]
+        keyword = line.keyword
+        word = values[1]
         has_same_case = (keyword == keyword.lower() and word == word.lower()) or (
             keyword != keyword.lower() and (keyword != keyword.upper() or word == word.upper())
         )

@@ -104,7 +104,8 @@ def parse_lint_config(text: str) -> LintConfig:
     config: dict[str, frozenset[str] | bool] = {}
     for option in text.strip().split(";", 2) if text.strip() else ():
         key, equals, value = option.partition("=")
-        key, value = key.strip(), value.strip()
+        key = key.strip()
+        value = value.strip()
         if not equals:
             raise DockerfileSyntaxError(f"invalid check option {quoted(option)}")
         names = frozenset(name.strip() for name in value.split(","))

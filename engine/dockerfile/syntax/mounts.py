@@ -178,7 +178,8 @@ def parse_device(text: str) -> DeviceOptions:
         fields = csv_fields(text)
     except ValueError as error:
         raise DockerfileSyntaxError(f"failed to parse csv devices: {error}") from error
-    name, required = "", False
+    name = ""
+    required = False
     for field in fields:
         key, equals, value = field.partition("=")
         key = key.lower()

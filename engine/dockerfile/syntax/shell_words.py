@@ -184,7 +184,8 @@ class _Reader:
         if end < 0:
             self.position = len(self.text)
             raise DockerfileSyntaxError("unexpected end of statement while looking for matching single-quote")
-        start, self.position = self.position, end + 1
+        start = self.position
+        self.position = end + 1
         return self.text[start : end + 1] if self.rules.raw_quotes else self.text[start + 1 : end]
 
     def _double_quoted(self, raw_escapes: bool) -> str:
@@ -364,7 +365,8 @@ def _reversed(pattern: str) -> str:
 def _substituted(value: str, pattern: str, replacement: str, replace_all: bool) -> str:
     expression = _pattern(pattern, True, False)
     parts: list[str] = []
-    position, length = 0, len(value)
+    position = 0
+    length = len(value)
     for match in expression.finditer(value):
         parts += (value[position : match.start()], replacement)
         position = match.end()

@@ -33,7 +33,7 @@ def build(engine: Engine, folder: Path, *arguments: str, check: bool = True) -> 
     return done.stdout + done.stderr
 
 
-def test_an_image_is_built_and_found_again(engine: Engine, tmp_path: Path) -> None:
+def test_an_image_is_built_and_then_cached(engine: Engine, tmp_path: Path) -> None:
     """BLD-08, BLD-09: the progress names every step; the second build runs none."""
     write(tmp_path, {"Dockerfile": """# syntax=docker/dockerfile:1
 FROM busybox AS first
@@ -44,14 +44,14 @@ FROM busybox
 COPY --from=first /a /
 CMD ["cat", "/a"]
 """, "a": "text\n"})  # fmt: skip
-    said = build(engine, tmp_path, "-t", "web", "--build-arg", "who=you")
-    for words in ("[internal] load build definition from Dockerfile", "[internal] load build context",
+    output = build(engine, tmp_path, "-t", "web", "--build-arg", "who=you")
+    for message in ("[internal] load build definition from Dockerfile", "[internal] load build context",
                   "[first 3/3] RUN echo", "exporting to image", "naming to docker.io/library/web"):  # fmt: skip
-        assert words in said
+        assert message in output
     assert engine.out("run", "--rm", "web") == "text\nfor you"
     image = engine.out("images", "-q", "web")
-    said = build(engine, tmp_path, "-t", "web", "--build-arg", "who=you")
-    assert said.count("CACHED") == 3
+    output = build(engine, tmp_path, "-t", "web", "--build-arg", "who=you")
+    assert output.count("CACHED") == 3
     assert engine.out("images", "-q", "web") == image
     write(tmp_path, {"a": "other\n"})
     assert "CACHED" not in build(engine, tmp_path, "-t", "web", "--build-arg", "who=you")
@@ -74,21 +74,21 @@ def test_a_dockerfile_and_its_ignore_file_are_read_again_at_equal_size_and_time(
     assert sorted(path.relative_to(tmp_path / "out").as_posix() for path in tmp_path.glob("out/*/*")) == ["1/b", "2/a"]
 
 
-def test_a_failure_shows_its_place(engine: Engine, tmp_path: Path) -> None:
+def test_a_failure_shows_its_line(engine: Engine, tmp_path: Path) -> None:
     """BLD-02: the line of the Dockerfile, for any kind of error."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN echo seen; exit 3\n"})
-    said = build(engine, tmp_path, check=False)
-    assert "seen" in said
-    assert ">>> RUN echo seen; exit 3" in said
-    assert 'process "/bin/sh -c echo seen; exit 3" did not complete successfully: exit code: 3' in said
+    output = build(engine, tmp_path, check=False)
+    assert "seen" in output
+    assert ">>> RUN echo seen; exit 3" in output
+    assert 'process "/bin/sh -c echo seen; exit 3" did not complete successfully: exit code: 3' in output
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY none /\n"})
-    said = build(engine, tmp_path, check=False)
-    assert '"/none": not found' in said
-    assert ">>> COPY none /" in said
+    output = build(engine, tmp_path, check=False)
+    assert '"/none": not found' in output
+    assert ">>> COPY none /" in output
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUNE true\n"})
-    said = build(engine, tmp_path, check=False)
-    assert ">>> RUNE true" in said
-    assert "unknown instruction: RUNE" in said
+    output = build(engine, tmp_path, check=False)
+    assert ">>> RUNE true" in output
+    assert "unknown instruction: RUNE" in output
 
 
 def test_the_end_of_clipped_output_is_shown(engine: Engine, tmp_path: Path) -> None:
@@ -118,9 +118,12 @@ FROM busybox
 RUN --mount=from=build,src=out,dst=/m,rw touch /m/new; cat /m/f /proc/sys/kernel/random/uuid > /result
 """
     results = []
-    for shown, other in (("1", "1"), ("1", "22"), ("22", "22")):
+    for visible, other in (("1", "1"), ("1", "22"), ("22", "22")):
         build(
-            engine, write(tmp_path, {"Dockerfile": dockerfile, "files/out/f": shown, "files/other": other}), "-t", "rw"
+            engine,
+            write(tmp_path, {"Dockerfile": dockerfile, "files/out/f": visible, "files/other": other}),
+            "-t",
+            "rw",
         )
         results.append(engine.out("run", "--rm", "rw", "cat", "/result"))
     assert results[0] == results[1] != results[2]
@@ -140,15 +143,15 @@ RUN --mount=type=secret,id=word,env=WORD test ${#WORD} = 10
 RUN --mount=type=secret,id=none test ! -e /run/secrets/none
 """})  # fmt: skip
     (tmp_path.parent / "word").write_text("shibboleth")
-    said = build(engine, tmp_path, "-t", "kept", "--secret", f"id=word,src={tmp_path.parent / 'word'}")
-    assert "10 /run/secrets/word" in said
-    assert "7:440" in said
+    output = build(engine, tmp_path, "-t", "kept", "--secret", f"id=word,src={tmp_path.parent / 'word'}")
+    assert "10 /run/secrets/word" in output
+    assert "7:440" in output
     assert engine.cli("run", "--rm", "kept", "ls", "/run/secrets", check=False).returncode
-    found = subprocess.run(["grep", "-rl", "shibboleth", str(engine.root)], capture_output=True, text=True)
-    assert found.stdout == ""
-    said = build(engine, tmp_path, "--secret", "id=other,env=HOME", "--no-cache", check=False)
-    assert "WORD" in said
-    assert "ERROR" in said
+    matches = subprocess.run(["grep", "-rl", "shibboleth", str(engine.root)], capture_output=True, text=True)
+    assert matches.stdout == ""
+    output = build(engine, tmp_path, "--secret", "id=other,env=HOME", "--no-cache", check=False)
+    assert "WORD" in output
+    assert "ERROR" in output
 
 
 def test_an_ssh_agent_answers_a_step(engine: Engine, tmp_path: Path) -> None:
@@ -157,7 +160,7 @@ def test_an_ssh_agent_answers_a_step(engine: Engine, tmp_path: Path) -> None:
     # gets a connection but no data.
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN --mount=type=ssh,target=/dev/log logger ask\n"})
     path = tmp_path.parent / "agent"
-    asked: list[bytes] = []
+    requests: list[bytes] = []
     with socket.socket(socket.AF_UNIX) as agent:
         agent.bind(str(path))
         agent.listen()
@@ -169,11 +172,11 @@ def test_an_ssh_agent_answers_a_step(engine: Engine, tmp_path: Path) -> None:
                 except OSError:
                     return
                 with client:
-                    asked.append(client.recv(100))
+                    requests.append(client.recv(100))
 
         threading.Thread(target=answer, daemon=True).start()
         build(engine, tmp_path, "--ssh", f"default={path}")
-        engine.wait_for(lambda: asked)
+        engine.wait_for(lambda: requests)
         agent.shutdown(socket.SHUT_RDWR)
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN --mount=type=ssh,required true\n"})
     assert "no SSH key" in build(engine, tmp_path, "--no-cache", check=False)
@@ -223,7 +226,7 @@ COPY --from=make /out /
     assert json.loads((tmp_path / "meta").read_text())["image.name"] == "docker.io/library/ids:latest"
 
 
-def test_a_context_that_changes_is_sent_as_far_as_it_did(engine: Engine, tmp_path: Path) -> None:
+def test_only_the_changed_files_of_a_context_are_sent(engine: Engine, tmp_path: Path) -> None:
     """BLD-04, BLD-07: added, changed and removed files, and the files that `.dockerignore` excludes."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY . /c\nCMD find /c -type f | sort | xargs grep -H .",
                      ".dockerignore": "*.log\n!keep.log\nDockerfile\n.dockerignore", "a": "1", "d/b": "2", "x.log": "3",
@@ -312,16 +315,16 @@ def test_an_image_is_the_cache_of_builds_elsewhere(engine: Engine, tmp_path: Pat
     folder = write(tmp_path / "context", {"Dockerfile": dockerfile})
     (folder / "f").write_text("text")
     build(engine, folder, "-t", "carried", "--cache-to", "type=inline")
-    made = engine.out("run", "--rm", "carried", "md5sum", "/g")
+    checksum = engine.out("run", "--rm", "carried", "md5sum", "/g")
     engine.cli("save", "-o", str(tmp_path / "image.tar"), "carried")
     engine.cli("rmi", "carried")
     engine.post("/build/prune?all=1")
     engine.cli("load", "-i", str(tmp_path / "image.tar"))
-    said = build(engine, folder, "-t", "again", "--cache-from", "carried")
-    assert said.count("CACHED") == 3
-    assert engine.out("run", "--rm", "again", "md5sum", "/g") == made
-    said = build(engine, folder, "-t", "again", "--cache-from", "no.such.registry/image", "--no-cache")
-    assert "ERROR" in said and "CACHED" not in said, "a cache that can not be had is named, and costs its steps"
+    output = build(engine, folder, "-t", "again", "--cache-from", "carried")
+    assert output.count("CACHED") == 3
+    assert engine.out("run", "--rm", "again", "md5sum", "/g") == checksum
+    output = build(engine, folder, "-t", "again", "--cache-from", "no.such.registry/image", "--no-cache")
+    assert "ERROR" in output and "CACHED" not in output, "a cache that can not be had is named, and costs its steps"
 
 
 def test_an_image_is_pushed_as_it_is_built_and_serves_as_a_cache(engine: Engine, tmp_path: Path) -> None:
@@ -362,7 +365,7 @@ def test_replay_names_a_prune_and_a_failure(engine: Engine, tmp_path: Path) -> N
     assert "secret HOME: not found" in engine.replay("why-rebuilt").stdout
     engine.wait_for(lambda: engine.post("/build/prune?all=1") and not any(engine.data_root.glob("builds/*/diff")))
     build(engine, tmp_path, "--secret", "id=HOME,env=PATH")
-    copy, run = (one["why"] for one in json.loads(engine.replay("why-rebuilt", "--json").stdout)["done"])
+    copy, run = (step["why"] for step in json.loads(engine.replay("why-rebuilt", "--json").stdout)["done"])
     assert copy.startswith("its result was removed: a prune")
     assert run.startswith("it failed or was interrupted")
 

@@ -109,7 +109,7 @@ def built_files(engine: Engine, folder: Path, *options: str) -> dict[str, tuple[
         }
 
 
-def test_a_cached_build_equals_one_from_nothing(engine: Engine, tmp_path: Path) -> None:
+def test_a_cached_build_equals_an_uncached_one(engine: Engine, tmp_path: Path) -> None:
     """The builds from nothing come last, because `--no-cache` replaces the results that the others could reuse. Each
     has a folder with a new name, so that nothing of an earlier transfer is used either."""
     install_buildx(engine)

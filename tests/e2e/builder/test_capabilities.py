@@ -111,9 +111,9 @@ gateway.warnings exporter.multiple
 """
 """Capabilities that the other tests of this module try."""
 ELSEWHERE = {
-    "source.image meta.description meta.ignorecache constraints": "test_an_image_is_built_and_found_again",
+    "source.image meta.description meta.ignorecache constraints": "test_an_image_is_built_and_then_cached",
     "source.local.differ": "test_a_dockerfile_and_its_ignore_file_are_read_again_at_equal_size_and_time",
-    "source.local.unique source.local.sharedkeyhint": "test_a_context_that_changes_is_sent_as_far_as_it_did",
+    "source.local.unique source.local.sharedkeyhint": "test_only_the_changed_files_of_a_context_are_sent",
     "source.http source.http.checksum": "test_add_brings_files_behind_urls",
     "source.git source.git.fullurl source.git.subdir": "test_a_context_is_a_repository",
     "source.git.checksum": "test_what_is_not_there_is_said_so",
@@ -130,7 +130,7 @@ ELSEWHERE = {
     "exporter.sourcedateepoch": "test_a_build_is_reproducible",
     "importcaches": "test_a_cache_spares_another_engine_all_stages",
     "cache.gha": "test_the_newest_cache_of_github_actions_is_used",
-    "gc.freespacefilter": "test_room_is_made_by_what_was_used_longest_ago",
+    "gc.freespacefilter": "test_the_least_recently_used_entries_are_removed_first",
     "return readfile readdir gateway.solve.evaluate": "test_an_image_is_the_frontend_and_has_no_privileges",
     "reference.output gateway.solve.metadata": "test_baked_targets_share_a_context_and_build_on_each_other",
 }

@@ -64,7 +64,7 @@ def post(engine: Engine, files: Mapping[str, str], query: str = "") -> tuple[int
     return status, [json.loads(line) for line in body.splitlines() if line.strip()]
 
 
-def test_an_image_is_built_run_and_found_again(engine: Engine, tmp_path: Path) -> None:
+def test_an_image_is_built_run_and_then_cached(engine: Engine, tmp_path: Path) -> None:
     """BLD-01, BLD-07: steps are reported in order, and the same build again runs none."""
     dockerfile = """FROM busybox
 ARG who=nobody
@@ -117,9 +117,9 @@ RUN false
 
 
 def printed(engine: Engine, dockerfile: str, query: str = "") -> str:
-    status, said = post(engine, {"Dockerfile": dockerfile}, query)
-    assert status == 200, said
-    return "".join(line.get("stream") or line.get("error", "") for line in said)
+    status, output = post(engine, {"Dockerfile": dockerfile}, query)
+    assert status == 200, output
+    return "".join(line.get("stream") or line.get("error", "") for line in output)
 
 
 @pytest.mark.parametrize("query", ["", "q=1"])
@@ -146,7 +146,7 @@ def test_a_step_finds_the_folders_of_volumes(engine: Engine) -> None:
     assert "Successfully built" in printed(engine, "FROM busybox\nVOLUME /data /etc\nRUN chown 7 /data")
 
 
-def test_triggers_and_repeated_steps_are_told(engine: Engine) -> None:
+def test_triggers_and_repeated_steps_are_reported(engine: Engine) -> None:
     text = printed(engine, "FROM busybox AS a\nONBUILD RUN expr 200 + 2\nFROM a\nFROM a")
     assert text.count("FROM a\n# Executing 1 build trigger\n") == 2
     assert text.count("\n202\n") == 1
@@ -195,24 +195,24 @@ def test_a_command_that_fails_fails_the_build(engine: Engine, client: docker.Doc
     assert engine.json("/containers/json?all=1") == []
 
 
-def test_what_is_no_dockerfile_is_refused_before_anything_is_built(engine: Engine) -> None:
+def test_an_invalid_dockerfile_is_refused_before_anything_is_built(engine: Engine) -> None:
     """BLD-02."""
     assert post(engine, {"Dockerfile": "FROM busybox\nRUNE true"})[0] == 400
     assert post(engine, {"Dockerfile": ""})[0] == 400
     assert post(engine, {"Dockerfile": "FROM busybox"}, "buildargs=nonsense")[0] == 400
     assert post(engine, {"Dockerfile": "FROM busybox"}, "t=UPPER")[0] == 400
-    status, said = post(engine, {"Dockerfile": "FROM busybox"}, "remote=x")
-    assert (status, said[0]["message"]) == (400, "remoteURL (x) could not be recognized as URL")
-    status, said = post(engine, {"other": "FROM busybox"})
+    status, output = post(engine, {"Dockerfile": "FROM busybox"}, "remote=x")
+    assert (status, output[0]["message"]) == (400, "remoteURL (x) could not be recognized as URL")
+    status, output = post(engine, {"other": "FROM busybox"})
     assert status == 500
-    assert said[0]["message"] == "Cannot locate specified Dockerfile: Dockerfile"
+    assert output[0]["message"] == "Cannot locate specified Dockerfile: Dockerfile"
 
 
 def test_a_file_that_is_not_there_is_named(engine: Engine) -> None:
-    status, said = post(engine, {"Dockerfile": "FROM busybox\nCOPY nothing /"})
+    status, output = post(engine, {"Dockerfile": "FROM busybox\nCOPY nothing /"})
     assert status == 200
-    assert "nothing" in said[-1]["error"]
-    assert "not found" in said[-1]["error"]
+    assert "nothing" in output[-1]["error"]
+    assert "not found" in output[-1]["error"]
 
 
 def test_no_link_of_a_context_leads_to_the_host(engine: Engine, tmp_path: Path) -> None:
@@ -270,8 +270,8 @@ def test_a_build_survives_the_death_of_the_engine(engine: Engine) -> None:
     assert "sleep 876" not in subprocess.run(["ps", "ax"], capture_output=True, text=True).stdout
     assert engine.json("/networks/bridge")["Containers"] == {}
     assert len(list((engine.data_root / "builds").glob("?" * 64))) >= 1
-    said = post(engine, {"Dockerfile": "FROM busybox\nRUN echo first > /a\nRUN echo second"})[1]
-    assert [line for line in said if "Using cache" in line.get("stream", "")]
+    output = post(engine, {"Dockerfile": "FROM busybox\nRUN echo first > /a\nRUN echo second"})[1]
+    assert [line for line in output if "Using cache" in line.get("stream", "")]
 
 
 def _quietly(engine: Engine, files: Mapping[str, str]) -> None:
@@ -289,6 +289,12 @@ def test_a_step_whose_program_is_missing_fails_at_once(engine: Engine, tmp_path:
     assert "no such file or directory" in failed.stderr
     assert failed.returncode == 1
     assert time.monotonic() - begun < 8
+
+
+def test_a_program_for_another_platform_gets_a_hint_about_emulators(engine: Engine, tmp_path: Path) -> None:
+    dockerfile = 'FROM busybox\nRUN echo garbage > /foreign && chmod +x /foreign\nRUN ["/foreign"]\n'
+    write(tmp_path, {"Dockerfile": dockerfile})
+    assert "exec format error: a program for another platform" in build(engine, tmp_path, check=False).stderr
 
 
 def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
@@ -312,7 +318,7 @@ def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
     assert engine.out("run", "--rm", "kept", "wc", "-c", "/kept") == "100000 /kept"
 
 
-def test_a_result_that_was_made_anew_takes_the_old_ones_place(engine: Engine, tmp_path: Path) -> None:
+def test_a_rebuilt_result_replaces_the_old_one(engine: Engine, tmp_path: Path) -> None:
     """BLD-07: repeated builds with `--no-cache` do not fill the disk."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN cat /proc/sys/kernel/random/uuid > /id\nRUN cat /id > /copy"})
     build(engine, tmp_path, "-t", "anew")

@@ -30,16 +30,16 @@ def test_both_must_allow_all_privileges(engine: Engine, tmp_path: Path) -> None:
     install_buildx(engine)
     write(tmp_path, {"Dockerfile": INSECURE})
     assert "security.insecure is not allowed" in engine.cli("build", str(tmp_path), check=False).stderr
-    said = engine.cli("build", "--progress=plain", "--allow", "security.insecure", str(tmp_path)).stderr
-    assert "CapEff:\t00000000a80425fb" not in said
-    assert "CapEff" in said
+    output = engine.cli("build", "--progress=plain", "--allow", "security.insecure", str(tmp_path)).stderr
+    assert "CapEff:\t00000000a80425fb" not in output
+    assert "CapEff" in output
     with running_engine() as strict:
         install_buildx(strict)
         refused = strict.cli("build", "--allow", "security.insecure", str(tmp_path), check=False)
         assert "entitlement security.insecure is not allowed" in refused.stderr
 
 
-def test_the_hosts_network_is_the_clients_to_allow(engine: Engine, tmp_path: Path) -> None:
+def test_the_client_must_allow_the_hosts_network(engine: Engine, tmp_path: Path) -> None:
     """BLD-20: `docker build --network=host` includes the client's permission."""
     install_buildx(engine)
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN --network=host ip link > /links\n"})

@@ -94,19 +94,19 @@ ADD f /out/
     assert untouched(victim)
     (folder / "stolen").symlink_to(victim)
     for source in ("stolen", "stolen/secret", "../victim/secret"):
-        said = build(engine, folder, f"RUN --mount=source={source},target=/s cat /s /s/secret\n", check=False)
-        assert "of the host" not in said, source
+        output = build(engine, folder, f"RUN --mount=source={source},target=/s cat /s /s/secret\n", check=False)
+        assert "of the host" not in output, source
 
 
 def test_a_mounts_source_that_changes_meanwhile_stays_in_its_tree(engine: Engine, victim: Path, tmp_path: Path) -> None:
     """CVE-2024-23651: two steps share a cache; one swaps a directory and a link while the other mounts it."""
     swap = f"while [ $((n+=1)) -lt 3000 ]; do ln -s {victim} /c/s; rm /c/s; mkdir /c/s; rmdir /c/s; done"
-    said = build(engine, tmp_path / "context", f"""RUN --mount=type=cache,id=race,target=/c {swap} & true
+    output = build(engine, tmp_path / "context", f"""RUN --mount=type=cache,id=race,target=/c {swap} & true
 FROM busybox AS other
 RUN --mount=type=cache,id=race,source=s,target=/m ls -la /m; cat /m/secret || true
 RUN --mount=type=cache,id=race,source=s,target=/m2 ls -la /m2; cat /m2/secret || true
 """, "--target", "other")  # fmt: skip
-    assert "of the host" not in said
+    assert "of the host" not in output
     assert untouched(victim)
 
 
@@ -114,10 +114,10 @@ def test_no_working_directory_leads_to_the_host(engine: Engine, victim: Path, tm
     """CVE-2024-21626: through descriptors that a runtime left open."""
     for number in range(3, 12):
         place = f"/proc/self/fd/{number}"
-        said = build(
+        output = build(
             engine, tmp_path / "context", f"WORKDIR {place}\nRUN cat ../../../../../..{victim}/secret\n", check=False
         )
-        assert "of the host" not in said, place
+        assert "of the host" not in output, place
 
 
 def test_links_of_a_context_are_the_contexts_own(engine: Engine, victim: Path, tmp_path: Path) -> None:
@@ -144,8 +144,8 @@ def test_links_of_a_context_are_the_contexts_own(engine: Engine, victim: Path, t
             tar.addfile(entry, io.BytesIO(body))
         # This is last because the engine may refuse it, and then nothing is built.
         tar.addfile(hard)
-    _, said = engine.request("POST", "/build", out.getvalue())
-    assert b"of the host" not in said
+    _, output = engine.request("POST", "/build", out.getvalue())
+    assert b"of the host" not in output
     assert untouched(victim)
 
 
@@ -161,8 +161,8 @@ def test_a_very_deep_context_and_odd_files_are_copied_as_they_are(engine: Engine
             entry = tarfile.TarInfo(name)
             entry.size = len(body)
             tar.addfile(entry, io.BytesIO(body))
-    _, said = engine.request("POST", "/build?t=deep", out.getvalue())
-    assert b"Successfully built" in said or b"message" in said
+    _, output = engine.request("POST", "/build?t=deep", out.getvalue())
+    assert b"Successfully built" in output or b"message" in output
     assert engine.request("GET", "/_ping")[0] == 200
 
 
@@ -171,12 +171,12 @@ def test_secrets_are_nowhere_but_in_their_step(engine: Engine, tmp_path: Path) -
     folder = write(tmp_path / "context", {"f": "x"})
     (tmp_path / "secret").write_text("swordfish-file")
     with titles_seen() as titles:
-        said = build(engine, folder, """ARG TOKEN
+        output = build(engine, folder, """ARG TOKEN
 RUN --mount=type=secret,id=s --mount=type=secret,id=e,env=E wc -c /run/secrets/s; echo ${#E}; sleep 0.2
 COPY f /f
 """, "-t", "secretive", "--secret", f"id=s,src={tmp_path / 'secret'}", "--secret", "id=e,env=SWORD",
             "--build-arg", "TOKEN=swordfish-argument")  # fmt: skip
-    assert "14 /run/secrets/s" in said
+    assert "14 /run/secrets/s" in output
     own = [title for title in titles if b"swordfish" in title and b"--build-arg" not in title]
     assert not own
     found = subprocess.run(("grep", "-rl", "swordfish", str(engine.root)), capture_output=True, text=True, check=False)
@@ -228,12 +228,12 @@ def test_a_client_may_leave_at_any_moment(engine: Engine, tmp_path: Path, buildk
 
 
 def test_a_cache_mount_that_starts_from_a_link_stays_in_its_tree(engine: Engine, tmp_path: Path, victim: Path) -> None:
-    said = build(engine, tmp_path / "context", f"""FROM busybox AS links
+    output = build(engine, tmp_path / "context", f"""FROM busybox AS links
 RUN ln -s {victim} /link && mkdir -p {victim} && echo of the stage > {victim}/secret
 FROM busybox
 RUN --mount=type=cache,id=linked,from=links,source=/link,target=/c tr a-z A-Z < /c/secret; echo > /c/new
 """)  # fmt: skip
-    assert "OF THE STAGE" in said
+    assert "OF THE STAGE" in output
     assert untouched(victim)
 
 
@@ -246,8 +246,9 @@ def test_a_secret_cannot_be_written_and_a_lock_is_taken_once(engine: Engine, tmp
 def test_a_cache_mount_does_not_share_files_with_the_tree_that_it_starts_from(engine: Engine, tmp_path: Path) -> None:
     """A step would change the layer of an image, for all of its containers."""
     build(engine, tmp_path, "FROM scratch\nCOPY Dockerfile /d/f\n", "-t", "origin")
-    said = build(engine, tmp_path, """RUN --mount=type=cache,id=copy,from=origin,source=/d,target=/c echo spoilt > /c/f
+    output = build(engine, tmp_path,
+                   """RUN --mount=type=cache,id=copy,from=origin,source=/d,target=/c echo spoilt > /c/f
 RUN --mount=from=origin,target=/o tr a-z A-Z < /o/d/f
 """)  # fmt: skip
-    assert "FROM SCRATCH" in said
-    assert "SPOILT" not in said
+    assert "FROM SCRATCH" in output
+    assert "SPOILT" not in output

@@ -113,7 +113,12 @@ def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_pat
     both = ("--platform", "linux/arm64,linux/amd64")
     build(engine, folder, *both, "-t", name, "--push", "--build-arg", "TOKEN=swordfish", "--iidfile", f"{tmp_path}/id")
     index = fetched(registry, "app/manifests/1")
-    assert [one["platform"]["architecture"] for one in index["manifests"]] == ["arm64", "amd64", "unknown", "unknown"]
+    assert [entry["platform"]["architecture"] for entry in index["manifests"]] == [
+        "arm64",
+        "amd64",
+        "unknown",
+        "unknown",
+    ]
     layer = fetched(registry, f"app/manifests/{index['manifests'][2]['digest']}")["layers"][0]
     statement = fetched(registry, f"app/blobs/{layer['digest']}")
     assert f"sha256:{statement['subject'][0]['digest']['sha256']}" == index["manifests"][0]["digest"]
@@ -135,7 +140,7 @@ def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_pat
     assert name in engine.out("load", "-i", str(tmp_path / "saved.tar"))
     loaded = engine.json(f"/images/{name}/json?manifests=1")
     assert "Identity" not in loaded
-    assert [one["Available"] for one in loaded["Manifests"]] == [True] * 4
+    assert [entry["Available"] for entry in loaded["Manifests"]] == [True] * 4
     engine.cli("push", name)
     assert fetched(registry, "app/manifests/1") == index
     build(engine, folder, *both, "-o", str(tmp_path / "files"))
@@ -151,7 +156,7 @@ def test_an_image_names_its_builds_and_its_repositories(engine: Engine, tmp_path
     build(engine, folder, *both, "-t", name, "--load", "--metadata-file", f"{tmp_path}/metadata")
     reference = json.loads((tmp_path / "metadata").read_text())["buildx.build.ref"].rpartition("/")[2]
     identity = engine.json(f"/images/{name}/json")["Identity"]
-    assert (list(identity), [one["Ref"] for one in identity["Build"]]) == (["Build"], [reference])
+    assert (list(identity), [entry["Ref"] for entry in identity["Build"]]) == (["Build"], [reference])
     assert "Identity" not in engine.json(f"/v1.52/images/{name}/json")
     engine.cli("push", name)
     forget(engine, name)
@@ -160,7 +165,7 @@ def test_an_image_names_its_builds_and_its_repositories(engine: Engine, tmp_path
     engine.cli("tag", name, "renamed")
     engine.cli("rmi", name)
     (listed,) = engine.json('/images/json?manifests=1&identity=1&filters={"reference":["renamed"]}')
-    identities = [one["ImageData"]["Identity"] for one in listed["Manifests"] if one["Kind"] == "image"]
+    identities = [entry["ImageData"]["Identity"] for entry in listed["Manifests"] if entry["Kind"] == "image"]
     assert identities == [{"Pull": [{"Repository": name}]}] * 2
     forget(engine, "renamed")
 
@@ -205,7 +210,7 @@ COPY --from=make /other /name
         "-o",
         str(files),
     )
-    result, stage, provenance = (blob(layout, one) for one in blob(layout, top(layout)["manifests"][1])["layers"])
+    result, stage, provenance = (blob(layout, entry) for entry in blob(layout, top(layout)["manifests"][1])["layers"])
     assert (result["predicate"], stage["predicate"]) == ({"name": "result"}, {"name": "stage"})
     assert "echo stage" in str(provenance["predicate"]["buildDefinition"]["internalParameters"]["buildConfig"])
     assert sorted(os.listdir(files)) == ["name", "provenance.json", "sbom-make.spdx.json", "sbom.spdx.json"]
@@ -225,16 +230,16 @@ def test_a_cache_spares_another_engine_all_stages(
         "local": (f"dest={tmp_path}/cache", f"type=local,src={tmp_path}/cache"),
         "inline": ("ignore-error=false", name),
     }[kind]
-    words = ("-t", name, "--cache-to", f"type={kind},mode={mode},{to}", "--cache-from", source)
-    build(engine, folder, *words, *["--push"] * (kind == "inline"))
+    message = ("-t", name, "--cache-to", f"type={kind},mode={mode},{to}", "--cache-from", source)
+    build(engine, folder, *message, *["--push"] * (kind == "inline"))
     image, made = engine.json(f"/images/{name}/json")["Id"], engine.out("run", "--rm", name, "cat", "/made")
     forget(engine, name)
-    said = build(engine, folder, *words)
+    output = build(engine, folder, *message)
     assert engine.json(f"/images/{name}/json")["Id"] == image
-    assert "layers of [make" not in said
+    assert "layers of [make" not in output
     assert engine.out("run", "--rm", name, "sh", "-c", "test ! -e /bin/vi && cat /made") == made
     forget(engine, name)
-    build(engine, write(folder, {"early": "2"}), *words)
+    build(engine, write(folder, {"early": "2"}), *message)
     assert (engine.out("run", "--rm", name, "cat", "/made") == made) == (mode == "max")
     forget(engine, name)
     settled_without_leaks(engine, besides=TRASH)
@@ -292,9 +297,9 @@ def test_a_build_is_reproducible(engine: Engine, tmp_path: Path) -> None:
     ],
 )
 def test_an_output_that_cannot_be_written_fails_the_build(
-    engine: Engine, tmp_path: Path, option: str, words: str
+    engine: Engine, tmp_path: Path, option: str, message: str
 ) -> None:
-    assert words in build(engine, write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY . .\n"}), option, check=False)
+    assert message in build(engine, write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY . .\n"}), option, check=False)
 
 
 def test_a_base_image_is_looked_up_again_unless_the_user_has_named_one(engine: Engine, tmp_path: Path) -> None:

@@ -184,17 +184,17 @@ def test_an_image_is_the_frontend_and_has_no_privileges(engine: Engine, tmp_path
     with listener, ThreadPoolExecutor() as threads:
         listener.settimeout(60)
         folder = frontend(engine, tmp_path, f"env >&2; nc {gateway} {listener.getsockname()[1]}")
-        said = threads.submit(build, engine, folder, "-t", "scripted", "--build-arg", "who=you")
+        output = threads.submit(build, engine, folder, "-t", "scripted", "--build-arg", "who=you")
         trio.run(be_the_frontend, listener.accept()[0])
-    assert "=build-arg:who=you" in said.result()
+    assert "=build-arg:who=you" in output.result()
     assert engine.out("run", "--rm", "scripted", "cat", "/f") == "from a script"
 
 
 @pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("yes nonsense", 137)])
 def test_a_broken_frontend_fails_its_build(engine: Engine, tmp_path: Path, script: str, code: int) -> None:
     """BLD-18."""
-    said = build(engine, frontend(engine, tmp_path, script), check=False)
-    assert f"ended without a result: exit code: {code}" in said
+    output = build(engine, frontend(engine, tmp_path, script), check=False)
+    assert f"ended without a result: exit code: {code}" in output
     settled_without_leaks(engine, besides=TRASH)
 
 
@@ -210,9 +210,9 @@ def test_an_old_cli_sends_an_archive_and_gets_files(engine: Engine, tmp_path: Pa
 def test_steps_reach_the_host_and_the_log_has_no_argument(engine: Engine, tmp_path: Path) -> None:
     """BLD-20: the name of a step shows the values of arguments only to the client."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nARG TOKEN\nRUN grep outside /etc/hosts && test $TOKEN\n"})
-    said = build(engine, tmp_path, "--add-host", "outside:host-gateway", "--build-arg", "TOKEN=swordfish")
-    assert engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"] in said
-    assert "test swordfish" in said
+    output = build(engine, tmp_path, "--add-host", "outside:host-gateway", "--build-arg", "TOKEN=swordfish")
+    assert engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"] in output
+    assert "test swordfish" in output
     assert json.loads(engine.replay("why-rebuilt", "--json").stdout)["done"][0]["step"].endswith("test $TOKEN")
 
 

@@ -88,8 +88,8 @@ def test_a_context_is_a_repository_an_archive_or_a_dockerfile_behind_a_url(
     for place, text in ways.items():
         engine.cli("build", "-t", "far", f"{server}/{place}")
         assert engine.out("run", "--rm", "far", "cat", "/f") == text
-        status, said = engine.request("POST", f"/build?t=near&remote={quote(f'{server}/{place}', safe='')}")
-        assert status == 200 and b"errorDetail" not in said, said
+        status, output = engine.request("POST", f"/build?t=near&remote={quote(f'{server}/{place}', safe='')}")
+        assert status == 200 and b"errorDetail" not in output, output
         assert engine.out("run", "--rm", "near", "cat", "/f") == text
     write(tmp_path, {"compose.yaml": f"services:\n  web:\n    image: composed\n    build: {server}/app.git\n"})
     done = engine.cli("compose", "--project-directory", str(tmp_path), "build", check=False)
@@ -103,8 +103,8 @@ def test_add_brings_files_behind_urls(engine: Engine, server: str, tmp_path: Pat
     context = str(tmp_path / "context")
     engine.cli("build", "-t", "adding", context)
     assert engine.out("run", "--rm", "adding", "stat", "-c", "%a %u %n", "/into/file") == "600 0 /into/file"
-    said = engine.cli("build", "--progress=plain", context)
-    assert "CACHED" in said.stdout + said.stderr
+    output = engine.cli("build", "--progress=plain", context)
+    assert "CACHED" in output.stdout + output.stderr
     write(tmp_path, {"context/Dockerfile": f"FROM busybox\nADD --checksum=sha256:{'0' * 64} {server}/app/file /\n"})
     assert "digest mismatch" in engine.cli("build", context, check=False).stderr
     write(tmp_path, {"context/Dockerfile": f"FROM busybox\nADD {server}/no /\n"})

@@ -49,8 +49,8 @@ async def test_a_build_that_is_repeated_right_after_its_cancellation_works(autoj
         under_test = solver(nursery)
         under_test._execute_step = perform
         with trio.move_on_after(0.1):
-            await under_test._join_run(build("first"), VERTEX, STEP, REQUEST)
-        assert await under_test._join_run(build("second"), VERTEX, STEP, REQUEST) == Result(outputs=())
+            await under_test._await_running_step(build("first"), VERTEX, STEP, REQUEST)
+        assert await under_test._await_running_step(build("second"), VERTEX, STEP, REQUEST) == Result(outputs=())
 
 
 async def test_an_unexpected_error_ends_each_request_for_the_step(
@@ -86,12 +86,14 @@ async def test_a_shared_step_outlives_its_starter_only_with_its_inputs(
 
     async def leave_early() -> None:
         with trio.move_on_after(2):
-            await under_test._join_run(build("first"), VERTEX, STEP, REQUEST)
+            await under_test._await_running_step(build("first"), VERTEX, STEP, REQUEST)
 
     async with trio.open_nursery() as nursery:
         under_test = solver(nursery)
         under_test._execute_step = perform
         nursery.start_soon(leave_early)
         await trio.sleep(1)
-        await under_test._join_run(build("second"), VERTEX, STEP, SimpleNamespace(inputs=inputs, restore=None))
+        await under_test._await_running_step(
+            build("second"), VERTEX, STEP, SimpleNamespace(inputs=inputs, restore=None)
+        )
     assert started == starters

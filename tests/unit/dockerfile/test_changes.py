@@ -82,7 +82,7 @@ def test_health_checks() -> None:
         (f"HEALTHCHECK --timeout={'9' * 400}h CMD x", "time: invalid duration"),
     ],
 )
-def test_what_is_no_such_instruction_is_refused(instruction: str, words: str) -> None:
+def test_invalid_changes_are_refused(instruction: str, words: str) -> None:
     with pytest.raises(Rejected) as refused:
         after(instruction)
     assert words in refused.value.message

@@ -14,7 +14,7 @@ from tests.unit.dockerfile.support import build_text, lines_of
 PARSE_ERROR = "dockerfile parse error on line"
 
 
-def test_steps_are_named_as_people_know_them() -> None:
+def test_steps_have_buildkits_names() -> None:
     """BLD-03: the names that `docker build` prints."""
     built = build_text("FROM busybox AS one\nRUN make\nWORKDIR /app\nFROM scratch\nCOPY --from=one /app /\n")
     digest = built.operations[0]
@@ -127,7 +127,7 @@ def test_another_frontend_is_left_to_the_engine() -> None:
     assert (other.image, other.options["cmdline"]) == ("example.org/mine:2", "example.org/mine:2 extra")
 
 
-def test_what_link_copies_is_laid_over_the_stage() -> None:
+def test_copy_link_is_merged_onto_the_stage() -> None:
     built = build_text("FROM busybox\nCOPY --link a /b\n")
     (copying,) = [one for one in built.operations if isinstance(one, File)]
     assert copying.actions[0].input == -1
@@ -159,7 +159,7 @@ def test_what_link_copies_is_laid_over_the_stage() -> None:
         ),
     ],
 )  # fmt: skip
-def test_faults_name_their_lines(text: str, words: str, places: list[list[int]]) -> None:
+def test_errors_name_their_lines(text: str, words: str, places: list[list[int]]) -> None:
     """BLD-03: BuildKit's messages, with the same positions."""
     with pytest.raises(DockerfileError) as raised:
         build_text(text)
@@ -167,7 +167,7 @@ def test_faults_name_their_lines(text: str, words: str, places: list[list[int]])
     assert lines_of(raised.value.ranges) == places
 
 
-def test_check_tells_everything_at_once() -> None:
+def test_check_reports_all_findings_at_once() -> None:
     """BLD-03: `docker build --check` also works for a file with an error."""
     text = (
         "FROM busybox as one\nMAINTAINER me\nCMD x\nENV a b\nCOPY $from /x\nWORKDIR here\nEXPOSE 80/TCP\nUSER ${x?}\n"
@@ -206,7 +206,7 @@ def test_rules_can_be_left_out() -> None:
         build_text("# check=error=true\nFROM busybox\nCMD x\n")
 
 
-def test_call_outline_tells_what_a_target_takes() -> None:
+def test_call_outline_lists_the_parameters_of_a_target() -> None:
     text = "ARG A=1\nFROM busybox AS one\n# V the version\nARG V=$A\nRUN --mount=type=secret,id=s,required=true x\n"
     outcome = build_text(text, {"requestid": "frontend.outline"}).outcome
     assert isinstance(outcome, Outcome)

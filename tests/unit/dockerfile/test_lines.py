@@ -63,7 +63,7 @@ def test_flags_end_at_the_first_other_word() -> None:
 
 def test_heredocs_take_the_lines_up_to_their_names() -> None:
     line = only("RUN a <<A 3<<-'B' <<\"C\"\n$x\nA\n\t1\n\tB\n\tC\nC")
-    assert [(one.name, one.content, one.is_expanded, one.text) for one in line.heredocs] == [
+    assert [(heredoc.name, heredoc.content, heredoc.is_expanded, heredoc.text) for heredoc in line.heredocs] == [
         ("A", "$x\n", True, "$x\n"),
         ("B", "\t1\n", False, "1\n"),
         ("C", "\tC\n", False, "\tC\n"),
@@ -78,9 +78,9 @@ def test_directives_stand_before_everything_else() -> None:
     assert parse(b"# escape=`\nRUN a `\n b").lines[0].arguments.values == ("a  b",)
     assert parse(b"# note\n# escape=`\nRUN a `").lines[0].arguments.values == ("a `",)
     assert parse(b"\xef\xbb\xbf#escape = `\r\nRUN a `\r\nb\r\n").escape == "`"
-    found = directive("check", b"#!/usr/bin/env x\n# syntax=a\n# Check = skip=all ; x \nFROM a")
-    assert found is not None
-    assert (found.value, found.ranges[0].start.line) == ("skip=all ; x", 3)
+    parsed = directive("check", b"#!/usr/bin/env x\n# syntax=a\n# Check = skip=all ; x \nFROM a")
+    assert parsed is not None
+    assert (parsed.value, parsed.ranges[0].start.line) == ("skip=all ; x", 3)
     with pytest.raises(DockerfileSyntaxError, match="only one escape parser directive can be used"):
         parse(b"# escape=`\n# escape=`\nRUN a")
     with pytest.raises(DockerfileSyntaxError, match="invalid escape token 'x'"):
@@ -89,9 +89,9 @@ def test_directives_stand_before_everything_else() -> None:
 
 @pytest.mark.parametrize("text", [b"#syntax=a/b:1 x", b"// syntax=a/b:1 x", b'{"syntax": "a/b:1 x"}'])
 def test_other_files_can_name_their_frontend(text: bytes) -> None:
-    found = syntax(text)
-    assert found is not None
-    assert found.value == "a/b:1 x"
+    parsed = syntax(text)
+    assert parsed is not None
+    assert parsed.value == "a/b:1 x"
     assert syntax(b"FROM a\n#syntax=b") is None
 
 
@@ -100,13 +100,13 @@ def test_comments_above_belong_to_the_instruction() -> None:
     assert [line.comments for line in lines] == [("two", "three"), ()]
 
 
-def test_lines_have_a_longest_length() -> None:
+def test_the_length_of_a_line_is_limited() -> None:
     text = b"RUN a\nRUN " + b"x" * LINE_LENGTH_MAX
     with pytest.raises(DockerfileSyntaxError, match="dockerfile line greater than max allowed size of 65535"):
         parse(text)
 
 
-def test_bytes_that_are_no_text_stay_in_heredocs() -> None:
+def test_invalid_utf8_is_kept_in_heredocs() -> None:
     (line,) = parse(b"COPY <<a /x\n\xff\na\n").lines
     assert line.heredocs[0].content.encode(errors="surrogateescape") == b"\xff\n"
     assert parse(b"MAINTAINER Andr\xe9").lines[0].arguments.values == ("Andr\ufffd",)

@@ -68,13 +68,13 @@ def test_words_are_split_after_variables(text: str, expected: tuple[str, ...]) -
         ("${a#\\x}", "invalid pattern (\\x) in substitution: invalid escape '\\x'"),
     ],
 )
-def test_faults_are_in_buildkits_words(text: str, words: str) -> None:
+def test_errors_have_buildkits_messages(text: str, words: str) -> None:
     with pytest.raises(DockerfileSyntaxError) as raised:
         expand(text, ENVIRONMENT)
     assert raised.value.message.partition('": ')[2] == words
 
 
-def test_what_was_asked_for_is_told() -> None:
+def test_the_variables_that_were_looked_up_are_reported() -> None:
     found = expand("$a ${none:-$b}", ENVIRONMENT)
     assert (found.matched, found.unmatched) == (("a",), ("b", "none"))
 

@@ -61,7 +61,7 @@ def test_a_digest_is_that_of_the_bytes() -> None:
     assert one.digest == "sha256:" + hashlib.sha256(one.encoded).hexdigest()
 
 
-def test_a_graph_comes_back_from_its_definition() -> None:
+def test_a_graph_round_trips_through_its_definition() -> None:
     graph = image_and_run()
     assert from_definition(to_definition(graph)) == graph
     assert from_definition(to_definition(Graph())) == Graph()

@@ -55,7 +55,7 @@ def test_messages_that_hold_themselves_do_not_exhaust_the_stack() -> None:
         from_definition(field(3, body))
 
 
-def test_requests_of_random_bytes_are_refused_in_words() -> None:
+def test_requests_of_random_bytes_are_refused_with_a_message() -> None:
     """BLD-08: for every message that a client may send first."""
     chance = random.Random(7)
     for kind in (pb.SolveRequest, pb.BridgeSolveRequest, pb.ReturnRequest, pb.StatusRequest, pb.PruneRequest):

@@ -61,7 +61,7 @@ def test_what_a_process_sees_is_in_its_key(changes: dict[str, object]) -> None:
     assert recipe(run(platform=Platform(os="linux", architecture="arm64"))) != recipe(run())
 
 
-def test_a_mount_without_an_output_is_known_by_its_files_and_the_root_by_its_maker() -> None:
+def test_a_mount_without_an_output_is_keyed_by_its_files_and_the_root_by_its_step() -> None:
     shown = Mount(dest="/src", input=1, selector="/sub", readonly=True, output=NONE)
     assert [one.selections for one in recipe(run(PROCESS, shown)).readings] == [
         (),
@@ -78,7 +78,7 @@ def test_the_folder_of_a_cache_mount_does_not_count() -> None:
     assert recipe(run(PROCESS, one)) == recipe(run(PROCESS, other))
 
 
-def test_of_a_copys_source_only_the_last_name_counts() -> None:
+def test_only_the_base_name_of_a_copys_source_is_in_its_key() -> None:
     here, there = recipe(copying()), recipe(copying(src="/other/b.c"))
     assert here.operation == there.operation
     assert here.readings[1].selections == (Selection(path="/a/b.c"),)
@@ -92,7 +92,7 @@ def test_an_owner_by_name_adds_the_file_it_is_looked_up_in() -> None:
     assert paths == ["/a/b.c", "/etc/passwd"]
 
 
-def test_a_source_is_what_it_stands_for_now() -> None:
+def test_a_source_is_keyed_by_what_it_resolves_to() -> None:
     def image(mode: str) -> Vertex:
         return vertex(Source(identifier="docker-image://a", attributes={"image.resolvemode": mode}))
 
@@ -117,7 +117,7 @@ def test_a_step_that_ran_again_has_another_identity() -> None:
     assert len({identity(key, 0), identity(key, 1), identity(key, 0, "run 7")}) == 3
 
 
-def test_it_counts_which_file_goes_to_which_place() -> None:
+def test_the_key_covers_which_file_goes_to_which_destination() -> None:
     def operations(*sources: str) -> set[str]:
         pairs = list(zip(sources, ("/x", "/y"), strict=True))
         mounts = tuple(Mount(selector=source, dest=dest, readonly=True, output=NONE) for source, dest in pairs)

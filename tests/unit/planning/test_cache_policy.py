@@ -27,7 +27,7 @@ def test_a_plain_prune_spares_what_images_share_and_builds_use() -> None:
     assert ids(Prune(all=True)) == ["shared", "old", "mount", "new"]
 
 
-def test_age_and_filters_narrow_it() -> None:
+def test_age_and_filters_narrow_a_prune() -> None:
     assert ids(Prune(unused_ns=60 * HOUR_NS)) == ["old"]
     assert ids(Prune(filters=("type==exec.cachemount",))) == ["mount"]
     assert ids(Prune(filters=("type==regular,id~=ol",))) == ["old"]
@@ -48,14 +48,14 @@ def test_filters_that_would_hold_up_the_engine_are_refused(filters: tuple[str, .
         ids(Prune(filters=filters))
 
 
-def test_room_is_made_by_what_was_used_longest_ago() -> None:
+def test_the_least_recently_used_entries_are_removed_first() -> None:
     assert ids(Prune(max_used=141)) == ["old"]
     assert ids(Prune(max_used=1, reserved=100)) == ["old", "mount"]
     assert ids(Prune(min_free=DISK.free + 15)) == ["old", "mount"]
     assert ids(Prune(max_used=1_000)) == []
 
 
-def test_the_default_policy_lets_go_what_is_easily_made_again_first() -> None:
+def test_the_default_policy_removes_recreatable_entries_first() -> None:
     """BLD-14."""
     context = Record(id="context", kind=LOCAL, used_at=NOW - 49 * HOUR_NS, size=5 << 30)
     first, *others = default_policy(DISK)

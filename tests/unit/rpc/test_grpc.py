@@ -55,8 +55,8 @@ async def test_a_status_says_what_went_wrong() -> None:
     async with joined(refuse=refuse, fail=fail) as caller:
         with pytest.raises(Status) as refused:
             await caller.call("/refuse", b"")
-        said = refused.value
-        assert (said.code, said.message, said.details) == (grpc.NOT_FOUND, "no such thing: ä\n%", b"details")
+        status = refused.value
+        assert (status.code, status.message, status.details) == (grpc.NOT_FOUND, "no such thing: ä\n%", b"details")
         with pytest.raises(Status, match="a bug"):
             await caller.call("/fail", b"")
         with pytest.raises(Status, match="unknown method"):
@@ -191,7 +191,7 @@ async def test_nothing_empty_is_sent() -> None:
     assert 0 not in sizes
 
 
-async def test_bytes_that_are_no_text_end_only_their_call() -> None:
+async def test_invalid_utf8_ends_only_its_call() -> None:
     """In a path, in a header, and in an error message that quotes them."""
 
     async def refuse(call: Call) -> bytes:
@@ -216,7 +216,7 @@ async def test_a_malformed_status_is_an_error_of_its_call(trailer: tuple[str, st
             await caller.call("/answer", b"")
 
 
-async def test_a_stream_that_the_other_side_has_closed_is_gone() -> None:
+async def test_a_stream_that_the_other_side_has_closed_raises() -> None:
     """Also when later calls have made the library forget it: a build's transfer ended with a bug."""
 
     async def answer_at_once(call: Call) -> bytes:
