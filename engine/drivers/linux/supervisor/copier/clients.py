@@ -45,7 +45,7 @@ class Client:
         "stderr",
         "stdin",
         "stdout",
-    )  # fmt: skip
+    )
 
     def __init__(self, attachment_id: int, fd: int, request: AttachRequest) -> None:
         self.attachment_id = attachment_id

@@ -82,7 +82,7 @@ class Stream:
         "stdin_closing",
         "stdin_once",
         "tty",
-    )  # fmt: skip
+    )
 
     def __init__(self, key: tuple[str, str], run: int, plan: StreamPlan) -> None:
         self.key = key

@@ -25,7 +25,7 @@ OPTION = "--child"
 
 
 def reexec(report_fds: ChildFds, keep_fds: set[int]) -> NoReturn:
-    """Called in the child: execute the supervisor's program again, with the descriptors that it needs.
+    """Execute the supervisor's program again in the child, with the descriptors that it needs.
 
     Its instructions come over the socket.
     """
@@ -61,7 +61,7 @@ def send_instructions(
 
 
 def main(fd: int) -> NoReturn:
-    """Called in the new program."""
+    """Receive the instructions in the new program, and run the child's steps."""
     with socket.socket(fileno=os.dup(fd)) as sock:
         message = wire.receive(sock)
     if message is None:

@@ -30,7 +30,7 @@ ANY_ID = b"<" + b"i" * 62 + b">"
 
 
 class UnsupportedError(ValueError):
-    """The plan needs something that a list cannot express."""
+    """The plan needs something that the fast path cannot express."""
 
 
 class Register(int):

@@ -161,15 +161,16 @@ class CopierLink:
             self._send(("release",))
 
     def abort(self, container_id: str, exec_id: str, run: int) -> None:
-        """There will be no output: disconnect the clients that attached before the start."""
+        """Disconnect the clients that attached before the start, because there will be no output."""
         if self._attachments:
             self._send(("abort", container_id, exec_id))
         if (container_id, exec_id, run) not in self._undrained:
             self._on_drained(container_id, exec_id, run)
 
     def attach(self, connection: Connection, client_fd: int, request: AttachRequest) -> int:
-        """Return the attachment's number. Its end is pushed as `stream_end` to the engine that requested it."""
-        attachment_id, self._next_attachment_id = self._next_attachment_id, self._next_attachment_id + 1
+        """Return the attachment's id. Its end is sent as `stream_end` to the engine that requested it."""
+        attachment_id = self._next_attachment_id
+        self._next_attachment_id += 1
         self._attachments[attachment_id] = connection, request["container_id"], request["exec_id"]
         self._send(("attach", attachment_id, request), (os.dup(client_fd),))
         return attachment_id
@@ -252,7 +253,7 @@ class CopierLink:
         # The engine that also held this client's connection has stopped. The next engine writes the exit to the log,
         # and the client must not see the end of its stream before that.
         self._awaiting_log.setdefault(key, []).append(attachment_id)
-        self._loop.call_later(EXIT_LOG_TIMEOUT_S, ("part", key), lambda: self.on_exit_logged(key))
+        self._loop.call_later(EXIT_LOG_TIMEOUT_S, ("exit logged", key), lambda: self.on_exit_logged(key))
 
     def on_exit_logged(self, key: tuple[str, str, int]) -> None:
         """Disconnect the clients that waited until this exit was in the log."""

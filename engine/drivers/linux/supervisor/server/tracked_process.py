@@ -70,7 +70,7 @@ class Process:
         "started_ns",
         "stdio",
         "user",
-    )  # fmt: skip
+    )
 
     def __init__(self, container_id: str, exec_id: str, run: int, stdio: StdioPlan) -> None:
         self.id = container_id
@@ -134,7 +134,7 @@ class Process:
         return fd
 
     def finish_setup(self) -> None:
-        """The process has started or failed."""
+        """Release what was needed only until the process had started or failed."""
         self.fallback = None
         while self.cleanups:
             self.cleanups.pop()()
