@@ -284,7 +284,7 @@ def test_a_build_is_reproducible(engine: Engine, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "words"),
+    ("option", "message"),
     [
         ("--output=type=image,compression=lzma", 'unsupported compression type "lzma"'),
         (
