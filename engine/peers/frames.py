@@ -245,10 +245,9 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Why the node cannot work: one of `engine.aggregates.swarm.node.PROBLEMS`, or ""."""
     advertise: str = ""
     """The `host:port` at which the node is reached as a manager."""
-    withdrawn: tuple[TaskID, ...] | None = None
-    """The draining tasks that are out of the node's load balancers; None from an earlier version."""
-    health: HealthReport | None = None
-    """None from an earlier version."""
+    withdrawn: tuple[TaskID, ...] = ()
+    """The draining tasks that are out of the node's load balancers."""
+    health: HealthReport = HealthReport()
 
 
 class SessionMessage(msgspec.Struct, frozen=True, array_like=True, tag="Orders"):

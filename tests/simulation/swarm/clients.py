@@ -53,14 +53,16 @@ class Clients:
         if answer.status == 201 and manager is not None and manager is host.manager:
             assert manager.views.secrets.get(answer.json["ID"]), f"{host.name} does not show its own write"
 
-    async def _change(self, book: dict[str, Operation], value: str, host: Host, path: str, body: object) -> Answer:
+    async def _change(
+        self, operations: dict[str, Operation], value: str, host: Host, path: str, body: object
+    ) -> Answer:
         """Note a write as unknown until its response says more."""
-        book[value] = Operation(next(self._clock), NEVER, True, value)
+        operations[value] = Operation(next(self._clock), NEVER, True, value)
         answer = await host.ask("POST", path, body)
         if answer.status < 400:
-            book[value] = book[value]._replace(answered=next(self._clock))
+            operations[value] = operations[value]._replace(answered=next(self._clock))
         elif b"is not known" not in answer.body:
-            del book[value]
+            del operations[value]
             if answer.status != 503 and b"out of sequence" not in answer.body and b"warning" not in answer.headers:
                 self._wrong.append(f"{path}: {answer.status} {answer.body!r}")
         return answer

@@ -67,44 +67,44 @@ class ServiceSimulation(SwarmSimulation):
         for name in MODES:
             await must(first, "POST", "/services/create", self._spec(name))
 
-    def _spec(self, name: str, *, wild: bool = False) -> dict[str, Any]:
-        r = self._random
+    def _spec(self, name: str, *, randomized: bool = False) -> dict[str, Any]:
+        random = self._random
         if name == "db":
-            return database(f"node.hostname=={r.choice(self._swarm.hosts).name}") if wild else database()
+            return database(f"node.hostname=={random.choice(self._swarm.hosts).name}") if randomized else database()
         behaviour = Behaviour(after_s=1.0 if name == "job" else None)
-        if wild:
-            behaviour = r.choice((behaviour, Behaviour(after_s=0.5, code=1), Behaviour(on_term=None)))
+        if randomized:
+            behaviour = random.choice((behaviour, Behaviour(after_s=0.5, code=1), Behaviour(on_term=None)))
         secret = {"SecretID": self._secret.id, "SecretName": self._secret.name, "File": {"Name": "key"}}
         container = {"Image": IMAGE, "Args": behaviour.words, "StopGracePeriod": 10**9, "Secrets": [secret]}
         task = {"ContainerSpec": container, "Networks": [{"Target": "net"}], "RestartPolicy": {"Delay": 10**9}}
         spec = {"Name": name, "Mode": MODES[name], "TaskTemplate": task}
         if name != "job":
-            action = r.choice(("pause", "rollback")) if wild else "continue"
+            action = random.choice(("pause", "rollback")) if randomized else "continue"
             spec["UpdateConfig"] = {
                 "Parallelism": 2,
-                "Order": r.choice(("stop-first", "start-first")),
+                "Order": random.choice(("stop-first", "start-first")),
                 "FailureAction": action,
             }
         if name == "web":
             spec["EndpointSpec"] = {"Ports": [{"TargetPort": 80}]}
-            spec["Mode"] = {"Replicated": {"Replicas": r.randrange(5)}} if wild else MODES[name]
+            spec["Mode"] = {"Replicated": {"Replicas": random.randrange(5)}} if randomized else MODES[name]
         return spec
 
     async def _request(self) -> None:
-        r, host = self._random, self._some_manager()
-        if r.random() < 0.75:
+        random, host = self._random, self._some_manager()
+        if random.random() < 0.75:
             await super()._request()
             return
-        name, node_id = r.choice((*MODES, "")), r.choice(self._swarm.hosts).status.node_id
-        self._tell(f"{host.name}: change {name or node_id}")
+        name, node_id = random.choice((*MODES, "")), random.choice(self._swarm.hosts).status.node_id
+        self._log(f"{host.name}: change {name or node_id}")
         with contextlib.suppress(EngineGoneError, Refused):
             if name:
-                await _update(host, f"/services/{name}", self._spec(name, wild=True))
+                await _update(host, f"/services/{name}", self._spec(name, randomized=True))
             elif node_id:
-                await _update(host, f"/nodes/{node_id}", {"Availability": r.choice(("drain", "pause", "active"))})
+                await _update(host, f"/nodes/{node_id}", {"Availability": random.choice(("drain", "pause", "active"))})
 
-    async def _suffer_and_heal(self) -> None:
-        await super()._suffer_and_heal()
+    async def _inject_faults_and_heal(self) -> None:
+        await super()._inject_faults_and_heal()
         leader = self._swarm.leader
         for node in leader.manager.views.nodes:
             await _update(leader, f"/nodes/{node.id}", {"Availability": "active"})
@@ -119,7 +119,7 @@ class ServiceSimulation(SwarmSimulation):
         self._outcome.wrong += [
             f"container {key} was started {count} times" for key, count in begun.items() if count > 1
         ]
-        await self._swarm.come_to_rest()
+        await self._swarm.wait_until_settled()
 
     def _differences(self) -> Iterator[str]:
         views = self._swarm.leader.manager.views

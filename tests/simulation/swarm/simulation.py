@@ -1,9 +1,9 @@
 """One seed runs a swarm of whole engines: `python -m tests.simulation --swarm SEED`.
 
-Clients use the API of any manager, and an operator joins, promotes, demotes and rotates. Messages are delayed,
-dropped, doubled and cut off; engines are frozen, stopped, and killed at any step or around a commit; machines lose
-power; disks are slow or full; clocks differ. Then everything heals and must come to rest. Finally the clients' history
-must be linearizable, and all managers must have the same whole log and the same views.
+Clients use the API of any manager, and an operator joins, promotes, demotes and rotates. Messages are delayed, dropped,
+doubled and cut off; engines are frozen, stopped, and killed at any step or around a commit; machines lose power; disks
+are slow or full; clocks differ. Then everything heals and must settle. Finally the clients' history must be
+linearizable, and all managers must have the same log and the same views.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ class SwarmSimulation:
             try:
                 async with simulated_swarm(self._root, sum(shape), self._random) as self._swarm:
                     await self._begin(*shape[:2])
-                    await self._suffer_and_heal()
-                    managers = self._judge()
+                    await self._inject_faults_and_heal()
+                    managers = self._check_history()
             finally:
                 outcome.lives = sum(host.number for host in self._swarm.hosts)
                 outcome.wrong += self._complaints.found
@@ -68,76 +68,76 @@ class SwarmSimulation:
                 ]
             nursery.cancel_scope.cancel()
 
-    def _tell(self, message: str) -> None:
+    def _log(self, message: str) -> None:
         self._outcome.story.append(f"{trio.current_time():.3f} {message}")
 
     async def _begin(self, managers: int, workers: int) -> None:
-        r, swarm = self._random, self._swarm
+        random, swarm = self._random, self._swarm
         for host in swarm.hosts:
-            host.clock.set_by_ns = r.choice((0, 0, 1, 1700, -1700)) * 10**9
-        await swarm.found(managers, workers, AutoLockManagers=r.random() < 0.1)
+            host.clock.set_by_ns = random.choice((0, 0, 1, 1700, -1700)) * 10**9
+        await swarm.init(managers, workers, AutoLockManagers=random.random() < 0.1)
         self._unlock_key = (await must(swarm.hosts[0], "GET", "/swarm/unlockkey"))["UnlockKey"]
         await self._clients.begin(swarm.hosts[0])
-        self._tell(f"{managers} managers and {workers} workers")
+        self._log(f"{managers} managers and {workers} workers")
 
-    async def _suffer_and_heal(self) -> None:
-        r, swarm = self._random, self._swarm
-        swarm.switch.delay_s = r.choice((0.0, 0.002, 0.03))
-        swarm.switch.reset, swarm.switch.double = r.choice((0.0, 0.0, 0.005)), r.choice((0.0, 0.05))
+    async def _inject_faults_and_heal(self) -> None:
+        random, swarm = self._random, self._swarm
+        swarm.switch.delay_s = random.choice((0.0, 0.002, 0.03))
+        swarm.switch.reset, swarm.switch.double = random.choice((0.0, 0.0, 0.005)), random.choice((0.0, 0.05))
         for host in swarm.hosts:
-            host.disk_s = r.choice((0.0, 0.0, 0.01, 0.1))
-        async with trio.open_nursery() as chores:
-            chores.start_soon(self._unlock_forever)
+            host.disk_s = random.choice((0.0, 0.0, 0.01, 0.1))
+        async with trio.open_nursery() as background:
+            background.start_soon(self._unlock_forever)
             async with trio.open_nursery() as requests:
                 async with trio.open_nursery() as faults:
-                    for _ in range(r.choice((20, 30, 50))):
-                        await trio.sleep(r.expovariate(5))
+                    for _ in range(random.choice((20, 30, 50))):
+                        await trio.sleep(random.expovariate(5))
                         requests.start_soon(self._request)
-                        if r.random() < 0.13:
+                        if random.random() < 0.13:
                             faults.start_soon(self._fault)
                     faults.cancel_scope.cancel()
                 self._steps.at = math.inf
                 swarm.heal()
-                self._tell("healed")
-            chores.start_soon(self._remove_strangers)
-            await swarm.come_to_rest()
+                self._log("healed")
+            background.start_soon(self._remove_orphaned_nodes)
+            await swarm.wait_until_settled()
             await must(self._some_manager(), "POST", "/configs/create", {"Name": "last", "Data": "eA=="})
             await self._clients.read(self._some_manager())
-            await swarm.come_to_rest()
-            self._tell("at rest")
-            chores.cancel_scope.cancel()
+            await swarm.wait_until_settled()
+            self._log("at rest")
+            background.cancel_scope.cancel()
 
     def _some_manager(self) -> Host:
         return self._random.choice([host for host in self._swarm.hosts if host.manager] or self._swarm.hosts)
 
     async def _request(self) -> None:
-        r, swarm, clients = self._random, self._swarm, self._clients
-        host, other, role = self._some_manager(), r.choice(swarm.hosts), r.choice(("manager", "worker"))
-        verbs: dict[str, Callable[[Host], Awaitable[object]]]
-        verbs = {"read": clients.read, "write": clients.write, "create": clients.create}
-        if other.up.is_set() and not other.status.node_id and r.random() < 0.3:
-            verbs = {f"join {other.name} as {role}": partial(swarm.join, other, role.title())}
-        elif other.status.node_id and r.random() < 0.08:
-            verbs = {f"make {other.name} a {role}": partial(swarm.set_role, other.status.node_id, role)}
-        elif r.random() < 0.02:
-            verbs = {f"rotate {what}": partial(swarm.rotate, what) for what in ("root", "ManagerToken")}
-        verb = r.choice(list(verbs))
+        random, swarm, clients = self._random, self._swarm, self._clients
+        host, other, role = self._some_manager(), random.choice(swarm.hosts), random.choice(("manager", "worker"))
+        actions: dict[str, Callable[[Host], Awaitable[object]]]
+        actions = {"read": clients.read, "write": clients.write, "create": clients.create}
+        if other.up.is_set() and not other.status.node_id and random.random() < 0.3:
+            actions = {f"join {other.name} as {role}": partial(swarm.join, other, role.title())}
+        elif other.status.node_id and random.random() < 0.08:
+            actions = {f"make {other.name} a {role}": partial(swarm.set_role, other.status.node_id, role)}
+        elif random.random() < 0.02:
+            actions = {f"rotate {target}": partial(swarm.rotate, target) for target in ("root", "ManagerToken")}
+        action = random.choice(list(actions))
         self._outcome.requests += 1
         try:
-            await verbs[verb](host)
-            self._tell(f"{host.name}: {verb}")
+            await actions[action](host)
+            self._log(f"{host.name}: {action}")
         except (EngineGoneError, Refused) as error:
-            self._tell(f"{host.name}: {verb}: {error!r}")
+            self._log(f"{host.name}: {action}: {error!r}")
 
     async def _fault(self) -> None:
-        r, swarm = self._random, self._swarm
-        host = r.choice((swarm.leader, None)) or r.choice(swarm.hosts)
-        fault, host.down_s = r.choice(FAULTS), r.choice((0.5, 4.0, 8.0)) * r.random()
-        self._tell(f"{host.name} {fault} for {host.down_s:.1f} s")
-        with contextlib.ExitStack() as mend:
+        random, swarm = self._random, self._swarm
+        host = random.choice((swarm.leader, None)) or random.choice(swarm.hosts)
+        fault, host.down_s = random.choice(FAULTS), random.choice((0.5, 4.0, 8.0)) * random.random()
+        self._log(f"{host.name} {fault} for {host.down_s:.1f} s")
+        with contextlib.ExitStack() as undo:
             match fault:
                 case "is killed":
-                    self._steps.action, self._steps.at = host.die, self._steps.count + r.randrange(100)
+                    self._steps.action, self._steps.at = host.die, self._steps.count + random.randrange(100)
                 case "dies before a commit" | "dies after a commit":
                     host.dies_at = fault.split()[1]
                 case "loses its power":
@@ -150,15 +150,15 @@ class SwarmSimulation:
                         await host.stop_in_order()
                 case "is frozen":
                     host.freeze()
-                    mend.callback(host.thaw)
+                    undo.callback(host.thaw)
                 case "is cut off":
-                    swarm.isolate(host, *r.sample(swarm.hosts, r.randrange(2)))
-                    mend.callback(swarm.switch.blocked.clear)
+                    swarm.isolate(host, *random.sample(swarm.hosts, random.randrange(2)))
+                    undo.callback(swarm.switch.blocked.clear)
                 case "loses one link":
-                    swarm.switch.blocked.add(frozenset((host.address, r.choice(swarm.hosts).address)))
+                    swarm.switch.blocked.add(frozenset((host.address, random.choice(swarm.hosts).address)))
                 case "has a full disk":
                     host.fill_disk()
-                    mend.callback(host.fill_disk, full=False)
+                    undo.callback(host.fill_disk, full=False)
             await trio.sleep(host.down_s)
 
     async def _unlock_forever(self) -> None:
@@ -169,7 +169,7 @@ class SwarmSimulation:
                     with contextlib.suppress(EngineGoneError):
                         await host.ask("POST", "/swarm/unlock", {"UnlockKey": self._unlock_key})
 
-    async def _remove_strangers(self) -> None:
+    async def _remove_orphaned_nodes(self) -> None:
         """A node that was admitted but did not get the reply stays in the list, as in Docker, until it is removed."""
         swarm = self._swarm
         while True:
@@ -181,7 +181,7 @@ class SwarmSimulation:
                         await swarm.set_role(node_id, "worker", leader)
                         await must(leader, "DELETE", f"/nodes/{node_id}")
 
-    def _judge(self) -> list[Host]:
+    def _check_history(self) -> list[Host]:
         """Return the managers."""
         leader, wrong = self._swarm.leader.manager, self._outcome.wrong
         application, log = leader.log.application, []

@@ -1,4 +1,4 @@
-"""A simulated swarm as its operator sees it: founding, joining, changing roles, and what "at rest" means."""
+"""A simulated swarm as its operator sees it: creating, joining, changing roles, and waiting until it has settled."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.simulation.drivers.peers import Switch
 from tests.simulation.simulation import determined
 from tests.simulation.swarm.hosts import Host, on_hosts
 
-REST_S_MAX = 90.0
+SETTLE_S_MAX = 90.0
 SPEC = {"Raft": {"SnapshotInterval": 16, "LogEntriesForSlowFollowers": 1}, "Dispatcher": {"HeartbeatPeriod": 2 * 10**9}}
 
 
@@ -44,7 +44,7 @@ class Swarm:
         leading = [host for host in self.hosts if host.manager is not None and host.manager.log.node.may_decide]
         return max(leading, key=lambda host: host.manager.log.node.term, default=None)
 
-    async def found(self, managers: int, workers: int = 0, **options: Any) -> None:
+    async def init(self, managers: int, workers: int = 0, **options: Any) -> None:
         first = self.hosts[0]
         await must(first, "POST", "/swarm/init", {**addresses(first), "Spec": SPEC, **options})
         for number, host in enumerate(self.hosts[1 : managers + workers], 1):
@@ -59,13 +59,13 @@ class Swarm:
         path = f"/nodes/{node_id}/update?version={node['Version']['Index']}"
         await must(by, "POST", path, {**node["Spec"], "Role": role})
 
-    async def rotate(self, what: str, by: Host) -> None:
+    async def rotate(self, target: str, by: Host) -> None:
         """Rotate `root`, `WorkerToken`, `ManagerToken` or `ManagerUnlockKey`."""
-        cluster = await must(by, "GET", "/swarm")
-        version, spec = cluster["Version"]["Index"], cluster["Spec"]
-        if what == "root":
+        swarm = await must(by, "GET", "/swarm")
+        version, spec = swarm["Version"]["Index"], swarm["Spec"]
+        if target == "root":
             spec["CAConfig"]["ForceRotate"] = version
-        await must(by, "POST", f"/swarm/update?version={version}&rotate{what}=1", spec)
+        await must(by, "POST", f"/swarm/update?version={version}&rotate{target}=1", spec)
 
     def isolate(self, *side: Host) -> None:
         pairs = ((first, other) for first in side for other in self.hosts if other not in side)
@@ -76,13 +76,13 @@ class Swarm:
         for host in self.hosts:
             host.heal()
 
-    async def come_to_rest(self, *without: Host) -> None:
-        deadline = trio.current_time() + REST_S_MAX
-        while unrest := list(self._unrest([host for host in self.hosts if host not in without])):
-            assert trio.current_time() < deadline, f"not at rest: {unrest}"
+    async def wait_until_settled(self, *without: Host) -> None:
+        deadline = trio.current_time() + SETTLE_S_MAX
+        while pending := list(self._pending_changes([host for host in self.hosts if host not in without])):
+            assert trio.current_time() < deadline, f"not settled: {pending}"
             await trio.sleep(0.2)
 
-    def _unrest(self, hosts: list[Host]) -> Iterator[str]:
+    def _pending_changes(self, hosts: list[Host]) -> Iterator[str]:
         if self.leader not in hosts or not all(host.up.is_set() for host in hosts):
             yield f"there is no leader, or an engine is down: {[host.status for host in hosts]}"
             return
@@ -136,7 +136,7 @@ def play(root: Path, size: int, story: Callable[[Swarm], Awaitable[None]]) -> Sw
 
     async def main() -> Swarm:
         async with simulated_swarm(root, size, Random(1)) as swarm:
-            with trio.fail_after(10 * REST_S_MAX):
+            with trio.fail_after(10 * SETTLE_S_MAX):
                 await story(swarm)
         return swarm
 

@@ -69,7 +69,7 @@ async def configure(swarm: Swarm, **fields: object) -> None:
     cluster = await must(swarm.leader, "GET", "/swarm")
     cluster["Spec"]["CAConfig"].update(fields)
     await must(swarm.leader, "POST", f"/swarm/update?version={cluster['Version']['Index']}", cluster["Spec"])
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
 
 
 async def go_external(swarm: Swarm) -> None:

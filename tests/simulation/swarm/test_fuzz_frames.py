@@ -72,7 +72,7 @@ def damaged(message: object, random: Random) -> msgspec.Raw:
 async def deploy(swarm: Swarm) -> None:
     first, global_service = swarm.hosts[0], database() | {"Name": "each", "Mode": {"Global": {}}}
     install_storage(swarm)
-    await swarm.found(1, 1)
+    await swarm.init(1, 1)
     await must(first, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Attachable": True})
     await must(first, "POST", "/volumes/create", VOLUME)
     await must(first, "POST", "/services/create", database("node.role==worker"))

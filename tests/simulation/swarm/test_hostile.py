@@ -48,7 +48,7 @@ async def test_a_worker_does_not_obey_a_former_manager(swarm: Swarm) -> None:
     first, former, worker = swarm.hosts
     old_credentials = identity_of(former).credentials
     await swarm.set_role(former.status.node_id, "worker", first)
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     listener = await former.peers.listen(former.address, 2377)
 
     async def pose(caller) -> None:

@@ -78,7 +78,7 @@ async def test_a_follower_whose_disk_went_back_catches_up_under_the_same_leader(
         restore()
         restored.heal()
         await trio.sleep(10)
-        await swarm.come_to_rest()
+        await swarm.wait_until_settled()
         assert (swarm.leader, recoveries(restored)) == (leader, [True, False] * recorded)
     other.stay_down()
     await create(restored, "last")
@@ -101,7 +101,7 @@ async def test_a_manager_does_not_elect_a_leader_that_lacks_what_it_has_forgotte
     assert swarm.leader is None
     assert "older than what it has acknowledged" in restored.status.error
     leader.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert await configs(behind) == await configs(restored) == {"acknowledged"}
 
 
@@ -122,7 +122,7 @@ async def test_a_manager_whose_port_is_closed_is_unreachable_everywhere_and_runs
     with pytest.raises(Refused, match="loss of quorum"):
         await swarm.set_role(other.status.node_id, "worker", leader)
     swarm.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert set((await listed(closed)).values()) == {"ready reachable"}
 
 
@@ -136,7 +136,7 @@ async def test_a_node_that_gets_no_assignments_is_down_and_its_tasks_go_elsewher
         await trio.sleep(35)
         assert ((await listed(leader))["host2"], worker.status.error) == ("down", NO_ASSIGNMENTS)
         assert len(leader.machine.processes) == 2
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
 
 
 @given(3, 1)
@@ -148,7 +148,7 @@ async def test_a_long_time_without_a_leader_costs_no_task(swarm: Swarm) -> None:
         host.stay_down()
     await trio.sleep(60)
     swarm.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     await trio.sleep(10)
     assert len(worker.machine.begun) == 1
 
@@ -232,7 +232,7 @@ async def test_a_copied_log_is_kept_and_restores_the_swarm_on_a_new_machine(swar
     assert await configs(new) == {"saved"}
     await trio.sleep(10)
     await swarm.join(worker, "Worker", new)
-    await swarm.come_to_rest(lost)
+    await swarm.wait_until_settled(lost)
     assert worker.status.node_id == worker_id
 
 
@@ -252,7 +252,7 @@ async def test_a_restore_checks_the_backup_and_sets_the_present_log_aside(swarm:
     assert len(list(first.disk.glob("before-restore-*/cluster/events.db"))) == 1
     first.die()
     await trio.sleep(1)
-    await swarm.come_to_rest(second)
+    await swarm.wait_until_settled(second)
     assert await configs(first) == {"saved"}
 
 
@@ -325,10 +325,10 @@ def test_nodes_that_reboot_with_other_addresses_are_followed(tmp_path: Path) -> 
         await must(first, "POST", "/networks/create", {"Name": "net", "Driver": "overlay"})
         await deploy(first, "each", GLOBAL, Networks=[{"Target": "net"}])
         for number, host in enumerate((worker, second, first), 101):  # Each manager is needed for a majority.
-            await swarm.come_to_rest()
+            await swarm.wait_until_settled()
             await host.reboot_at(f"10.9.0.{number}")
             await trio.sleep(20)
-        await swarm.come_to_rest()
+        await swarm.wait_until_settled()
         nodes = await must(second, "GET", "/nodes")
         assert [node["Status"]["Addr"] for node in nodes] == [host.address for host in swarm.hosts]
         assert worker.status.managers == (f"{second.address}:2377", f"{first.address}:2377")
@@ -345,7 +345,7 @@ async def test_a_node_whose_fixed_address_is_gone_is_down_until_it_is_back(swarm
     await trio.sleep(10)
     assert ((await listed(manager))["host2"], worker.status.error) == ("down", STRANDED)
     await worker.reboot_at(address)
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
 
 
 @given(1, others=2)
@@ -360,7 +360,7 @@ async def test_a_node_is_down_without_its_fixed_data_path_address_unless_it_neve
     assert await listed(manager) == {"host1": "ready reachable", "host2": "down", "host3": "ready"}
     assert worker.status.error == STRANDED
     await worker.reboot_at(address)
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
 
 
 @given(3, 1)
@@ -479,7 +479,7 @@ async def test_a_node_with_a_full_disk_says_so_keeps_its_tasks_and_gets_no_more(
     assert ((await listed(manager))["host2"], worker.status.error) == ("down", DISK_FULL)
     assert [len(host.machine.processes) for host in swarm.hosts] == [3, 1]
     swarm.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert len(worker.machine.processes) == len(worker.machine.begun) == 1
 
 
@@ -523,7 +523,7 @@ async def test_health_names_lost_managers_stuck_tasks_and_a_lost_majority(swarm:
     await trio.sleep(10)
     assert (await leader.ask("GET", "/health")).status == 503
     swarm.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     await must(leader, "DELETE", "/services/nowhere")
     await trio.sleep(10)
     assert await conditions(leader) == {}

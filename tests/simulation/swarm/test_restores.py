@@ -58,7 +58,7 @@ async def test_a_worker_accepts_a_restored_manager_that_was_demoted_after_the_ba
     await go_on_alone(restored)
     await trio.sleep(1)
     await swarm.join(worker, "Worker", restored)
-    await swarm.come_to_rest(lost)
+    await swarm.wait_until_settled(lost)
 
 
 async def copy_log(backup: Path, host: Host) -> Callable[[], None]:
@@ -81,7 +81,7 @@ async def test_a_refused_force_new_cluster_does_not_fork_later(swarm: Swarm) -> 
     await second.stay_off()
     restore()
     second.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert second.manager.replica.membership.history == first.manager.replica.membership.history
 
 
@@ -112,7 +112,7 @@ async def test_a_manager_notices_the_loss_of_changes_that_clients_are_not_told_o
     await trio.sleep(20)
     assert (swarm.leader, recoveries(restored)) == (None, [True])
     leader.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert (await must(restored, "GET", "/swarm"))["JoinTokens"] == tokens
 
 
@@ -138,7 +138,7 @@ async def test_a_log_from_when_its_manager_was_alone_does_not_make_it_lead(swarm
     await go_back_to_being_alone(swarm, "cluster", managers=3)
     assert "older than what it has acknowledged" in first.status.error
     swarm.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert await configs(first) == {"acknowledged"}
 
 
@@ -147,7 +147,7 @@ async def test_the_first_of_two_managers_votes_for_the_one_that_its_restored_log
     await go_back_to_being_alone(swarm, "cluster", managers=2)
     assert swarm.leader is None
     swarm.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert await configs(swarm.hosts[0]) == {"acknowledged"}
 
 
@@ -161,7 +161,7 @@ async def test_the_only_manager_reports_new_events_after_its_log_went_back(swarm
     await only.stay_off()
     restore()
     only.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     await create(only, "after")
     await trio.sleep(1)
     local_events = [recorded.event for recorded in only.engine.reactor_context.application.history("membership:self")]
@@ -192,5 +192,5 @@ async def test_a_manager_whose_port_is_taken_does_not_record_a_fork(swarm: Swarm
         await trio.sleep(1)
         with pytest.raises(Refused, match="address already in use"):
             await go_on_alone(only)
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert not only.manager.replica.membership.history

@@ -37,8 +37,8 @@ def given(managers: int, workers: int = 0, others: int = 0) -> Callable[[Story],
 
     def decorate(story: Story) -> Callable[[Path], None]:
         async def wait_until_recovered(swarm: Swarm) -> None:
-            await swarm.found(managers, workers)
-            await swarm.come_to_rest()
+            await swarm.init(managers, workers)
+            await swarm.wait_until_settled()
             await story(swarm)
 
         def test(tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ async def test_a_frozen_leader_costs_no_node_and_has_no_effect_when_it_wakes(swa
         await old.manager.leadership.execute(
             ReportNodeDown(node_id=swarm.hosts[3].status.node_id, at=1, message="late")
         )
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert {recorded.key for recorded in events(old) if isinstance(recorded.event, NodeWentDown)} == {
         old.status.node_id
     }
@@ -121,7 +121,7 @@ async def test_the_next_leader_comes_in_time(swarm: Swarm) -> None:
         await create(swarm.leader, f"c{number}")
         assert trio.current_time() - started_at < limit_s, end
         swarm.heal()
-        await swarm.come_to_rest()
+        await swarm.wait_until_settled()
 
 
 @given(3)
@@ -133,7 +133,7 @@ async def test_a_manager_that_was_demoted_while_it_was_down_comes_back_as_a_work
     await swarm.set_role(node_id, "worker", first)
     await trio.sleep(1)
     away.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert not away.status.is_manager
 
 
@@ -142,12 +142,12 @@ async def test_a_manager_follows_a_leader_that_was_a_worker_when_it_went_down(sw
     first, second, away, promoted = swarm.hosts
     away.stay_down()
     await swarm.set_role(promoted.status.node_id, "manager", first)
-    await swarm.come_to_rest(away)
+    await swarm.wait_until_settled(away)
     await swarm.set_role(second.status.node_id, "worker", first)
-    await swarm.come_to_rest(away)
+    await swarm.wait_until_settled(away)
     await first.manager.log.node.hand_over()
     away.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert swarm.leader is promoted
 
 
@@ -162,7 +162,7 @@ async def test_a_manager_of_the_old_history_is_told_so_and_a_worker_can_take_its
     second.heal()
     await swarm.set_role(worker.status.node_id, "manager", survivor)
     await trio.sleep(15)
-    await swarm.come_to_rest(second, third)
+    await swarm.wait_until_settled(second, third)
     assert second.status.error == OLD_HISTORY
     assert await configs(worker) == {"new"}
     with pytest.raises(Refused, match=r"503 .* another manager went on alone"):
@@ -254,7 +254,7 @@ async def test_a_refused_join_leaves_no_node(swarm: Swarm) -> None:
         await swarm.join(new, "Worker", first, token)
     assert (len(await must(first, "GET", "/nodes")), new.status.node_id) == (3, "")
     await swarm.join(new, "Manager", first)
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
 
 
 @given(3)
@@ -268,7 +268,7 @@ async def test_a_leader_with_a_full_disk_says_so_and_is_replaced(swarm: Swarm) -
     with pytest.raises(Refused, match=r"503 .*no space left on device"):
         await create(full, "third")
     full.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
 
 
 @given(2)
@@ -282,7 +282,7 @@ async def test_a_fork_that_a_crash_interrupts_is_finished_and_names_its_uncertai
     survivor.dies_at = "before"
     with pytest.raises(EngineGoneError):
         await go_on_alone(survivor)
-    await swarm.come_to_rest(lost)
+    await swarm.wait_until_settled(lost)
     [fork] = [recorded.event for recorded in events(survivor) if isinstance(recorded.event, ClusterForked)]
     assert (fork.uncertain_from, fork.position, await configs(survivor)) == (end + 1, end + 2, {"uncertain"})
 
@@ -301,11 +301,11 @@ def test_a_new_manager_of_a_locked_swarm_never_stores_the_key_of_values_unlocked
 
     async def story(swarm: Swarm) -> None:
         first, worker, new = swarm.hosts
-        await swarm.found(1, 1, AutoLockManagers=True)
+        await swarm.init(1, 1, AutoLockManagers=True)
         with patch.object(KeyFile, "write", autospec=True, side_effect=KeyFile.write) as write:
             await swarm.join(new, "Manager", first)
             await swarm.set_role(worker.status.node_id, "manager", first)
-            await swarm.come_to_rest()
+            await swarm.wait_until_settled()
         assert {bool(call.args[2]) for call in write.call_args_list if call.args[1].values} == {True}
 
     play(tmp_path, 3, story)
@@ -320,7 +320,7 @@ async def test_a_manager_without_a_majority_shows_whom_it_misses_and_records_the
     listed = await must(survivor, "GET", "/nodes")
     assert [node["ManagerStatus"]["Reachability"] for node in listed].count("unreachable") == 2
     swarm.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     [outage] = outages(survivor.engine.reactor_context.application.history("membership:self"))
     assert "reached no majority for 2" in outage.text
 
@@ -331,10 +331,10 @@ async def test_the_first_command_reaches_a_leader_that_had_lost_its_power(swarm:
     await create(follower, "before")
     leader.cut_power()
     await trio.sleep(1)
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     if swarm.leader is follower:
         await follower.manager.log.node.hand_over()
-        await swarm.come_to_rest()
+        await swarm.wait_until_settled()
     await create(follower, "after")
 
 
@@ -343,11 +343,11 @@ async def test_a_worker_that_restarts_while_its_only_manager_is_replaced_finds_t
     old, worker, new = swarm.hosts
     worker.stay_down()
     await swarm.join(new, "Manager", old)
-    await swarm.come_to_rest(worker)
+    await swarm.wait_until_settled(worker)
     await swarm.set_role(old.status.node_id, "worker", old)
     await trio.sleep(3)
     worker.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     assert swarm.leader is new
 
 
@@ -419,7 +419,7 @@ async def test_a_worker_warns_once_of_each_reason_while_the_swarm_has_no_leader(
         await trio.sleep(20)
     assert not logger.warning.called
     swarm.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     with patch("engine.reactors.swarm.agent.session.logger") as logger:
         for host in swarm.hosts[:3]:
             host.stay_down()

@@ -1,4 +1,4 @@
-"""A swarm in a bad week: `python -m tests.simulation --trouble SEED`.
+"""A swarm under operational faults: `python -m tests.simulation --trouble SEED`.
 
 The faults are an operator's, one at a time: a disk is put back, an address changes, a port is closed, a clock jumps,
 the network pauses, a backup is restored. The checker compares what the API reports with what the machines do. While a
@@ -51,12 +51,12 @@ class TroubleSimulation:
             nursery.start_soon(
                 free_the_stuck, nursery.cancel_scope, STUCK_S, self._outcome.wrong.append, name="watchdog"
             )
-            await self._week()
+            await self._run_faults()
             nursery.cancel_scope.cancel()
 
-    async def _week(self) -> None:
+    async def _run_faults(self) -> None:
         random = self._random
-        faults = (self._put_back, self._move, self._close_port, self._jump_clock, self._pause, self._restore)
+        faults = (self._revert_disk, self._move, self._close_port, self._jump_clock, self._pause, self._restore)
         async with simulated_swarm(self._root, MANAGERS + random.choice((1, 2)), random) as self._swarm:
             await self._begin()
             for fault in random.sample(faults, 2):
@@ -113,7 +113,7 @@ class TroubleSimulation:
     # -- faults --------------------------------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
-    async def _put_back(self, host: Host) -> AsyncIterator[None]:
+    async def _revert_disk(self, host: Host) -> AsyncIterator[None]:
         restore = host.snapshot(self._random.choice(("", "cluster")))
         await self._update()
         await host.stay_off()
@@ -180,15 +180,15 @@ class TroubleSimulation:
         for node in (node for node in nodes if node["Status"]["State"] == "ready"):
             node_tasks = [task for task in tasks if task.get("NodeID") == node["ID"]]
             host = hosts.get(node["ID"])
-            complaints += _of_ready_node(host, node, node_tasks) if host else [f"{node['ID']} is ready and off"]
+            complaints += _check_ready_node(host, node, node_tasks) if host else [f"{node['ID']} is ready and off"]
         for node in (node for node in nodes if _reachability(node) == "reachable"):
-            complaints += await self._of_reachable_manager(hosts.get(node["ID"]), nodes)
+            complaints += await self._check_reachable_manager(hosts.get(node["ID"]), nodes)
         completed = {_container(task) for task in await self._job_tasks() if task["Status"]["State"] == "complete"}
         if not completed <= self._begun() - self._begun_before_job:
             complaints.append("a task of the job is complete without having run")
         return complaints
 
-    async def _of_reachable_manager(self, host: Host | None, nodes: list[Any]) -> list[str]:
+    async def _check_reachable_manager(self, host: Host | None, nodes: list[Any]) -> list[str]:
         if host is None or host.manager is None:
             return ["a manager is reachable and off"]
         if host.manager.log.application.position < self._leader.manager.log.application.position:
@@ -226,7 +226,7 @@ class TroubleSimulation:
         return complaints
 
 
-def _of_ready_node(host: Host, node: Any, tasks: list[Any]) -> list[str]:
+def _check_ready_node(host: Host, node: Any, tasks: list[Any]) -> list[str]:
     complaints = []
     if node["Status"]["Addr"] != host.address:
         complaints.append(f"{host.name} is ready at {node['Status']['Addr']}")

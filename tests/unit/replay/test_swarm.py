@@ -21,13 +21,13 @@ BEFORE, DURING = (str(SimulatedClock.BEGAN_NS // 10**9 + seconds) for seconds in
 
 async def night(swarm: Swarm) -> None:
     first, second, _, worker = swarm.hosts
-    await swarm.found(3, 1)
+    await swarm.init(3, 1)
     await must(second, "POST", "/secrets/create", {"Name": "password", "Data": "eA=="})
     await trio.sleep_until(10)
     first.stay_down()
     await trio.sleep_until(20)
     first.heal()
-    await swarm.come_to_rest()
+    await swarm.wait_until_settled()
     await must(second, "DELETE", "/secrets/password")
     await must(worker, "POST", "/swarm/leave")
     await trio.sleep(2)
@@ -110,8 +110,8 @@ def test_the_page_groups_rows_by_node_and_says_who_led_when(replay: Replay, root
 async def split(swarm: Swarm) -> None:
     """The third manager goes on alone, and the other two come back and elect a leader."""
     first, second, survivor = swarm.hosts
-    await swarm.found(3)
-    await swarm.come_to_rest()
+    await swarm.init(3)
+    await swarm.wait_until_settled()
     first.stay_down()
     second.stay_down()
     await trio.sleep(5)
@@ -144,7 +144,7 @@ def test_verify_names_the_logs_that_it_compares(replay: Replay, split_roots: lis
 async def bad_week(swarm: Swarm) -> None:
     """One worker crashes and is cut off afterwards, the other the other way round. Then an update stands still."""
     manager, crashed_before, crashed_after = swarm.hosts
-    await swarm.found(1, 2)
+    await swarm.init(1, 2)
     spec = {
         "Name": "web",
         "TaskTemplate": {"ContainerSpec": {"Image": IMAGE}, "Placement": {"Constraints": ["node.role==manager"]}},

@@ -19,8 +19,8 @@ BEFORE = str(SimulatedClock.BEGAN_NS // 10**9 + 19)
 
 async def day(swarm: Swarm) -> None:
     manager = swarm.hosts[0]
-    await swarm.found(1, 2)
-    await swarm.come_to_rest()
+    await swarm.init(1, 2)
+    await swarm.wait_until_settled()
     for name, replicas, template in (
         ("web", 6, {}),
         ("big", 3, {"Resources": {"Reservations": {"MemoryBytes": 5 << 30}}}),

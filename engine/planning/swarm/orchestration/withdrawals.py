@@ -11,8 +11,8 @@ from engine.aggregates.values.swarm.cluster import NodeID
 from engine.aggregates.values.swarm.service import TaskID
 from engine.projections.swarm.views import SwarmViews
 
-Confirmations = Mapping[NodeID, Collection[TaskID] | None]
-"""By node, the draining tasks that its rules no longer have. None for an earlier version, which does not say."""
+Confirmations = Mapping[NodeID, Collection[TaskID]]
+"""By node, the draining tasks that its rules no longer have."""
 
 
 def withdrawn_tasks(views: SwarmViews, confirmations: Confirmations) -> list[TaskID]:
@@ -35,10 +35,6 @@ def withdrawn_tasks(views: SwarmViews, confirmations: Confirmations) -> list[Tas
             return ready
         return ready & set[NodeID]().union(*map(nodes_on, service.vips))
 
-    def has_confirmed(node_id: NodeID, task_id: TaskID) -> bool:
-        confirmed = confirmations.get(node_id, ())
-        return confirmed is None or task_id in confirmed
-
-    candidates = {task_id for confirmed in confirmations.values() for task_id in confirmed or ()}
+    candidates = {task_id for confirmed in confirmations.values() for task_id in confirmed}
     tasks = (task for task in map(views.tasks.get, sorted(candidates)) if task is not None and task.is_draining)
-    return [task.id for task in tasks if all(has_confirmed(node_id, task.id) for node_id in balancers(task))]
+    return [task.id for task in tasks if all(task.id in confirmations.get(node_id, ()) for node_id in balancers(task))]

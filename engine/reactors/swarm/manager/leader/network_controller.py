@@ -67,7 +67,7 @@ class NetworkController:
     async def run(self) -> None:
         """Run until the leader's term ends."""
         views, log = self._views, self._log.application
-        for network in views.networks:  # Earlier versions made this call without a grant.
+        for network in views.networks:  # An old log may have this call without its grant.
             if network.settings.driver_record.is_plugin and not network.awaits_plugins:
                 await self._ledger.record(network.id, _allocation(network))
         async with trio.open_nursery() as nursery:

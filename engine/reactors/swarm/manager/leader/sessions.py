@@ -102,7 +102,7 @@ class NodeSessions:
         self._heard_at: dict[NodeID, float] = {}
         self._known_managers: dict[NodeID, tuple[str, ...]] = {}
         """By node, the addresses of the managers that it has stored."""
-        self._withdrawn: dict[NodeID, frozenset[TaskID] | None] = {}
+        self._withdrawn: dict[NodeID, frozenset[TaskID]] = {}
         self._last_warning = ""
         self._impostors: set[NodeID] = set()
         self._allowance = RateLimit(BURST, REFILL_S)
@@ -185,7 +185,7 @@ class NodeSessions:
         """Record a heartbeat that came from the IP address `remote`. Return whether the session is over."""
         self._heard_at[node_id] = trio.current_time()
         self._known_managers[node_id] = tuple(address for address in self._manager_ids() if address in report.managers)
-        self._withdrawn[node_id] = None if report.withdrawn is None else frozenset(report.withdrawn)
+        self._withdrawn[node_id] = frozenset(report.withdrawn)
         self._health.note_heartbeat(node_id, None if report.leaving else report.health, self.period_s)
         if report.withdrawn:
             self._local_condition.withdrawals.notify()
