@@ -317,7 +317,7 @@ STEPS = st.one_of(
         st.fixed_dictionaries({"number": NUMBERS, "availability": st.sampled_from(Availability)}),
     ),
     st.tuples(st.just("wait"), st.fixed_dictionaries({"seconds": st.integers(0, 12)})),
-    st.tuples(st.sampled_from(["plan", "obey"]), st.just({})),
+    st.tuples(st.sampled_from(["plan", "run_nodes"]), st.just({})),
 )
 STORIES = st.lists(STEPS, min_size=8, max_size=30)
 EXAMPLES = settings(
