@@ -158,6 +158,31 @@ def _of_container(
             return (c.PauseContainer(container_id=container_id, at=event.at),)
         case e.ContainerUnpauseRequested() as event:
             return (c.UnpauseContainer(container_id=container_id, at=event.at),)
+        case e.ContainerRemoveRequested() as event:
+            return (
+                c.RemoveContainer(container_id=container_id, at=event.at, force=event.force, volumes=event.volumes),
+            )
+        case e.ContainerExited() as event:
+            if (container_id, event.run) in recorded_runs.ended_on_request or not state.alive or state.run != event.run:
+                return ()
+            return host.exited(state, at=event.at, exit_code=event.exit_code, oom_killed=event.oom_killed)
+        case e.ContainerOutOfMemory() as event:
+            return (c.ReportOutOfMemory(container_id=container_id, run=event.run, at=event.at, count=event.count),)
+        case e.ContainerHealthReported() as event:
+            return (
+                c.ReportHealth(
+                    container_id=container_id, run=state.run, at=event.at, status=event.status,
+                    failing_streak=event.failing_streak, last=event.last,
+                ),
+            )  # fmt: skip
+        case _:
+            return _of_settings(recorded, state) or _of_checkpoint(recorded, state)
+
+
+def _of_settings(recorded: Recorded, state: ContainerState) -> tuple[Command, ...]:
+    """Return the commands for a change of a container's name, limits or networks."""
+    container_id = ContainerID(recorded.key)
+    match recorded.event:
         case e.ContainerRenamed() as event:
             return transactions.rename(state, event.name)
         case e.ContainerUnlinked() as event:
@@ -178,25 +203,8 @@ def _of_container(
                     container_id=container_id, at=recorded.time_ns, network_id=event.network_id, name=name
                 ),
             )
-        case e.ContainerRemoveRequested() as event:
-            return (
-                c.RemoveContainer(container_id=container_id, at=event.at, force=event.force, volumes=event.volumes),
-            )
-        case e.ContainerExited() as event:
-            if (container_id, event.run) in recorded_runs.ended_on_request or not state.alive or state.run != event.run:
-                return ()
-            return host.exited(state, at=event.at, exit_code=event.exit_code, oom_killed=event.oom_killed)
-        case e.ContainerOutOfMemory() as event:
-            return (c.ReportOutOfMemory(container_id=container_id, run=event.run, at=event.at, count=event.count),)
-        case e.ContainerHealthReported() as event:
-            return (
-                c.ReportHealth(
-                    container_id=container_id, run=state.run, at=event.at, status=event.status,
-                    failing_streak=event.failing_streak, last=event.last,
-                ),
-            )  # fmt: skip
         case _:
-            return _of_checkpoint(recorded, state)
+            return ()
 
 
 def _of_checkpoint(recorded: Recorded, state: ContainerState) -> tuple[Command, ...]:
