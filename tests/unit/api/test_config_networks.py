@@ -37,7 +37,7 @@ async def test_a_configuration_takes_nothing_and_is_no_network(tmp_path: Path) -
         assert (await engine.ask("POST", "/networks/prune"))[1]["NetworksDeleted"] == ["other"]
 
 
-async def test_a_network_is_made_of_a_configuration(tmp_path: Path) -> None:
+async def test_a_network_is_created_from_a_configuration_network(tmp_path: Path) -> None:
     """NET-40."""
     async with running_engine(tmp_path) as engine:
         shown = await create(engine, CONFIG, FROM)
@@ -50,7 +50,7 @@ async def test_a_network_is_made_of_a_configuration(tmp_path: Path) -> None:
         )
 
 
-async def test_a_configuration_stays_as_long_as_a_network_is_made_of_it(tmp_path: Path) -> None:
+async def test_a_configuration_network_in_use_cannot_be_removed(tmp_path: Path) -> None:
     """NET-40."""
     async with running_engine(tmp_path) as engine:
         await create(engine, CONFIG, FROM)
@@ -87,7 +87,7 @@ async def test_what_does_not_go_together_is_forbidden(tmp_path: Path, body: dict
         assert words in answer["message"]
 
 
-async def test_a_network_is_not_made_of_a_network(tmp_path: Path) -> None:
+async def test_config_from_refuses_an_ordinary_network(tmp_path: Path) -> None:
     """NET-40."""
     async with running_engine(tmp_path) as engine:
         await ensure_default_networks(engine.reactor_context, host_routes=())

@@ -40,7 +40,7 @@ def lines(body: bytes) -> list[dict[str, Any]]:
     return [json.loads(line) for line in body.replace(b"\x1e", b"").splitlines()]
 
 
-async def test_the_past_is_told_between_since_and_until() -> None:
+async def test_past_events_are_sent_between_since_and_until() -> None:
     feed, _ = told()
     async with served(views=with_feed(feed)) as engine:
         _, headers, body = await engine.ask("GET", "/v1.53/events?since=1&until=2.5")

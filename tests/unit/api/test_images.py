@@ -150,7 +150,7 @@ async def test_inspect_and_history_tell_the_configuration(tmp_path: Path) -> Non
         assert (await engine.ask("GET", f"/images/alpine/json?manifests=1&{platform}"))[0] == 400
 
 
-async def test_tags_are_given_and_moved(tmp_path: Path) -> None:
+async def test_tags_are_added_and_moved(tmp_path: Path) -> None:
     """IMG-11."""
     async with running_engine(tmp_path) as engine:
         one, two = image_of(BASE), image_of(TOP)
@@ -217,7 +217,7 @@ async def test_one_of_several_names_is_only_untagged_and_by_id_force_is_needed(t
         assert {"Deleted": image.image_id} in records
 
 
-async def test_an_image_in_use_is_kept_in_dockers_words(tmp_path: Path) -> None:
+async def test_removing_an_image_in_use_fails_with_dockers_message(tmp_path: Path) -> None:
     """IMG-12."""
     async with running_engine(tmp_path) as engine:
         image = image_of(BASE)
@@ -263,7 +263,7 @@ async def test_a_forced_removal_keeps_the_layers_a_stopped_container_stands_on(t
         assert (await engine.storage.layers.inventory()).layers == ()
 
 
-async def test_prune_takes_dangling_images_and_all_unused_ones_when_asked(tmp_path: Path) -> None:
+async def test_prune_removes_dangling_images_and_optionally_all_unused_ones(tmp_path: Path) -> None:
     """IMG-18."""
     async with running_engine(tmp_path) as engine:
         old, new = image_of(BASE), image_of(TOP)
@@ -305,7 +305,7 @@ async def test_logins_are_checked_by_the_registry(tmp_path: Path) -> None:
         assert (status, answer["message"]) == (401, "unauthorized: incorrect username or password")
 
 
-async def test_nothing_is_made_from_an_image_whose_removal_was_decided_a_moment_ago(tmp_path: Path) -> None:
+async def test_an_image_that_is_being_removed_cannot_be_used(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         image = image_of(BASE)
         await pulled(engine, "alpine", image)
@@ -315,7 +315,7 @@ async def test_nothing_is_made_from_an_image_whose_removal_was_decided_a_moment_
         await engine.execute(RequireImage(image_id=image_id))
 
 
-async def test_options_that_dockerd_refuses_have_its_words(tmp_path: Path) -> None:
+async def test_invalid_image_options_get_dockerds_messages(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         for method, path, words in (
             ("GET", "/images/json?identity=1", "identity requires manifests=1"),

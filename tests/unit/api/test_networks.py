@@ -25,7 +25,7 @@ async def defaults(engine: TestEngine) -> None:
     await ensure_default_networks(engine.reactor_context, host_routes=("192.0.2.0/24",))
 
 
-async def test_a_created_network_has_the_first_free_subnet_and_is_made_before_the_answer(tmp_path: Path) -> None:
+async def test_a_new_network_has_the_first_free_subnet_and_exists_before_the_response(tmp_path: Path) -> None:
     """NET-09."""
     async with running_engine(tmp_path) as engine:
         status, body = await engine.ask("POST", "/networks/create", {"Name": "web", "Labels": {"a": "b"}})
@@ -109,7 +109,7 @@ async def test_networks_created_at_the_same_time_do_not_overlap(tmp_path: Path) 
         ({"Name": "taken"}, 409, "network with name taken already exists"),
     ],
 )
-async def test_bad_wishes_are_refused_in_dockers_words(
+async def test_invalid_network_requests_get_dockers_messages(
     tmp_path: Path, body: dict[str, Any], status: int, words: str
 ) -> None:
     async with running_engine(tmp_path) as engine:

@@ -52,7 +52,7 @@ def test_booleans_are_read_by_dockers_rule(text: str, truth: bool) -> None:
     assert query.flag("absent", default=True)
 
 
-def test_numbers_are_refused_in_strconvs_words() -> None:
+def test_invalid_numbers_get_strconvs_messages() -> None:
     query = Query({"t": ["10"], "bad": ["ten"], "none": [""]})
     assert (query.integer("t"), query.integer("none", 5), query.integer("absent")) == (10, 5, None)
     with pytest.raises(Rejected, match=r'strconv.ParseInt: parsing "ten": invalid syntax'):
@@ -180,7 +180,7 @@ def test_bad_bodies_are_refused(body: bytes, words: str) -> None:
     assert refused.value.reason is Reason.INVALID
 
 
-async def test_content_types_and_empty_bodies_are_refused_in_mobys_words() -> None:
+async def test_wrong_content_types_and_empty_bodies_get_mobys_messages() -> None:
     def register(app: EngineApp) -> None:
         @app.route("/body", methods=["POST"])
         async def body() -> Response:
@@ -290,7 +290,7 @@ def test_times_are_written_as_go_writes_them() -> None:
         (730 * DAY, "2 years"),
     ],
 )
-def test_durations_are_said_as_go_units_says_them(duration: int, words: str) -> None:
+def test_durations_are_formatted_like_go_units(duration: int, words: str) -> None:
     assert human_duration(duration) == words
 
 

@@ -51,7 +51,7 @@ async def test_ping_answers_get_and_head_with_the_headers_every_client_reads() -
         ("/v1.23", "client version 1.23 is too old. Minimum supported API version is 1.24"),
     ],
 )
-async def test_versions_out_of_range_are_refused_in_mobys_words(prefix: str, words: str) -> None:
+async def test_unsupported_versions_get_mobys_messages(prefix: str, words: str) -> None:
     async with served() as engine:
         status, headers, body = await engine.ask("GET", f"{prefix}/version")
         assert status == 400
@@ -102,7 +102,7 @@ def errors_routes(app: EngineApp) -> None:
         raise Rejected(Reason.NOT_FOUND, "from a nursery")
 
 
-async def test_errors_carry_their_status_and_words() -> None:
+async def test_errors_carry_their_status_and_message() -> None:
     async with served(errors_routes) as engine:
         status, _, body = await engine.ask("GET", "/raise/conflict")
         assert (status, json.loads(body)) == (409, {"message": "it is taken"})
@@ -136,7 +136,7 @@ async def test_pipelined_requests_are_answered_in_order_on_one_connection() -> N
         assert re.findall(rb"HTTP/1\.1 (\d+)", answer) == [b"200", b"404", b"200"]
 
 
-async def test_a_client_that_has_said_all_still_hears_the_answer_and_its_leaving_is_noticed() -> None:
+async def test_a_half_closed_client_gets_its_response_and_its_disconnect_is_noticed() -> None:
     asked, go_on, cancelled = trio.Event(), trio.Event(), trio.Event()
 
     def register(app: EngineApp) -> None:
@@ -169,7 +169,7 @@ async def test_a_client_that_has_said_all_still_hears_the_answer_and_its_leaving
             assert (await in_thread(lambda: read_all(listening))).endswith(b'"done"\n')
 
 
-async def test_a_request_for_a_whole_url_is_one_for_its_path() -> None:
+async def test_an_absolute_request_target_is_routed_by_its_path() -> None:
     """Clients with a proxy send requests in this form, and all servers must accept it (RFC 9112)."""
     async with served() as engine:
         for target, status in (
@@ -513,7 +513,7 @@ async def test_info_tells_what_the_host_and_the_configuration_are() -> None:
         assert old["RegistryConfig"]["AllowNondistributableArtifactsCIDRs"] == []
 
 
-async def test_commands_know_who_asked_and_why() -> None:
+async def test_commands_record_their_actor_and_cause() -> None:
     def register(app: EngineApp) -> None:
         @app.route("/who", methods=["GET"])
         async def who() -> Response:
@@ -574,7 +574,7 @@ def read_all(sock: socket.socket) -> bytes:
     return seen
 
 
-async def test_who_reads_to_the_end_is_not_kept_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_reads_until_eof_is_not_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The end of the response is sent with the response. The server waits for more data only afterwards."""
     monkeypatch.setattr(connection, "LINGER_S", 1000.0)
 

@@ -79,7 +79,7 @@ async def test_requests_behind_a_body_are_answered_on_its_connection(*, chunked:
             assert [one.endswith(b"\r\n\r\nOK") for one in told[1::2]] == [True, True]
 
 
-async def test_who_waits_to_be_told_to_send_is_told() -> None:
+async def test_expect_100_continue_is_answered() -> None:
     def talk(path: str) -> bytes:
         with contextlib.closing(connected(path)) as sock:
             sock.sendall(head(b"Content-Length: %d" % len(BODY), b"Expect: 100-continue"))
@@ -129,7 +129,7 @@ async def test_a_body_that_is_cut_off_is_an_error_and_nothing_else(cut: bytes) -
         assert (await engine.ask("GET", "/_ping"))[0] == 200
 
 
-async def test_what_is_no_chunk_is_told() -> None:
+async def test_an_invalid_chunk_is_reported() -> None:
     async with served(route) as engine:
         (told,) = await answers(engine, head(b"Transfer-Encoding: chunked") + b"3\r\nabc\r\nxyz\r\n")
         assert told.startswith(b"400 ")

@@ -24,7 +24,7 @@ def query(**filters: Any) -> str:
     return urllib.parse.urlencode({"filters": json.dumps(filters)})
 
 
-async def test_a_volume_is_made_once_and_found_again(tmp_path: Path) -> None:
+async def test_a_volume_is_created_once_and_found_again(tmp_path: Path) -> None:
     """VOL-01, VOL-03."""
     async with running_engine(tmp_path) as engine:
         asked = {"Name": "data", "Labels": {"a": "b"}}
@@ -88,7 +88,9 @@ async def test_without_a_name_it_is_anonymous(tmp_path: Path) -> None:
         ({"Name": "ab", "DriverOpts": {"device": "/x"}}, 400, 'missing required option: "type"'),
     ],
 )
-async def test_bad_wishes_are_refused(tmp_path: Path, body: dict[str, Any], status: int, words: str) -> None:
+async def test_invalid_volume_requests_are_refused(
+    tmp_path: Path, body: dict[str, Any], status: int, words: str
+) -> None:
     """VOL-01."""
     async with running_engine(tmp_path) as engine:
         got, answer = await engine.ask("POST", "/volumes/create", body)
@@ -112,7 +114,7 @@ async def test_a_volume_in_use_stays_and_an_unused_one_goes_with_its_directory(t
         assert (await engine.ask("DELETE", "/volumes/data?force=true"))[0] == 204
 
 
-async def test_a_removal_that_fails_is_told_and_the_volume_is_still_there(tmp_path: Path) -> None:
+async def test_a_failed_removal_is_reported_and_the_volume_stays(tmp_path: Path) -> None:
     """VOL-04."""
     async with running_engine(tmp_path) as engine:
         await engine.ask("POST", "/volumes/create", {"Name": "data"})
@@ -122,7 +124,7 @@ async def test_a_removal_that_fails_is_told_and_the_volume_is_still_there(tmp_pa
         assert (await engine.ask("GET", "/volumes/data"))[0] == 200
 
 
-async def test_prune_takes_anonymous_volumes_and_named_ones_when_asked(tmp_path: Path) -> None:
+async def test_prune_removes_anonymous_volumes_and_optionally_named_ones(tmp_path: Path) -> None:
     """VOL-05."""
     async with running_engine(tmp_path) as engine:
         await engine.ask("POST", "/volumes/create", {"Name": "named"})
