@@ -97,12 +97,12 @@ def _sector(data: bytes, at: int) -> bytes:
 @contextlib.contextmanager
 def below(disk: Disk) -> Iterator[None]:
     """Put every log and every vault of this process on `disk` during the block."""
-    insert, insert_events, insert_keys = LogRecorder._insert_events, LogRecorder.insert_events, Vault._insert
+    insert, insert_events, insert_keys = LogRecorder._insert_commit, LogRecorder.insert_events, Vault._insert
 
-    def insert_in_transaction(self: LogRecorder, cursor: Any, *arguments: Any, **options: Any) -> Sequence[int]:
-        positions = insert(self, cursor, *arguments, **options)
+    def insert_in_transaction(self: LogRecorder, *arguments: Any) -> bytes:
+        chain_hash = insert(self, *arguments)
         disk.check_room()
-        return positions
+        return chain_hash
 
     def commit_events(self: LogRecorder, *arguments: Any, **options: Any) -> Sequence[int]:
         with disk.committing(Path(self._path)):
@@ -113,12 +113,12 @@ def below(disk: Disk) -> Iterator[None]:
             disk.check_room()
             insert_keys(self, keys)
 
-    LogRecorder._insert_events = insert_in_transaction  # type: ignore[method-assign]
+    LogRecorder._insert_commit = insert_in_transaction  # type: ignore[method-assign]
     LogRecorder.insert_events = commit_events  # type: ignore[method-assign]
     Vault._insert = commit_keys  # type: ignore[method-assign]
     try:
         yield
     finally:
-        LogRecorder._insert_events = insert  # type: ignore[method-assign]
+        LogRecorder._insert_commit = insert  # type: ignore[method-assign]
         LogRecorder.insert_events = insert_events  # type: ignore[method-assign]
         Vault._insert = insert_keys  # type: ignore[method-assign]
