@@ -112,7 +112,9 @@ class BuildLifecycle:
             finished = ReportBuildFinished(build_id=build.build_id, at=now, images=tuple(build.images))
             await self._record(build, finished, is_recorded=is_recorded)
         except BaseException as error:
-            await self._record(build, self._failed(build, error, scope), is_recorded=is_recorded)
+            if is_recorded:
+                with trio.CancelScope(shield=True):
+                    await self._context.record_outcome(self._failed(build, error, scope), cause=build.cause)
             raise
         finally:
             self._cancel_scopes.pop(client_id, None)

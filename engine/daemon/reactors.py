@@ -7,12 +7,14 @@ so a read-only engine has the same ones.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 import trio
 
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.builder.loader import BuilderLoader, LoadBuilder
+from engine.concurrency.bulkhead import run_forever
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.drift import Inspector
 from engine.drivers.interfaces.runtime import Exit
@@ -129,6 +131,7 @@ class Reactors:
         after = self._context.application.position
         for reactor in self.in_order:
             await nursery.start(reactor.run, after)
+        run_forever(nursery, "backlog", partial(self._context.backlog.run, self._context.application))
         nursery.start_soon(self.drift.watch, name="drift")
 
     def configure(self, config: DaemonConfig) -> None:

@@ -26,6 +26,7 @@ from engine.eventlog.interfaces import EventLog
 from engine.eventlog.pump import Pump
 from engine.eventlog.vault import Vault, decrypt_strings
 from engine.eventlog.write.application import Committed
+from engine.operations.backlog import Backlog
 from engine.operations.host_profile import HostProfile
 from engine.projections.views import Views
 
@@ -50,6 +51,7 @@ class EngineContext(msgspec.Struct, frozen=True, kw_only=True):
     engine_id: str
     span_readers: list[Callable[[bytes], None]] = []
     """Get the OpenTelemetry spans that clients of builds send."""
+    backlog: Backlog = msgspec.field(default_factory=Backlog)
 
     @property
     def pump(self) -> Pump:
@@ -82,6 +84,15 @@ class EngineContext(msgspec.Struct, frozen=True, kw_only=True):
         """Append the result of an effect, with the reactor as its actor."""
         cause = Cause(actor=f"reactor:{reactor}", correlation=correlation, causation=causation)
         return await self.application.execute(*commands, cause=cause)
+
+    async def record_outcome(self, *commands: Command, cause: Cause) -> None:
+        """Append the outcome of an intent for which a request is responsible.
+
+        Raises:
+            DriverError: The log cannot be written now. The outcome is appended as soon as it can.
+        """
+        with self.backlog.on_failure(*commands, cause=cause):
+            await self.application.execute(*commands, cause=cause)
 
     async def report_with_retry(self, reactor: str, correlation: str, *commands: Command) -> Committed:
         """Like `report`, for a result whose effect must not be repeated.

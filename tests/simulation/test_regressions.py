@@ -16,6 +16,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.errors import DriverError
 from engine.planning.builder.requests import ArchiveBuild
 from tests.simulation.checkers import settled
+from tests.simulation.disk import below
 from tests.simulation.faults import Faults, SimulatedClock
 from tests.simulation.lives import IMAGE, Answer, EngineGoneError, Lives
 from tests.simulation.machine import Behaviour, Machine
@@ -486,5 +487,44 @@ def test_a_start_drops_the_results_on_a_step_that_an_interrupted_build_ran_again
             with pytest.raises(EngineGoneError):
                 await world.ask("POST", "/build?t=built&nocache=1", context)
         await world.wait_until_settled()
+
+    play(tmp_path, story)
+
+
+async def fail_on_a_full_disk(world: World, after_s: float, path: str, body: bytes | None = None) -> None:
+    """Fill the disk during a request, and free it after the response."""
+    disk = world.lives._faults.disk
+    with below(disk):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.ask, "POST", path, body)
+            await trio.sleep(after_s)
+            disk.full = True
+    disk.full = False
+
+
+def test_a_build_whose_end_finds_the_disk_full_ends_when_there_is_room(tmp_path: Path) -> None:
+    command = json.dumps(Behaviour(after_s=10).words)
+    context = layer_of({"Dockerfile": f"FROM {IMAGE}\nRUN {command}\n".encode()})
+
+    async def story(world: World) -> None:
+        await world.ask("GET", "/networks", status=200)
+        await fail_on_a_full_disk(world, 5, "/build?t=built", context)
+        await world.wait_until_settled()
+
+    play(tmp_path, story)
+
+
+def test_a_container_whose_commit_finds_the_disk_full_runs_again_when_there_is_room(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.create("web")
+        await world.ask("POST", "/containers/web/start", status=204)
+        go_on = world.hold("prepare rootfs")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fail_on_a_full_disk, world, 5, "/commit?container=web")
+            await trio.sleep(6)
+            go_on.set()
+        await world.wait_until_settled()
+        inspected = await world.ask("GET", "/containers/web/json", status=200)
+        assert inspected.json["State"]["Status"] == "running"
 
     play(tmp_path, story)

@@ -443,9 +443,11 @@ class Solver:
         completed = replace(step, parts=tuple(snapshots.issued), outputs=outputs, duration_ns=ended - started_at)
         running.recorded_for = running.owner(build)
         report = ReportStepDone(build_id=running.recorded_for, at=ended, step=completed)
-        with trio.CancelScope(shield=True):
-            await self._report(report, snapshots.first, network, build)
-        snapshots.end()
+        try:
+            with trio.CancelScope(shield=True):
+                await self._report(report, snapshots.first, network, build)
+        finally:
+            snapshots.end()
         return completed
 
     async def _report(
@@ -453,7 +455,9 @@ class Solver:
     ) -> None:
         """Report the end, and release what the step's process held."""
         releases = self._processes.networks.releases(step_id, network)
-        await self._context.application.execute(report, *releases, cause=build.cause)
+        # The report itself is not repeated: the step fails with this error, and its snapshots are discarded.
+        with self._context.backlog.on_failure(*releases, cause=build.cause):
+            await self._context.application.execute(report, *releases, cause=build.cause)
 
 
 def _below_result(graph: Graph) -> dict[str, int]:

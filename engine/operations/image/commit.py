@@ -91,7 +91,7 @@ class ImageCommitter:
             message = "cancelled by the client" if isinstance(failure, trio.Cancelled) else str(failure)
             with trio.CancelScope(shield=True):
                 failed = self._failure_report(state, commit_id, message or type(failure).__name__)
-                await self._context.application.execute(failed, cause=reactor_cause)
+                await self._context.record_outcome(failed, cause=reactor_cause)
             raise
         await self._wait_until_resumed(state)
         return image_id

@@ -71,7 +71,7 @@ async def recorded_transfer(
             )
             leases = context.application.state(TRANSFER, transfer_id).blobs
             older = superseded(context, kind, reference) if leases and keep_on_failure else ()
-            await context.application.execute(failed, *older, cause=transfer_cause)
+            await context.record_outcome(failed, *older, cause=transfer_cause)
         if failure is error or isinstance(failure, trio.Cancelled):
             raise
         raise failure from error
