@@ -90,7 +90,6 @@ class Builder:
         new_job = partial(
             Job,
             context=context,
-            host=worker.platform,
             solver=solver,
             caches=caches,
             packer=packer,

@@ -16,6 +16,12 @@ VERSION = pb.Version(package="ishmael", version="v0.13.0", dockerfile=DOCKERFILE
 """The version of BuildKit whose protocol is implemented."""
 
 
+def host_platform(context: EngineContext) -> WirePlatform:
+    """Return the host's platform in the form of build graphs."""
+    host = context.host_profile.platform
+    return WirePlatform(os=host.os, architecture=host.architecture, variant=host.variant)
+
+
 class Worker:
     """Describes the engine to BuildKit's clients.
 
@@ -29,8 +35,7 @@ class Worker:
     def __init__(self, context: EngineContext, host_gateway: Callable[[], Sequence[str]]) -> None:
         self._context = context
         self._host_gateway = host_gateway
-        host = context.host_profile.platform
-        self.platform = WirePlatform(os=host.os, architecture=host.architecture, variant=host.variant)
+        self.platform = host_platform(context)
 
     def describe(self) -> pb.Worker:
         """Return the worker's record.

@@ -35,9 +35,9 @@ from engine.builder.exporters.image import ImagePacker, Product
 from engine.builder.exporters.image_outputs import BuildResults, ImageExporter
 from engine.builder.server.bridge import BUNDLE, Bridge
 from engine.builder.solver.solver import Solver
+from engine.builder.worker import host_platform
 from engine.dockerfile.interface import BuiltImage, LintWarning
 from engine.errors import Reason, Rejected
-from engine.llb.operations import Platform
 from engine.operations.context import EngineContext
 from engine.rpc.messages import sorted_dict, to_value
 from engine.rpc.proto import buildkit_pb2 as pb
@@ -65,7 +65,6 @@ class Job:
         request: pb.SolveRequest,
         *,
         context: EngineContext,
-        host: Platform,
         solver: Solver,
         caches: CacheTransfers,
         packer: ImagePacker,
@@ -76,7 +75,7 @@ class Job:
             raise Rejected(Reason.NOT_IMPLEMENTED, "policies for the network traffic of steps are not supported")
         self._clock = context.clock
         self._trees = context.drivers.build_trees
-        self._host = host
+        self._host = host_platform(context)
         self._solver = solver
         self._caches = caches
         self._packer = packer

@@ -233,10 +233,7 @@ def _place(
     """
     spec = draft.spec_of(tasks[0])
     placement = draft.service.spec.placement
-    networks = [*filter(None, map(draft.views.networks.get, spec.network_ids))]
-    if spec.needs_ingress:
-        networks += (network for network in draft.views.networks if network.ingress)
-    needs = Needs(spec, placement, [network.settings for network in networks], tunnel_version(draft.views))
+    needs = Needs(spec, placement, _network_settings(draft, spec), tunnel_version(draft.views))
     new_tree = partial(
         SpreadTree,
         list(candidates.values()),
@@ -281,3 +278,11 @@ def _place(
                 task_id=task.id, at=draft.now, node_id=node_id, claims=claims, addresses=addresses, volumes=task_volumes
             ),
         )
+
+
+def _network_settings(draft: Draft, spec: ServiceSpec) -> list[NetworkSettings]:
+    """Return the settings of the networks that a task needs, including the ingress network."""
+    networks = [*filter(None, map(draft.views.networks.get, spec.network_ids))]
+    if spec.needs_ingress:
+        networks += (network for network in draft.views.networks if network.ingress)
+    return [network.settings for network in networks]
