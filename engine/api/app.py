@@ -53,7 +53,8 @@ def create_app(backends: Backends) -> EngineApp:
 
 def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
     """Return all routes."""
-    context, settings = backends.context, backends.settings
+    context = backends.context
+    settings = backends.settings
     return (
         info.blueprint(context, settings, backends.swarm, backends.conditions),
         events.blueprint(context),

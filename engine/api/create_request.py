@@ -85,7 +85,8 @@ def _networking_config(networking: NetworkingConfig, host: HostConfig, version: 
 
 def _mount(mount: Mount, version: ApiVersion) -> Mount:
     mount = _options(mount, version)
-    bind, volume = mount.bind_options, mount.volume_options
+    bind = mount.bind_options
+    volume = mount.volume_options
     if version < (1, 48) and mount.type == "image":
         raise Rejected(Reason.INVALID, 'Mount type "Image" needs API v1.48 or newer')
     if version < (1, 45) and volume is not None and volume.subpath:

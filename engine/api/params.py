@@ -187,7 +187,8 @@ class _AuthConfig(msgspec.Struct, frozen=True, kw_only=True):
         return "AuthConfig(***)"
 
     def credentials(self) -> Credentials:
-        username, password = self.username or "", self.password or ""
+        username = self.username or ""
+        password = self.password or ""
         if self.auth and not username:
             username, _, password = base64.b64decode(self.auth).decode().partition(":")
         return Credentials(

@@ -73,7 +73,8 @@ class Past:
         """Return the context at that time. Blocking."""
         application = self._context.application
         now_ns = self._context.clock.now_ns()
-        position, time_ns = application.position, now_ns
+        position = application.position
+        time_ns = now_ns
         if regexp.fullmatch(r"@[0-9]{1,19}", text):
             position = int(text[1:])
             events = application.read(position - 1, 1) if 0 < position <= application.position else ()

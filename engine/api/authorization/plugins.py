@@ -62,7 +62,8 @@ async def authorize(driver: Plugins, names: Sequence[str], method: str, plugin_r
 
 async def describe_request(request: EngineRequest) -> PluginRequest:
     """Describe a request, without credentials. Raises Rejected for a body that a plugin could not judge."""
-    peer, version = request.peer, request.state["version"]
+    peer = request.peer
+    version = request.state["version"]
     version = ".".join(part.lstrip("0") for part in version.split("."))
     path = quote(f"/v{version}" * bool(version) + (request.path.rstrip("/") or "/"), safe="/:@")
     query = urlencode(list(request.args.items(multi=True)))

@@ -24,7 +24,8 @@ def check(headers: Headers, *, any_name: bool) -> None:
     Raises:
         Rejected: The request comes from another origin, or names a host that a name server could redirect.
     """
-    host, origin = headers.get("Host", ""), headers.get("Origin")
+    host = headers.get("Host", "")
+    origin = headers.get("Origin")
     is_cross_origin = origin is not None and origin.partition("://")[2] != host
     if is_cross_origin or headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin"):
         raise Rejected(Reason.FORBIDDEN, "requests from web pages are not allowed")

@@ -1,7 +1,7 @@
 """Long responses: progress and events as JSON messages, frames of output, archives.
 
 Each yielded piece is sent at once as one chunk. The work for a response is cancelled when the client disconnects,
-except with `outlasting`.
+except with `run_detached`.
 """
 
 from __future__ import annotations

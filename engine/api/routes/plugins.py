@@ -80,7 +80,8 @@ def _add_transfers(routes: Blueprint, manager: Callable[[], PluginManager]) -> N
     @routes.post("/<path:upgraded>/upgrade")
     async def pull(upgraded: str = "") -> Response:
         granted = await decode_body(request, list[Privilege])
-        source, cause = _pull_request(), cause_of(request)
+        source = _pull_request()
+        cause = cause_of(request)
         name = upgraded or plugin_name(Query.of(request).text("name") or str(replace(source.remote, digest="")))
         installation = replace(source, name=name, granted=tuple(granted), upgrade=bool(upgraded))
         response = await progress_stream(lambda emit: manager().pull(installation, emit, cause))

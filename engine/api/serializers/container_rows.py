@@ -71,7 +71,8 @@ class ContainerRows:
     def row(self, state: ContainerState, now_ns: int, api_version: tuple[int, int]) -> bytes:
         """Return one element of `GET /containers/json` without sizes."""
         key = (state.container_id, _format_of(api_version))
-        images, networks = self._views.images.revision, self._views.networks.revision
+        images = self._views.images.revision
+        networks = self._views.networks.revision
         link_names = self._views.containers.link_names(state.container_id)
         row = self._rows.get(key)
         if (

@@ -81,7 +81,8 @@ class ServiceSerializer:
 
     def _status(self, state: ServiceState) -> Document:
         """A task on a node that is down does not count as running, whatever that node has reported last."""
-        mode, nodes = state.spec.mode, self._views.nodes
+        mode = state.spec.mode
+        nodes = self._views.nodes
         tasks = [task for task in self._views.tasks.of(state.id) if not mode.is_job or task.revision == state.version]
         completed = sum(mode.is_job and task.seen.phase is Phase.COMPLETE for task in tasks)
         desired = len({task.slot for task in tasks if task.is_wanted}) - completed if mode.is_global else mode.slots

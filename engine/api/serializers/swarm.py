@@ -149,7 +149,8 @@ def cluster_spec(body: SpecBody, base: SwarmSpec) -> SwarmSpec:
     """
     if body.name not in ("", CLUSTER_NAME):
         raise Rejected(Reason.INVALID, 'swarm spec must be named "default"')
-    history, old_snapshots = body.orchestration.task_history_retention_limit, body.raft.keep_old_snapshots
+    history = body.orchestration.task_history_retention_limit
+    old_snapshots = body.raft.keep_old_snapshots
     return SwarmSpec(
         labels=dict(body.labels or {}),
         task_history_limit=base.task_history_limit if history is None else history,

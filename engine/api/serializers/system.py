@@ -101,7 +101,8 @@ def version(host: HostFacts, oldest: str, *, experimental: bool = False) -> dict
 
 
 def info(facts: InfoFacts, api_version: ApiVersion) -> dict[str, Any]:
-    host, config = facts.host, facts.config
+    host = facts.host
+    config = facts.config
     running, paused, stopped = facts.containers
     return {
         "ID": facts.engine_id,

@@ -68,7 +68,8 @@ class ContainerConsole:
     async def _copy(
         self, state: ContainerState, options: AttachOptions, fd: int, cause: Cause, early_input: bytes
     ) -> None:
-        context, container_id = self._context, state.container_id
+        context = self._context
+        container_id = state.container_id
         current_run = state.run if state.alive else 0
         end = await context.drivers.streams.attach(
             container_id,

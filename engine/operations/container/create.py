@@ -181,7 +181,8 @@ class ContainerCreator:
 
     async def _with_encrypted_secrets(self, command: CreateContainer, env: Sequence[str]) -> CreateContainer:
         """Encrypt the environment, and the secret options of networks and of the log driver."""
-        vault, container_id = self._context.vault, command.container_id
+        vault = self._context.vault
+        container_id = command.container_id
         networks = [await encrypt_attachment(vault, container_id, attachment) for attachment in command.networks]
         command = replace(command, networks=tuple(networks))
         log_config = command.host.log_config

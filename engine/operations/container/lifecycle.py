@@ -108,7 +108,8 @@ class ContainerOperations:
         Raises:
             Rejected: INVALID if its command cannot be executed, NOT_MODIFIED if it is running already.
         """
-        context, container_id = self._context, state.container_id
+        context = self._context
+        container_id = state.container_id
         if state.filling:
             await wait_until_settled(context, container_id)
         command = c.StartContainer(container_id=container_id, at=context.clock.now_ns(), checkpoint=checkpoint)
@@ -272,7 +273,8 @@ class ContainerOperations:
         cause: Cause,
         error_prefix: str,
     ) -> None:
-        context, container_id = self._context, state.container_id
+        context = self._context
+        container_id = state.container_id
         if context.config.cgroup_driver == "none":
             raise Rejected(Reason.NOT_IMPLEMENTED, "a rootless engine without cgroups cannot pause containers")
         before = await wait_until_settled(context, container_id, pauses=True)
@@ -324,7 +326,8 @@ class ContainerOperations:
 
         With `force` a running container is killed, and with `volumes` its anonymous volumes are removed too.
         """
-        context, container_id = self._context, state.container_id
+        context = self._context
+        container_id = state.container_id
 
         async def request(_settled: ContainerState) -> None:
             now_ns = context.clock.now_ns()

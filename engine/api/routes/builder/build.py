@@ -52,11 +52,9 @@ def blueprint(context: EngineContext, builder: BuilderLoader | None) -> Blueprin
         request = current_request()
         query = Query.of(request)
         _refuse_unsupported(query, experimental=context.config.experimental)
-        archive_build, cause, builds = (
-            _parse_build(query, request, context.host_profile.platform),
-            cause_of(request),
-            await load_builder(builder),
-        )
+        archive_build = _parse_build(query, request, context.host_profile.platform)
+        cause = cause_of(request)
+        builds = await load_builder(builder)
 
         async def produce(emit: Emit) -> None:
             await builds.build_archive(archive_build, request.body, emit, cause)
@@ -135,7 +133,8 @@ def _refuse_unsupported(query: Query, *, experimental: bool) -> None:
 def _parse_build(query: Query, request: EngineRequest, host_platform: Platform) -> ArchiveBuild:
     """Parse the parameters of `/build`. Raises Rejected."""
     network = query.text("networkmode")
-    is_buildkit, remote = query.text("version") == "2", query.text("remote")
+    is_buildkit = query.text("version") == "2"
+    remote = query.text("remote")
     ulimits = _json(query, "ulimits", tuple[_Ulimit, ...], "ulimit settings")
     options = {
         "context": "" if is_buildkit and remote in (CLIENT, UPLOAD) else _remote(remote),

@@ -26,7 +26,8 @@ def blueprint(builder: BuilderLoader | None) -> Blueprint:
     @routes.post("/grpc")
     async def grpc() -> Response:
         request = current_request()
-        builds, cause = await load_builder(builder), cause_of(request)
+        builds = await load_builder(builder)
+        cause = cause_of(request)
         if (call := request.state.get("call")) is not None:  # engine/api/http/http2.py
             call.is_accepted = True
             await builds.serve_call(call, cause)

@@ -40,7 +40,8 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
     @routes.post("/containers/<name>/attach")
     async def attach(name: str) -> Response:
         await request.body
-        query, cause = Query.of(request), cause_of(request)
+        query = Query.of(request)
+        cause = cause_of(request)
         keys = parse_detach_keys(query.text("detachKeys"))
         state = console.find_attachable(name)
         options = _options(query, state, keys, multiplexed=not state.config.tty)
@@ -57,7 +58,8 @@ def blueprint(console: ContainerConsole, logs: ContainerLogs) -> Blueprint:
 
     @routes.get("/containers/<name>/attach/ws")
     async def attach_websocket(name: str) -> Response:
-        query, cause = Query.of(request), cause_of(request)
+        query = Query.of(request)
+        cause = cause_of(request)
         keys = parse_detach_keys(query.text("detachKeys"))
         state = console.find_attachable(name)
         all_streams = request.api_version < WEBSOCKET_STREAM_CHOICE_SINCE

@@ -41,7 +41,8 @@ def blueprint(context: EngineContext, settings: LiveSettings, sizes: Sizes, rece
     @routes.get("/containers/json")
     async def list_containers() -> Response:
         request = current_request()
-        query, version = Query.of(request), request.api_version
+        query = Query.of(request)
+        version = request.api_version
         if query.flag("size"):
             return Response(await serializer.sized_listing(query, version), content_type=JSON)
         if query.filters().values or (query.integer("limit") or 0) > 0:

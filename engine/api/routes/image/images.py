@@ -39,7 +39,8 @@ def _add_reads(routes: Blueprint, context: EngineContext, images: ImageManager) 
 
     @routes.get("/images/json")
     async def list_images() -> Response:
-        query, version = Query.of(request), request.api_version
+        query = Query.of(request)
+        version = request.api_version
         states = select_images(views.images, query.filters(), context.clock.now_ns(), include_all=query.flag("all"))
         uses = serializers.layer_uses(views.images) if version >= (1, 42) and query.flag("shared-size") else None
         manifests = version >= (1, 47) and query.flag("manifests")
@@ -52,7 +53,8 @@ def _add_reads(routes: Blueprint, context: EngineContext, images: ImageManager) 
 
     @routes.get("/images/<path:name>/json")
     async def inspect(name: str) -> Response:
-        query, version = Query.of(request), request.api_version
+        query = Query.of(request)
+        version = request.api_version
         manifests = version >= (1, 48) and query.flag("manifests")
         platform = query.text("platform") if version >= (1, 49) else ""
         if manifests and platform:
@@ -104,7 +106,8 @@ def _add_changes(routes: Blueprint, views: Views, images: ImageManager, removals
 
     @routes.delete("/images/<path:name>")
     async def delete(name: str) -> Response:
-        query, cause = Query.of(request), cause_of(request)
+        query = Query.of(request)
+        cause = cause_of(request)
         if not name.strip():
             raise Rejected(Reason.INVALID, "image name cannot be blank")
         force = query.flag("force")

@@ -66,7 +66,8 @@ def blueprint(registry: Registry) -> Blueprint:
 
     @routes.get("/distribution/<path:name>/json")
     async def distribution(name: str) -> Response:
-        reference, credentials = parse(name).with_default_tag(), optional_credentials(request)
+        reference = parse(name).with_default_tag()
+        credentials = optional_credentials(request)
         manifest = await registry.manifest(reference, credentials, to_pull=False)
         parsed = parse_manifest(manifest.body, manifest.descriptor.media_type)
         if isinstance(parsed, ImageIndex):
@@ -77,9 +78,11 @@ def blueprint(registry: Registry) -> Blueprint:
 
     @routes.get("/images/search")
     async def search() -> Response:
-        query, credentials = Query.of(request), optional_credentials(request)
+        query = Query.of(request)
+        credentials = optional_credentials(request)
         filters = query.filters().validate(SEARCH_FILTERS)
-        official, stars = filters.boolean("is-official", default=False), _stars(filters)
+        official = filters.boolean("is-official", default=False)
+        stars = _stars(filters)
         if filters.boolean("is-automated", default=False):
             return json_response([])  # according to moby, automated builds no longer exist
         domain, term = _split_search_term(query.text("term"))

@@ -35,7 +35,8 @@ def blueprint(images: ImageManager) -> Blueprint:
 
     @routes.post("/images/load")
     async def load() -> Response:
-        cause, body = cause_of(request), request.body
+        cause = cause_of(request)
+        body = request.body
         options = LoadRequest(quiet=Query.of(request).flag("quiet", default=True), platforms=_platforms())
 
         async def produce(emit: Emit) -> None:
@@ -91,7 +92,8 @@ async def _pull(images: ImageManager, query: Query, platform: Platform | None) -
 async def _import(images: ImageManager, query: Query, platform: Platform | None) -> Response:
     source = query.text("fromSrc")
     reference = tag_reference(query.text("repo"), query.text("tag"))
-    body, cause = request.body, cause_of(request)
+    body = request.body
+    cause = cause_of(request)
     url = source if "://" in source else f"http://{source}"
     if escaped := _ESCAPED_HOST.match(url):
         raise Rejected(Reason.INVALID, f'parse "{url}": invalid URL escape "{escaped[1]}"')

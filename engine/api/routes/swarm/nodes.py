@@ -42,7 +42,8 @@ def blueprint(swarm: SwarmAccess, clock: Clock) -> Blueprint:
     @routes.post("/nodes/<path:reference>/update")
     async def update(reference: str) -> Response:
         body = await decode_body(request, serializers.NodeSpecBody)
-        version, spec = Query.of(request).object_version("node"), serializers.node_spec(body)
+        version = Query.of(request).object_version("node")
+        spec = serializers.node_spec(body)
         manager = await swarm.manager()
         await manager.settings.update_node(manager.views.nodes.find(reference), version, spec, cause_of(request))
         return empty(200)

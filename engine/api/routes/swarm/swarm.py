@@ -91,7 +91,8 @@ async def _init(swarm: Swarm, body: serializers.InitBody) -> str:
     cause = cause_of(request)
     node_id = await swarm.init(serializers.init_request(body), cause)
     if keeps_swarm:
-        state, root = swarm.manager.swarm, body.spec.signing_root
+        state = swarm.manager.swarm
+        root = body.spec.signing_root
         spec = serializers.merged_spec(body, state.spec)
         if spec != state.spec or root.certificate or root.key:
             await swarm.manager.settings.update(state.version, spec, root, Rotations(), cause)

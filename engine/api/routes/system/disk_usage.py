@@ -38,7 +38,8 @@ def blueprint(context: EngineContext, sizes: Sizes, builder: BuilderLoader | Non
 
     @routes.get("/system/df")
     async def disk_usage() -> Response:
-        query, version = Query.of(request), request.api_version
+        query = Query.of(request)
+        version = request.api_version
         kinds = query.all("type") if version >= (1, 42) and "type" in query else TYPES
         for kind in kinds:
             if kind not in TYPES:
@@ -111,7 +112,8 @@ class DiskUsage:
         )
 
     async def containers(self, version: ApiVersion, *, legacy: bool, verbose: bool) -> dict[str, Any]:
-        views, sizes = self._context.views, self._sizes
+        views = self._context.views
+        sizes = self._sizes
         measured = await sizes.containers()
         items = []
         for state, size in measured:
@@ -136,7 +138,8 @@ class DiskUsage:
 
     async def volumes(self, *, legacy: bool, verbose: bool) -> dict[str, Any]:
         measured = await self._sizes.volumes()
-        root, decrypt = self._context.config.data_root, self._context.vault.decrypt_if_possible
+        root = self._context.config.data_root
+        decrypt = self._context.vault.decrypt_if_possible
         items = [
             volume_serializers.volume(state.opened(decrypt), volume_serializers.mountpoint(root, state.name), size)
             for state, size in measured

@@ -86,7 +86,8 @@ def blueprint(context: EngineContext) -> Blueprint:
 
     @routes.route("/cursors/<name>", methods=["GET", "PUT", "DELETE"])
     async def named_cursor(name: str) -> Response:
-        request, log = current_request(), context.application
+        request = current_request()
+        log = context.application
         if name.startswith(OF_WEBHOOK) and request.method in ("PUT", "DELETE"):
             raise Rejected(Reason.FORBIDDEN, f"the cursor {name} belongs to a webhook")
         if request.method == "DELETE":
@@ -110,7 +111,8 @@ def _checked_cursor(feed: Feed, after: int | None) -> int:
 def parse(request: EngineRequest, now_ns: int, named_cursor: int | None = None) -> EventsQuery:
     """Parse the parameters. The position of the client's named cursor is the default of `after`."""
     query = Query.of(request)
-    since_ns, until_ns = query.timestamp_ns("since", now_ns=now_ns), query.timestamp_ns("until", now_ns=now_ns)
+    since_ns = query.timestamp_ns("since", now_ns=now_ns)
+    until_ns = query.timestamp_ns("until", now_ns=now_ns)
     if until_ns is not None and until_ns < (since_ns or 0):
         raise Rejected(
             Reason.INVALID,
