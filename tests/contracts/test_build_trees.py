@@ -59,8 +59,8 @@ async def archive(files: dict[str, bytes | None], links: dict[str, str] | None =
 
 
 def copy(src: str, dest: str, **options: object) -> FileAction:
-    given = {"mode": -1, "timestamp": -1, "create_dest": True, "dir_contents": True, "wildcard": True, **options}
-    return FileAction(input=-1, secondary_input=0, copy=Copy(src=src, dest=dest, **given))  # type: ignore[arg-type]
+    merged = {"mode": -1, "timestamp": -1, "create_dest": True, "dir_contents": True, "wildcard": True, **options}
+    return FileAction(input=-1, secondary_input=0, copy=Copy(src=src, dest=dest, **merged))  # type: ignore[arg-type]
 
 
 def names(directory: Path) -> list[str]:
@@ -98,8 +98,8 @@ async def test_wildcards_directories_owners_and_modes(storage: LinuxStorage, tre
     await trees.edit(STEP, (BASE,), actions, [(CONTEXT,)])
     docs = where(storage, STEP) / "docs"
     assert names(docs) == ["a.txt", "b.txt", "readme"]
-    found = (docs / "a.txt").stat()
-    assert (found.st_uid, found.st_gid, found.st_mode & 0o777) == (1000, 1001, 0o600)
+    status = (docs / "a.txt").stat()
+    assert (status.st_uid, status.st_gid, status.st_mode & 0o777) == (1000, 1001, 0o600)
     assert (docs / "readme").stat().st_mode & 0o777 == 0o700
 
 
@@ -149,13 +149,13 @@ async def test_digests_cover_contents_and_not_times(trees: LinuxBuildTrees) -> N
     readings = [Selection(path="/d"), Selection(path="/f"), Selection(path="*", wildcard=True), Selection(path="/none")]
     await trees.receive(CONTEXT, archive({"d/": None, "d/x": b"1", "f": b"2"}))
     await trees.write(BASE, {"f": b"2"}, mtime_ns=5)
-    whole, file, everything, none = await trees.digests((CONTEXT,), readings)
+    tree_digest, file, everything, none = await trees.digests((CONTEXT,), readings)
     assert none == ""
-    assert len({whole, file, everything}) == 3
+    assert len({tree_digest, file, everything}) == 3
     assert (await trees.digests((BASE,), readings))[1] == file
     await trees.write(STEP, {"f": b"3"})
     changed = await trees.digests((CONTEXT, STEP), readings)
-    assert changed[0] == whole
+    assert changed[0] == tree_digest
     assert changed[1] != file
     assert changed[2] != everything
 
@@ -216,8 +216,8 @@ async def test_a_new_directory_that_contents_are_copied_into_is_roots(
     for name in ("dir", "dir/below"):
         os.chown(where(storage, BASE) / name, 100, 200)
     await trees.edit(STEP, (), [copy("/dir", "/made")], [(BASE,)])
-    made = where(storage, STEP) / "made"
-    assert (made.stat().st_uid, (made / "below").stat().st_uid) == (0, 100)
+    directory = where(storage, STEP) / "made"
+    assert (directory.stat().st_uid, (directory / "below").stat().st_uid) == (0, 100)
 
 
 async def unclaimed(digests: Sequence[Digest]) -> None:

@@ -95,7 +95,7 @@ async def test_files_are_described_and_trees_subtracted(trees: BuildTrees) -> No
     await trees.attest(BASE, (STEP,), [(b"[", b"]"), (b"[[", b"]]")])
     subjects = [{"name": "new", "digest": {"sha256": digest(b"22").removeprefix("sha256:")}}]
     assert [json.loads(body) for body in (await trees.read((BASE,), ("0", "1"))).values()] == [subjects, [subjects]]
-    assert [one.path for one in await trees.entries((CONTEXT,), "/", inside=True, pattern="s*")] == ["same"]
-    assert [one.size for one in await trees.entries((CONTEXT,), "/new", inside=False)] == [2]
+    assert [entry.path for entry in await trees.entries((CONTEXT,), "/", inside=True, pattern="s*")] == ["same"]
+    assert [entry.size for entry in await trees.entries((CONTEXT,), "/new", inside=False)] == [2]
     with pytest.raises(DriverError, match="no such file"):
         await trees.entries((STEP,), "/same", inside=False)

@@ -79,7 +79,7 @@ async def test_every_step_of_a_volume_can_be_repeated(driver) -> None:
         for step in (storage.unmount, partial(storage.detach, csi_node_id="one"), storage.delete):
             await step(volume)
             await step(volume)
-        assert [Path(each.path).name for each in mounted] == [volume.id] * 2
+        assert [Path(mount.path).name for mount in mounted] == [volume.id] * 2
 
 
 async def test_an_error_shows_no_secret_and_a_missing_mount_is_noticed() -> None:
@@ -96,7 +96,7 @@ async def test_any_response_of_a_plugin_fails_only_its_call() -> None:
         Random(1),
         encode(pb.NodeInfo(node_id="n", volumes_max=3, topology=pb.Topology(segments={"a": "b"}))),
     )
-    mutated = (bytes(random.randrange(32) if random.random() < 0.1 else each for each in valid) for _ in range(100))
+    mutated = (bytes(random.randrange(32) if random.random() < 0.1 else byte for byte in valid) for _ in range(100))
     number_in_a_map = bytes.fromhex("1a040a021001")
     async with plugged() as (storage, program):
         for answer in (*mutated, number_in_a_map, valid * 10_000):

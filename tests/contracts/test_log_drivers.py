@@ -67,11 +67,11 @@ async def test_a_driver_in_the_table_gets_a_containers_output(tmp_path: Path, la
 def test_its_options_are_checked_like_those_of_the_others() -> None:
     table = {driver.record.name: driver.record for driver in (*LOG_DRIVERS, INTERCOM)}
     check_log_options(LogConfig(type="intercom", config={"intercom-socket": "/run/intercom", "tag": "x"}), table)
-    for config, words in (
+    for config, message in (
         ({"intercom-socket": "here"}, "intercom-socket must be an absolute path"),
         ({"volume": "11"}, "unknown log opt 'volume'"),
     ):
-        with pytest.raises(Rejected, match=words):
+        with pytest.raises(Rejected, match=message):
             check_log_options(LogConfig(type="intercom", config=config), table)
     with pytest.raises(Rejected, match="no log driver named 'intercom' is registered"):
         check_log_options(LogConfig(type="intercom"))

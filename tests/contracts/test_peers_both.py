@@ -35,16 +35,16 @@ async def seen_as(network: PeerNetwork, client: Credentials, server: Credentials
             async with channel.stream:
                 await channel.stream.send_all(b"node" if channel.certificate else b"stranger")
 
-    said = b""
+    received = b""
     async with contextlib.aclosing(await network.listen(HOST, 0)) as listener, trio.open_nursery() as nursery:
         nursery.start_soon(listener.serve, lambda caller: nursery.start_soon(greet, caller))
         with contextlib.suppress(PeerGone, trio.BrokenResourceError):
             channel = await network.connect(HOST, listener.port, client)
             assert (certificates.identity_of(channel.certificate).role, channel.remote) == (Role.MANAGER, HOST)
             async with channel.stream:
-                said = b"".join([piece async for piece in channel.stream])
+                received = b"".join([piece async for piece in channel.stream])
         nursery.cancel_scope.cancel()
-    return said
+    return received
 
 
 async def test_both_sides_check_certificates(network: PeerNetwork) -> None:

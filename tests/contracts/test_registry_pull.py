@@ -119,11 +119,11 @@ async def test_a_password_opens_a_private_registry(private: TestRegistry, client
     private.push("pequod", "1", image)
     reference = parse(f"{private.address}/pequod:1")
     assert (await client.manifest(reference, AHAB)).body == image.manifest
-    for credentials, words in (
+    for credentials, message in (
         (None, "no basic auth credentials"),
         (Credentials(username="ahab", password="shark"), "unauthorized: authentication required"),
     ):
-        with pytest.raises(DriverError, match=words) as refused:
+        with pytest.raises(DriverError, match=message) as refused:
             await client.manifest(reference, credentials)
         assert refused.value.kind is ErrorKind.UNAUTHORIZED
         assert "shark" not in repr(refused.value) + repr(credentials)

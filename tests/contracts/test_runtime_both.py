@@ -311,11 +311,11 @@ async def attached_before_the_start(place: Place, launch: Launch, client: socket
 async def test_who_attaches_before_the_start_hears_all_of_it(place: Place) -> None:
     """The Streams port: the passed socket is duplicated, and the stream ends with the output."""
     launch = place.launch("echo", "ahoy")
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        assert await attached_before_the_start(place, launch, theirs) == "eof"
-        ours.setblocking(False)
-        assert ours.recv(100) == b"ahoy\n"
+    local_end, remote_end = socket.socketpair()
+    with local_end, remote_end:
+        assert await attached_before_the_start(place, launch, remote_end) == "eof"
+        local_end.setblocking(False)
+        assert local_end.recv(100) == b"ahoy\n"
     await exit_of(place.runtime, launch)
     with trio.fail_after(DEADLINE_S):
         await place.runtime.drained(launch.container_id, launch.run)
@@ -323,10 +323,10 @@ async def test_who_attaches_before_the_start_hears_all_of_it(place: Place) -> No
 
 async def test_a_client_that_has_gone_holds_nobody_up(place: Place) -> None:
     launch = place.launch("echo", "ahoy")
-    ours, theirs = socket.socketpair()
-    ours.close()
-    with theirs:
-        assert await attached_before_the_start(place, launch, theirs) == "gone"
+    local_end, remote_end = socket.socketpair()
+    local_end.close()
+    with remote_end:
+        assert await attached_before_the_start(place, launch, remote_end) == "gone"
     assert (await exit_of(place.runtime, launch)).exit_code == 0
 
 
@@ -337,7 +337,7 @@ async def test_a_start_whose_prerequisite_does_not_succeed_is_no_run(place: Plac
 
     async def attach(task_status: trio.TaskStatus[None]) -> None:
         end = await place.runtime.attach(
-            launch.container_id, theirs.fileno(), stdin=False, stdout=True, stderr=True, multiplexed=True,
+            launch.container_id, remote_end.fileno(), stdin=False, stdout=True, stderr=True, multiplexed=True,
             registered=task_status.started,
         )  # fmt: skip
         ends.append(end.reason)
@@ -348,8 +348,8 @@ async def test_a_start_whose_prerequisite_does_not_succeed_is_no_run(place: Plac
             await trio.sleep_forever()
         raise LookupError
 
-    ours, theirs = socket.socketpair()
-    with ours, theirs, trio.fail_after(DEADLINE_S):
+    local_end, remote_end = socket.socketpair()
+    with local_end, remote_end, trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             await nursery.start(attach)
             with trio.CancelScope() as scope, pytest.raises(LookupError):

@@ -30,7 +30,7 @@ async def test_output_is_in_the_log_by_stream_with_dockers_fields(port: RuntimeF
 
 
 @pytest.mark.parametrize(
-    ("program", "code", "words"),
+    ("program", "code", "message"),
     [
         ("nosuchcmd", 127, 'exec: "nosuchcmd": executable file not found in $PATH'),
         ("/nosuchcmd", 127, 'exec: "/nosuchcmd": stat /nosuchcmd: no such file or directory'),
@@ -39,14 +39,14 @@ async def test_output_is_in_the_log_by_stream_with_dockers_fields(port: RuntimeF
     ],
 )
 async def test_a_program_that_can_not_run_fails_the_start_and_leaves_nothing(
-    port: RuntimeFixture, program: str, code: int, words: str
+    port: RuntimeFixture, program: str, code: int, message: str
 ) -> None:
     launch = port.launch(program)
     with pytest.raises(DriverError) as caught:
         await port.runtime.start(launch)
     assert caught.value.exit_code == code
     assert caught.value.kind is ErrorKind.INVALID
-    assert words in caught.value.message
+    assert message in caught.value.message
     inventory = await port.runtime.list()
     assert inventory.running == inventory.exits == ()
     await gone(launch.container_id)

@@ -23,17 +23,17 @@ class Attachment:
         self.client = Client()
         self.end: StreamEnd | None = None
         self.ended, self.registered = trio.Event(), trio.Event()
-        wanted = {"stdin": False, "stdout": True, "stderr": True, "multiplexed": False, **options}
-        nursery.start_soon(self._hold, port, container_id, wanted)
+        merged = {"stdin": False, "stdout": True, "stderr": True, "multiplexed": False, **options}
+        nursery.start_soon(self._hold, port, container_id, merged)
 
-    async def _hold(self, port: RuntimeFixture, container_id: str, wanted: dict[str, object]) -> None:
+    async def _hold(self, port: RuntimeFixture, container_id: str, options: dict[str, object]) -> None:
         fd = self.client.hand_over()
         try:
             self.end = await port.runtime.attach(
                 container_id,
                 fd,
                 registered=self.registered.set,
-                **wanted,  # type: ignore[arg-type]  # keywords vary
+                **options,  # type: ignore[arg-type]  # keywords vary
             )
         finally:
             os.close(fd)
@@ -210,16 +210,16 @@ async def test_two_clients_get_the_same_output(port: RuntimeFixture) -> None:
         for attachment in both:
             await attachment.registered.wait()
         await port.runtime.start(launch)
-        found: list[bytes] = []
+        outputs: list[bytes] = []
 
         async def collect(attachment: Attachment) -> None:
-            found.append(await attachment.client.read_all())
+            outputs.append(await attachment.client.read_all())
 
         async with trio.open_nursery() as readers:
             for attachment in both:
                 readers.start_soon(collect, attachment)
     expected = "".join(f"{n}\n" for n in range(1, 50001)).encode()
-    assert found == [expected, expected]
+    assert outputs == [expected, expected]
     await port.runtime.drained(launch.container_id, 1)
     assert logged(launch).encode() == expected
 

@@ -56,17 +56,17 @@ async def written(storage: LinuxStorage, *images: SavedImage) -> bytes:
 
 async def test_a_plain_layer_is_compressed_to_the_same_bytes_each_time(storage: LinuxStorage) -> None:
     """IMG-07."""
-    plain = layer_of({"noise": os.urandom(3_000_000), "zeros": bytes(3_000_000)})
-    stored = await storage.blobs.ingest(stream(plain))
+    uncompressed = layer_of({"noise": os.urandom(3_000_000), "zeros": bytes(3_000_000)})
+    stored = await storage.blobs.ingest(stream(uncompressed))
     seen: list[int] = []
-    made = await storage.archives.compress_layer(stored.digest, nobody, lambda done, _: seen.append(done))
-    body = b"".join([part async for part in storage.blobs.stream(made.digest)])
-    assert (digest(body), len(body)) == (made.digest, made.size)
-    assert made.media_type == "application/vnd.docker.image.rootfs.diff.tar.gzip"
-    assert gzip.decompress(body) == plain
-    assert seen[-1] == len(plain)
-    await storage.blobs.discard(made.digest)
-    assert await storage.archives.compress_layer(stored.digest, nobody) == made
+    compressed = await storage.archives.compress_layer(stored.digest, nobody, lambda done, _: seen.append(done))
+    body = b"".join([part async for part in storage.blobs.stream(compressed.digest)])
+    assert (digest(body), len(body)) == (compressed.digest, compressed.size)
+    assert compressed.media_type == "application/vnd.docker.image.rootfs.diff.tar.gzip"
+    assert gzip.decompress(body) == uncompressed
+    assert seen[-1] == len(uncompressed)
+    await storage.blobs.discard(compressed.digest)
+    assert await storage.archives.compress_layer(stored.digest, nobody) == compressed
 
 
 @pytest.mark.parametrize("squeeze", [bytes, gzip.compress])
@@ -99,10 +99,10 @@ async def test_an_oci_layout_keeps_its_manifest(storage: LinuxStorage) -> None:
 
 async def test_what_is_saved_loads_again_the_same(storage: LinuxStorage, tmp_path: Path) -> None:
     first, second = two_layers(), two_layers(oci=True)
-    (one,) = await load(storage, stream(first.docker_archive("one:1", "one:2")))
+    (loaded,) = await load(storage, stream(first.docker_archive("one:1", "one:2")))
     (two,) = await load(storage, stream(second.oci_archive("docker.io/library/two:1")))
-    archive = await written(storage, saved(one), saved(two))
-    assert archive == await written(storage, saved(one), saved(two))
+    archive = await written(storage, saved(loaded), saved(two))
+    assert archive == await written(storage, saved(loaded), saved(two))
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         names = tar.getnames()
         assert {"index.json", "manifest.json", "oci-layout", "repositories"} <= set(names)
@@ -110,7 +110,7 @@ async def test_what_is_saved_loads_again_the_same(storage: LinuxStorage, tmp_pat
         docker = json.load(tar.extractfile("manifest.json"))  # type: ignore[arg-type]
         assert [entry["RepoTags"] for entry in docker] == [["one:1", "one:2"], ["two:1"]]
     other = LinuxStorage(str(tmp_path / "other"))
-    assert await load(other, stream(archive)) == (one, two)
+    assert await load(other, stream(archive)) == (loaded, two)
 
 
 async def test_layers_shared_by_links_are_found(storage: LinuxStorage) -> None:
@@ -156,8 +156,10 @@ async def test_an_import_is_one_plain_layer(storage: LinuxStorage) -> None:
     for archive in (layer, gzip.compress(layer), lzma.compress(layer), bz2.compress(layer)):
         imported = await storage.archives.import_layer(hesitant(archive), nobody)
         assert imported.diff_id == imported.blob.digest == digest(layer)
-    found = await storage.layers.unpack(imported.blob.digest, imported.blob.media_type, DiffID(imported.diff_id), None)
-    assert found.size == 1
+    unpacked = await storage.layers.unpack(
+        imported.blob.digest, imported.blob.media_type, DiffID(imported.diff_id), None
+    )
+    assert unpacked.size == 1
 
 
 async def test_what_becomes_a_blob_is_claimed_before(storage: LinuxStorage) -> None:
@@ -165,7 +167,7 @@ async def test_what_becomes_a_blob_is_claimed_before(storage: LinuxStorage) -> N
     claimed: list[str] = []
 
     async def claim(digests: Sequence[str]) -> None:
-        assert not any([await storage.blobs.has(Digest(each)) for each in digests])
+        assert not any([await storage.blobs.has(Digest(blob_digest)) for blob_digest in digests])
         claimed.extend(digests)
 
     image = two_layers()
@@ -188,10 +190,10 @@ async def test_cancelling_a_load_leaves_nothing(storage: LinuxStorage) -> None:
 
 def early_trees(storage: LinuxStorage) -> dict[int, set[str]]:
     """Return the files of layers that were unpacked in advance, by the inode of their root."""
-    found = {}
+    listings = {}
     for diff in Path(storage.layout.temporary).glob("layer-*/diff"):
-        found[diff.stat().st_ino] = set(os.listdir(diff))
-    return found
+        listings[diff.stat().st_ino] = set(os.listdir(diff))
+    return listings
 
 
 @pytest.mark.parametrize("compress", ["", "gzip", "zstd"])
@@ -212,8 +214,8 @@ async def test_layers_are_unpacked_while_their_archive_still_comes(storage: Linu
         parent, roots = None, []
         for layer in loaded.layers:
             blob = layer.blob
-            made = await storage.layers.unpack(blob.digest, blob.media_type, layer.diff_id, parent)
-            parent = made.chain_id
+            unpacked = await storage.layers.unpack(blob.digest, blob.media_type, layer.diff_id, parent)
+            parent = unpacked.chain_id
             roots.append(os.stat(storage.layers.lowers([parent])[0]).st_ino)
     assert {frozenset(seen[root]) for root in roots} == {frozenset({"a"}), frozenset({"a", "b"})}
     assert os.listdir(storage.layout.temporary) == []

@@ -64,9 +64,9 @@ async def place(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     async with trio.open_nursery() as nursery:
         machine = Machine(Random(1), nursery, lambda: 1)
         machine.blobs[BLOB] = CONFIG
-        given = (machine, Gate(), Faults(Random(1)))
+        common = (machine, Gate(), Faults(Random(1)))
         parts = (SimulatedBlobs, SimulatedLayers, SimulatedRootFilesystems)
-        yield Place(*(part(*given) for part in parts), SimulatedFolders(*given), SimulatedVolumes(*given))
+        yield Place(*(part(*common) for part in parts), SimulatedFolders(*common), SimulatedVolumes(*common))
         machine.close()
         nursery.cancel_scope.cancel()
 

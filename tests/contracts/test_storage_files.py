@@ -81,8 +81,13 @@ async def test_stat_speaks_gos_file_modes(storage: LinuxStorage) -> None:
     os.mkfifo(f"{rootfs.upper}/fifo", 0o640)
     os.utime(f"{rootfs.upper}/fifo", ns=(0, 1_500_000_000))
     root = root_of(rootfs)
-    found = await storage.files.stat(root, "dir/file")
-    assert (found.name, found.size, found.mode, found.mtime) == ("file", 5, 0o644, "1970-01-01T00:00:00Z")
+    entry_stat = await storage.files.stat(root, "dir/file")
+    assert (entry_stat.name, entry_stat.size, entry_stat.mode, entry_stat.mtime) == (
+        "file",
+        5,
+        0o644,
+        "1970-01-01T00:00:00Z",
+    )
     assert (await storage.files.stat(root, "/dir/")).mode == 1 << 31 | 0o755
     link = await storage.files.stat(root, "/link")
     assert (link.mode, link.link_target) == (1 << 27 | 0o777, "/dir/file")
@@ -98,9 +103,9 @@ async def test_stat_speaks_gos_file_modes(storage: LinuxStorage) -> None:
 async def test_an_archive_is_named_after_the_last_part_of_its_path(storage: LinuxStorage) -> None:
     rootfs = await rootfs_of(storage, layer_of({"a": None, "a/b": None, "a/b/f": b"x" * 300_000, "a/b/g": b"y"}))
     root = root_of(rootfs)
-    found = await tar_of(storage.files.archive(root, "/a/b"))
-    assert found.getnames() == ["b", "b/f", "b/g"]
-    assert found.extractfile("b/f").read() == b"x" * 300_000  # type: ignore[union-attr]
+    members = await tar_of(storage.files.archive(root, "/a/b"))
+    assert members.getnames() == ["b", "b/f", "b/g"]
+    assert members.extractfile("b/f").read() == b"x" * 300_000  # type: ignore[union-attr]
     assert (await tar_of(storage.files.archive(root, "/a/b/."))).getnames() == [".", "./f", "./g"]
     assert (await tar_of(storage.files.archive(root, "a/b/g"))).getnames() == ["g"]
     with pytest.raises(DriverError) as refused:
@@ -127,13 +132,13 @@ async def test_extracting_merges_into_the_read_write_layer(storage: LinuxStorage
     assert (await tar_of(storage.files.archive(root, "/dir"))).getnames() == [
         "dir", "dir/deep", "dir/deep/er", "dir/new", "dir/old"
     ]  # fmt: skip
-    for path, fault, words in (
+    for path, fault, message in (
         ("/file", ErrorKind.INVALID, "extraction point is not a directory"),
         ("/none", ErrorKind.NOT_FOUND, f"Could not find the file /none in container {CONTAINER}"),
     ):
         with pytest.raises(DriverError) as refused:
             await storage.files.extract(root, path, stream(layer_of({"x": bytes(1_000_000)})), **requests)
-        assert (refused.value.kind, refused.value.message) == (fault, words)
+        assert (refused.value.kind, refused.value.message) == (fault, message)
     with pytest.raises(DriverError, match="container rootfs is marked read-only"):
         await storage.files.extract(root_of(rootfs, readonly=True), "/", stream(layer_of({"x": b""})), **requests)
     with pytest.raises(DriverError) as refused:
@@ -160,8 +165,8 @@ async def test_copied_files_can_be_given_to_the_containers_user(storage: LinuxSt
         root_of(rootfs, user="app"), "/", stream(layer_of({"mine": b""})),
         no_overwrite_dir_non_dir=False, copy_uid_gid=True,
     )  # fmt: skip
-    found = os.stat(f"{rootfs.upper}/mine")
-    assert (found.st_uid, found.st_gid) == (1234, 2345)
+    status = os.stat(f"{rootfs.upper}/mine")
+    assert (status.st_uid, status.st_gid) == (1234, 2345)
 
 
 async def test_links_never_lead_out_of_the_container(storage: LinuxStorage, tmp_path: Path) -> None:
@@ -243,8 +248,8 @@ async def test_changes_and_their_archive_show_what_the_container_wrote(storage: 
     assert claimed == [layer.blob.digest]
     archive = Path(storage.blobs.path(layer.blob.digest))
     assert layer.diff_id == layer.blob.digest == "sha256:" + hashlib.sha256(archive.read_bytes()).hexdigest()
-    with tarfile.open(archive) as found:
-        names = found.getnames()
+    with tarfile.open(archive) as tar:
+        names = tar.getnames()
     assert {".wh.gone", "keep/edit"} <= set(names)
     assert "keep/same" not in names
     assert {"again/.wh..wh..opq", "again/.wh.hidden"} & set(names)

@@ -209,15 +209,15 @@ async def test_unpacking_twice_is_unpacking_once(storage: LinuxStorage) -> None:
 async def test_a_layer_waits_for_the_one_below_also_when_another_gives_that_up(storage: LinuxStorage) -> None:
     for attempt in range(8):  # after the first one ends, any of the others may continue first
         lower, upper = layer_of({f"lower{attempt}": b"l" * 100_000}), layer_of({f"upper{attempt}": b"u"})
-        blobs = [(await storage.blobs.ingest(stream(each))).digest for each in (lower, upper)]
-        below, above = (DiffID(digest(each)) for each in (lower, upper))
+        blobs = [(await storage.blobs.ingest(stream(content))).digest for content in (lower, upper)]
+        below, above = (DiffID(digest(content)) for content in (lower, upper))
         unpack = partial(storage.layers.unpack, blobs[0], "", below, None)
-        async with trio.open_nursery() as ours, trio.open_nursery() as others:
+        async with trio.open_nursery() as nursery, trio.open_nursery() as others:
             others.start_soon(unpack)
             await trio.lowlevel.checkpoint()
-            ours.start_soon(unpack)
+            nursery.start_soon(unpack)
             await trio.lowlevel.checkpoint()
-            ours.start_soon(storage.layers.unpack, blobs[1], "", above, ChainID(below))
+            nursery.start_soon(storage.layers.unpack, blobs[1], "", above, ChainID(below))
             await trio.lowlevel.checkpoint()
             others.cancel_scope.cancel()
         assert len((await storage.layers.inventory()).layers) == 2 * (attempt + 1)
@@ -263,8 +263,8 @@ async def test_an_implied_directory_takes_the_attributes_of_the_one_below(
         entry.type, entry.mode, entry.uid, entry.mtime = tarfile.DIRTYPE, 0o2750, 1000, 77
         tar.addfile(entry)
     chain = await unpacked(storage, out.getvalue(), layer_of({"home/user/file": b""}))
-    found = os.stat(f"{storage.layers.lowers(chain)[0]}/home/user")
-    assert (stat.S_IMODE(found.st_mode), found.st_uid, found.st_mtime) == (0o2750, 1000, 77)
+    status = os.stat(f"{storage.layers.lowers(chain)[0]}/home/user")
+    assert (stat.S_IMODE(status.st_mode), status.st_uid, status.st_mtime) == (0o2750, 1000, 77)
 
 
 @pytest.mark.parametrize("kind", [tarfile.SYMTYPE, tarfile.DIRTYPE])
@@ -327,31 +327,31 @@ async def test_a_layer_of_another_boot_is_made_again_unless_durable(storage: Lin
 
 @pytest.mark.parametrize("kind", ["tree", "ground"])
 async def test_the_sweeper_abandons_what_an_earlier_run_left_and_nothing_else(tmp_path: Path, kind: str) -> None:
-    def made(storage: LinuxStorage) -> str:
+    def create(storage: LinuxStorage) -> str:
         path = storage.layout.new_temporary("layer") if kind == "tree" else storage.layout.new_ground()
         os.mkdir(path)
         return path
 
     now = LinuxStorage(str(tmp_path))
-    left, current = made(LinuxStorage(str(tmp_path))), made(now)
+    leftover, current = create(LinuxStorage(str(tmp_path))), create(now)
     with trio.move_on_after(0.2):
         await now.sweep()
     assert os.path.exists(current)
-    assert not os.path.exists(left)
+    assert not os.path.exists(leftover)
 
 
 async def test_the_sweeper_reports_deleted_inodes_by_region(
     storage: LinuxStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[dict[int, int]] = []
-    monkeypatch.setattr(InodePlacer, "deleted", lambda _, counts: told.append(counts))
+    reports: list[dict[int, int]] = []
+    monkeypatch.setattr(InodePlacer, "deleted", lambda _, counts: reports.append(counts))
     thrown_away = storage.layout.new_temporary("layer")
     (Path(thrown_away) / "below").mkdir(parents=True)
     (Path(thrown_away) / "below" / "file").touch()
     expected = Counter(region_of(str(path)) for path in Path(thrown_away).rglob("*"))
     storage.layout.discard(thrown_away)
     await storage.sweep_once()
-    assert told == [expected]
+    assert reports == [expected]
 
 
 async def test_sweeping_waits_for_what_is_being_taken_in(
@@ -406,9 +406,9 @@ async def test_attributes_and_hard_links_stay_through_all_layers(storage: LinuxS
     chain = await unpacked(storage, tar_of_odd_files(), layer_of({"more": b""}))
     rootfs = await storage.rootfs.prepare(CONTAINER, chain, volatile=False)
     with mounted(rootfs, tmp_path / "merged") as root:
-        found = os.lstat(root / "tool")
-        assert (stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid, found.st_mtime) == (0o4755, 7, 8, 77)
-        assert os.lstat(root / "same").st_ino == found.st_ino
+        status = os.lstat(root / "tool")
+        assert (stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid, status.st_mtime) == (0o4755, 7, 8, 77)
+        assert os.lstat(root / "same").st_ino == status.st_ino
         assert os.readlink(root / "link") == "tool"
         assert os.lstat(root / "null").st_rdev == os.makedev(1, 3)
         assert stat.S_ISFIFO(os.lstat(root / "pipe").st_mode)

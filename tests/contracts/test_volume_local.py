@@ -58,7 +58,7 @@ async def test_a_name_may_be_as_long_as_the_file_system_has_them(volumes: LocalV
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         ({"colour": "white"}, 'invalid option: "colour"'),
         ({"device": "tmpfs"}, 'missing required option: "type"'),
@@ -67,12 +67,12 @@ async def test_a_name_may_be_as_long_as_the_file_system_has_them(volumes: LocalV
     ],
 )
 async def test_options_that_make_no_sense_are_refused(
-    volumes: LocalVolumes, options: dict[str, str], words: str
+    volumes: LocalVolumes, options: dict[str, str], message: str
 ) -> None:
     """VOL-07."""
     with pytest.raises(DriverError) as refused:
         await volumes.create(NAME, options)
-    assert (refused.value.kind, refused.value.message) == (ErrorKind.INVALID, words)
+    assert (refused.value.kind, refused.value.message) == (ErrorKind.INVALID, message)
 
 
 async def test_a_name_that_could_be_a_path_is_refused(volumes: LocalVolumes) -> None:
@@ -139,8 +139,8 @@ async def test_an_empty_volume_is_filled_from_the_image_once(volumes: LocalVolum
     assert sorted(os.listdir(path)) == ["above", "below", "link", "twin"]
     assert os.stat(f"{path}/above").st_ino == os.stat(f"{path}/twin").st_ino
     assert os.getxattr(f"{path}/above", "user.note") == b"n"
-    found = os.stat(path)
-    assert (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)) == (33, 34, 0o2770)
+    status = os.stat(path)
+    assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (33, 34, 0o2770)
     os.unlink(f"{path}/below")
     await volumes.fill([Fill(NAME, "/srv/www")], (str(high), str(low)))
     assert not os.path.exists(f"{path}/below")

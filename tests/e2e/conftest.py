@@ -21,10 +21,10 @@ def module_engine(start_path: str) -> Iterator[Engine]:
 @pytest.fixture
 def engine(module_engine: Engine) -> Iterator[Engine]:
     """The module's engine, which has only busybox when the test begins."""
-    told = len(module_engine.log.read_text())
+    log_length = len(module_engine.log.read_text())
     yield module_engine
     clear(module_engine)
-    complaints = module_engine.log.read_text()[told:]
+    complaints = module_engine.log.read_text()[log_length:]
     assert "Traceback" not in complaints, complaints[-6000:]
     assert stalls.MESSAGE not in complaints, complaints[-6000:]
 

@@ -82,7 +82,7 @@ async def test_a_branch_a_tag_and_a_commit_are_found(served: tuple[Path, str], t
 
 async def test_what_is_not_there_is_said_so(served: tuple[Path, str], tmp_path: Path) -> None:
     url = served[1]
-    for number, (wanted, words) in enumerate((
+    for number, (checkout, message) in enumerate((
         (Checkout(reference="no"), "repository does not contain ref no"),
         (Checkout(reference="--upload-pack=touch x"), "invalid git ref"),
         (Checkout(checksum="xyz"), "invalid checksum"),
@@ -90,8 +90,8 @@ async def test_what_is_not_there_is_said_so(served: tuple[Path, str], tmp_path: 
     )):  # fmt: skip
         into = tmp_path / str(number)
         into.mkdir()
-        with pytest.raises(DriverError, match=words):
-            await check_out(Repository(url=url), wanted, str(into))
+        with pytest.raises(DriverError, match=message):
+            await check_out(Repository(url=url), checkout, str(into))
 
 
 async def test_a_password_goes_to_the_server_and_into_no_message(served: tuple[Path, str], tmp_path: Path) -> None:

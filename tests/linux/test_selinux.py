@@ -68,8 +68,8 @@ def test_a_tree_is_labelled_but_not_where_its_links_lead(tmp_path: Path) -> None
     except OSError:
         pytest.skip("this file system has no labels")
     relabel(str(tmp_path / "tree"), label)
-    found = [os.getxattr(tmp_path / name, XATTR).decode() for name in ("tree", "tree/inner", "outside")]
-    assert found == [f"{label}\0", f"{label}\0", f"{label}:c1\0"]
+    labels = [os.getxattr(tmp_path / name, XATTR).decode() for name in ("tree", "tree/inner", "outside")]
+    assert labels == [f"{label}\0", f"{label}\0", f"{label}:c1\0"]
     (tmp_path / "home").symlink_to("/home/no-such-user")
     with pytest.raises(DriverError, match="not allowed"):
         relabel(str(tmp_path / "home"), label)

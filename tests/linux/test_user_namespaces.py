@@ -28,7 +28,7 @@ def test_lines_of_a_user_by_name_and_by_number(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("remap", "words"),
+    ("remap", "message"),
     [
         ("nosuchuser", "lookup failed"),
         ("nobody:nosuchgroup", "lookup failed"),
@@ -38,9 +38,9 @@ def test_lines_of_a_user_by_name_and_by_number(tmp_path: Path) -> None:
         ("root:root", "root cannot be mapped"),
     ],
 )
-def test_unknown_users_and_groups_are_refused(remap: str, words: str, tmp_path: Path) -> None:
+def test_unknown_users_and_groups_are_refused(remap: str, message: str, tmp_path: Path) -> None:
     """SEC-10: at the start of the engine, before anything is created."""
-    with pytest.raises(ConfigError, match=words):
+    with pytest.raises(ConfigError, match=message):
         user_namespaces.id_map_of(remap, tmp_path)
 
 

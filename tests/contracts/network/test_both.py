@@ -47,12 +47,12 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
         return
     async with trio.open_nursery() as nursery:
         machine = Machine(Random(1), nursery, lambda: 1)
-        given = (machine, Gate(), Faults(Random(1)))
+        common = (machine, Gate(), Faults(Random(1)))
         networking = SimpleNamespace(
-            networks=SimulatedNetworks(*given),
-            sandboxes=SimulatedSandboxes(*given),
-            resolver=SimulatedResolver(*given[1:]),
-            inspector=SimulatedNetworkInspector(*given),
+            networks=SimulatedNetworks(*common),
+            sandboxes=SimulatedSandboxes(*common),
+            resolver=SimulatedResolver(*common[1:]),
+            inspector=SimulatedNetworkInspector(*common),
         )
         world = World(cast(Any, networking), cast(Any, None), -1, nursery)
         yield world
@@ -83,51 +83,51 @@ async def test_a_network_that_is_no_bridge_leaves_nothing_in_the_kernel(world: W
 async def test_the_hosts_own_interfaces_are_told_apart_from_those_of_networks(world: World) -> None:
     """SWM-01: a node of a swarm must not use addresses of container networks."""
     spec = await world.network(18)
-    found = await world.networking.networks.interfaces()
-    assert [each.addresses for each in found if each.engine_made] == [spec.gateways]
-    assert any(each.addresses for each in found if not each.engine_made)
+    interfaces = await world.networking.networks.interfaces()
+    assert [interface.addresses for interface in interfaces if interface.engine_made] == [spec.gateways]
+    assert any(interface.addresses for interface in interfaces if not interface.engine_made)
 
 
 async def test_what_is_joined_is_in_the_inventory_and_what_left_is_not(world: World) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2, WEB, DNS)
-    found = await inventory(world)
-    assert found.veths == (one.joins[0].endpoint.endpoint_id[:7],)
-    assert {(port.host_port, port.protocol) for port in found.ports} == {(8080, "tcp"), (5353, "udp")}
+    container = await world.container(spec, 2, WEB, DNS)
+    present = await inventory(world)
+    assert present.veths == (container.joins[0].endpoint.endpoint_id[:7],)
+    assert {(port.host_port, port.protocol) for port in present.ports} == {(8080, "tcp"), (5353, "udp")}
     for _ in range(2):
-        await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
-    found = await inventory(world)
-    assert found.veths == found.ports == ()
+        await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
+    present = await inventory(world)
+    assert present.veths == present.ports == ()
 
 
 async def test_interfaces_disappear_with_their_namespace_and_ports_when_withdrawn(world: World) -> None:
-    one = await world.container(await world.network(18), 2, WEB)
-    world.end(one)
+    container = await world.container(await world.network(18), 2, WEB)
+    world.end(container)
     with trio.fail_after(10):
         while (await inventory(world)).veths:
             await trio.sleep(0.01)  # the kernel destroys a namespace in the background, without an event
     assert len((await inventory(world)).ports) == 1
-    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=True)
+    await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=True)
     assert (await inventory(world)).ports == ()
 
 
 async def test_a_namespace_that_somebody_holds_keeps_its_interface_though_its_owner_is_gone(world: World) -> None:
     """If the owner knows that the namespace is shared, it removes the interface."""
-    one = await world.container(await world.network(18), 2)
-    shared = os.dup(one.netns_fd)
-    world.end(one)
-    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=True)
+    container = await world.container(await world.network(18), 2)
+    shared = os.dup(container.netns_fd)
+    world.end(container)
+    await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=True)
     assert len((await inventory(world)).veths) == 1
-    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+    await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
     assert (await inventory(world)).veths == ()
     os.close(shared)
 
 
 async def test_several_endpoints_are_joined_at_once_and_left_one_by_one(world: World) -> None:
-    one = await world.container_on(await world.network(18), await world.network(19))
-    first, second = (join.endpoint.endpoint_id[:7] for join in one.joins)
+    container = await world.container_on(await world.network(18), await world.network(19))
+    first, second = (join.endpoint.endpoint_id[:7] for join in container.joins)
     assert set((await inventory(world)).veths) == {first, second}
-    await world.networking.sandboxes.leave(one.container_id, one.joins[:1], sandbox_gone=False)
+    await world.networking.sandboxes.leave(container.container_id, container.joins[:1], sandbox_gone=False)
     assert (await inventory(world)).veths == (second,)
 
 
@@ -143,19 +143,21 @@ async def test_joining_is_all_or_nothing(world: World) -> None:
     ]
     with pytest.raises(DriverError):
         await world.networking.sandboxes.join(container_id, netns_fd, joins)
-    found = await inventory(world)
-    assert found.veths == found.ports == ()
+    present = await inventory(world)
+    assert present.veths == present.ports == ()
     os.close(netns_fd)
 
 
 async def test_an_interface_that_exists_is_not_joined_twice(world: World) -> None:
     first, second = await world.network(18), await world.network(19)
-    one = await world.container(first, 2)
+    container = await world.container(first, 2)
     with pytest.raises(DriverError, match="file exists"):
         await world.networking.sandboxes.join(
-            one.container_id, one.netns_fd, [world.plan_join(second, one.container_id, 3, interface="eth0")]
+            container.container_id,
+            container.netns_fd,
+            [world.plan_join(second, container.container_id, 3, interface="eth0")],
         )
-    assert (await inventory(world)).veths == (one.joins[0].endpoint.endpoint_id[:7],)
+    assert (await inventory(world)).veths == (container.joins[0].endpoint.endpoint_id[:7],)
 
 
 async def test_nothing_is_published_for_an_internal_network(world: World) -> None:
@@ -164,22 +166,22 @@ async def test_nothing_is_published_for_an_internal_network(world: World) -> Non
 
 
 async def test_stray_objects_are_found_and_removed_and_the_rest_stays(world: World) -> None:
-    mine, orphan = await world.network(18), await world.network(19)
-    stays = await world.container(mine, 2, WEB)
+    known_network, orphan = await world.network(18), await world.network(19)
+    stays = await world.container(known_network, 2, WEB)
     await world.container(orphan, 2, DNS)
     inspector = world.networking.inspector
     leased = frozenset({stays.joins[0].endpoint.endpoint_id})
-    ledger = Ledger(networks=(mine,), leased=leased, ports=frozenset({WEB}), recovering=True)
-    found = await inspector.inspect(ledger)
-    assert {each.kind for each in found} >= {"bridge", "veth", "published port"}
-    assert {each.deviation for each in found} == {Deviation.STRAY}
-    for difference in found:
+    ledger = Ledger(networks=(known_network,), leased=leased, ports=frozenset({WEB}), recovering=True)
+    differences = await inspector.inspect(ledger)
+    assert {difference.kind for difference in differences} >= {"bridge", "veth", "published port"}
+    assert {difference.deviation for difference in differences} == {Deviation.STRAY}
+    for difference in differences:
         await inspector.repair(difference, ledger)
     assert await inspector.inspect(ledger) == []
-    left = await inventory(world)
-    assert left.bridges == (mine.network_id[:12],)
-    assert left.veths == (stays.joins[0].endpoint.endpoint_id[:7],)
-    assert left.ports == (WEB,)
+    remaining = await inventory(world)
+    assert remaining.bridges == (known_network.network_id[:12],)
+    assert remaining.veths == (stays.joins[0].endpoint.endpoint_id[:7],)
+    assert remaining.ports == (WEB,)
 
 
 async def test_a_bridge_that_is_gone_is_found_and_made_again(world: World) -> None:
@@ -187,55 +189,55 @@ async def test_a_bridge_that_is_gone_is_found_and_made_again(world: World) -> No
     ledger = Ledger(networks=(spec,), recovering=True)
     assert await world.networking.inspector.inspect(ledger) == []
     await world.networking.networks.remove(spec)
-    found = await world.networking.inspector.inspect(ledger)
-    assert {(each.kind, each.deviation) for each in found} >= {("bridge", Deviation.MISSING)}
-    for difference in found:
+    differences = await world.networking.inspector.inspect(ledger)
+    assert {(difference.kind, difference.deviation) for difference in differences} >= {("bridge", Deviation.MISSING)}
+    for difference in differences:
         await world.networking.inspector.repair(difference, ledger)
     assert await world.networking.inspector.inspect(ledger) == []
 
 
 async def test_a_namespace_of_nobody_is_not_entered(world: World) -> None:
     nobody = 2**22 - 1
-    for asked in (world.networking.sandboxes.enter, world.networking.sandboxes.free_interface):
+    for method in (world.networking.sandboxes.enter, world.networking.sandboxes.free_interface):
         with pytest.raises(DriverError):
-            await asked(ContainerID(secrets.token_hex(32)), nobody)
+            await method(ContainerID(secrets.token_hex(32)), nobody)
 
 
 async def test_a_container_resolves_the_names_of_its_networks_until_serving_stops(world: World) -> None:
     """The Resolver port: serving again changes the networks, a zone is replaced as a whole, and stopping may be
     repeated."""
     front, back = await world.network(18), await world.network(19)
-    one = await world.container(front, 2)
+    container = await world.container(front, 2)
     resolver = world.networking.resolver
     resolver.publish(front.network_id, [NameRecord(name="web", ipv4_address="172.18.0.5")])
     resolver.publish(back.network_id, [NameRecord(name="db", ipv4_address="172.19.0.6")])
-    await resolver.serve(one.container_id, one.netns_fd, [front.network_id], [])
-    assert await names(world, one, "web", "db") == ["172.18.0.5"]
-    await resolver.serve(one.container_id, one.netns_fd, [front.network_id, back.network_id], [])
-    assert await names(world, one, "web", "db") == ["172.18.0.5", "172.19.0.6"]
+    await resolver.serve(container.container_id, container.netns_fd, [front.network_id], [])
+    assert await names(world, container, "web", "db") == ["172.18.0.5"]
+    await resolver.serve(container.container_id, container.netns_fd, [front.network_id, back.network_id], [])
+    assert await names(world, container, "web", "db") == ["172.18.0.5", "172.19.0.6"]
     resolver.publish(front.network_id, [NameRecord(name="other", ipv4_address="172.18.0.7")])
-    assert await names(world, one, "web", "other") == ["172.18.0.7"]
+    assert await names(world, container, "web", "other") == ["172.18.0.7"]
     resolver.publish(front.network_id, [])
-    assert await names(world, one, "other") == []
+    assert await names(world, container, "other") == []
     for _ in range(2):
-        await resolver.stop_serving(one.container_id)
+        await resolver.stop_serving(container.container_id)
     with trio.fail_after(30):
         while True:  # The resolver closes its sockets in the background, and drops a query that arrives meanwhile.
             with trio.move_on_after(0.2):
-                if await names(world, one, "db") == []:
+                if await names(world, container, "db") == []:
                     break
 
 
-async def names(world: World, container: Container, *asked: str) -> list[str]:
+async def names(world: World, container: Container, *queried: str) -> list[str]:
     """Return the addresses of those names that can be resolved."""
     resolver = world.networking.resolver
     if isinstance(resolver, SimulatedResolver):
-        records = [record for name in asked for record in resolver.records(container.container_id, name)]
+        records = [record for name in queried for record in resolver.records(container.container_id, name)]
         return [record.ipv4_address for record in records]
-    found = []
-    for name in asked:
+    addresses = []
+    for name in queried:
         packet = dnslib.DNSRecord.question(name).pack()
         with contextlib.suppress(ConnectionRefusedError):
             answer = dnslib.DNSRecord.parse(await exchange_udp(world, container.netns_fd, "127.0.0.11", packet))
-            found += [str(row.rdata) for row in answer.rr]
-    return found
+            addresses += [str(row.rdata) for row in answer.rr]
+    return addresses

@@ -49,10 +49,10 @@ async def test_a_driver_of_another_kind_connects_containers(namespace: None) -> 
             "overlay",
         ]
         spec = await world.network(18, driver="cable", subnets=("172.18.0.0/24",), gateways=("172.18.0.1",))
-        one = await world.container(spec, 2)
-        await world.serve_tcp(one.netns_fd, 80)
+        container = await world.container(spec, 2)
+        await world.serve_tcp(container.netns_fd, 80)
         assert await world.ask_tcp(-1, "172.18.0.2", 80) == "80 172.18.0.1"
-        await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+        await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
         assert not [name for name in link_names() if name.startswith("cable")]
         await world.networking.networks.remove(spec)
 
@@ -73,8 +73,8 @@ async def test_a_macvlan_container_is_on_the_wire_of_its_parent(namespace: None)
             if error.kind is not ErrorKind.NOT_IMPLEMENTED:
                 raise
             pytest.skip(error.message)
-        one = await world.container(spec, 7)
+        container = await world.container(spec, 7)
         await world.serve_tcp(world.outside_fd, 80)
-        assert await world.ask_tcp(one.netns_fd, OUTSIDE_ADDRESS, 80) == "80 10.99.0.7"
-        await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
-        assert not await world.reaches(one.netns_fd, OUTSIDE_ADDRESS, 80)
+        assert await world.ask_tcp(container.netns_fd, OUTSIDE_ADDRESS, 80) == "80 10.99.0.7"
+        await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
+        assert not await world.reaches(container.netns_fd, OUTSIDE_ADDRESS, 80)

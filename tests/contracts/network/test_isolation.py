@@ -37,36 +37,36 @@ ICC_OFF = {"com.docker.network.bridge.enable_icc": "false"}
 
 
 async def test_networks_are_isolated_from_each_other(world: World) -> None:
-    one = await world.container(await world.network(18), 2)
+    container = await world.container(await world.network(18), 2)
     two = await world.container(await world.network(19), 2, published(8080))
     await world.serve_tcp(two.netns_fd, 80)
-    assert not await world.reaches(one.netns_fd, two.address, 80)
+    assert not await world.reaches(container.netns_fd, two.address, 80)
 
 
 async def test_an_unpublished_port_is_not_reached_from_another_host(world: World) -> None:
-    one = await world.container(await world.network(18), 2, published(8080))
-    await world.serve_tcp(one.netns_fd, 80)
-    await world.serve_tcp(one.netns_fd, 81)
-    assert not await world.reaches(world.outside_fd, one.address, 81)
-    assert not await world.reaches(world.outside_fd, one.address, 80)
+    container = await world.container(await world.network(18), 2, published(8080))
+    await world.serve_tcp(container.netns_fd, 80)
+    await world.serve_tcp(container.netns_fd, 81)
+    assert not await world.reaches(world.outside_fd, container.address, 81)
+    assert not await world.reaches(world.outside_fd, container.address, 80)
 
 
 async def test_gateway_mode_nat_unprotected_lets_other_hosts_reach_unpublished_ports(world: World) -> None:
     """NET-08."""
     spec = await world.network(18, options={"com.docker.network.bridge.gateway_mode_ipv4": "nat-unprotected"})
-    one = await world.container(spec, 2)
-    await world.serve_tcp(one.netns_fd, 81)
-    assert await world.ask_tcp(world.outside_fd, one.address, 81) == "81 10.99.0.2"
+    container = await world.container(spec, 2)
+    await world.serve_tcp(container.netns_fd, 81)
+    assert await world.ask_tcp(world.outside_fd, container.address, 81) == "81 10.99.0.2"
 
 
 async def test_an_internal_network_reaches_its_own_and_nothing_else(world: World) -> None:
     spec = await world.network(18, internal=True)
-    one = await world.container(spec, 2, published(8080))
+    container = await world.container(spec, 2, published(8080))
     two = await world.container(spec, 3)
     await world.serve_tcp(two.netns_fd, 80)
     await world.serve_tcp(world.outside_fd, 7000)
-    assert await world.ask_tcp(one.netns_fd, two.address, 80) == f"80 {one.address}"
-    assert not await world.reaches(one.netns_fd, "10.99.0.2", 7000)
+    assert await world.ask_tcp(container.netns_fd, two.address, 80) == f"80 {container.address}"
+    assert not await world.reaches(container.netns_fd, "10.99.0.2", 7000)
     assert not await world.reaches(world.outside_fd, two.address, 80)
     assert not await world.reaches(world.outside_fd, HOST_ADDRESS, 8080)
 
@@ -74,12 +74,12 @@ async def test_an_internal_network_reaches_its_own_and_nothing_else(world: World
 async def test_with_icc_off_containers_reach_the_host_but_not_each_other(world: World) -> None:
     """NET-08, NET-18."""
     spec = await world.network(18, options=ICC_OFF)
-    one = await world.container(spec, 2)
+    container = await world.container(spec, 2)
     two = await world.container(spec, 3, published(8080))
     await world.serve_tcp(two.netns_fd, 80)
     await world.serve_tcp(HOST, 9000)
-    assert not await world.reaches(one.netns_fd, two.address, 80)
-    assert (await world.ask_tcp(one.netns_fd, "172.18.0.1", 9000)).startswith("9000")
+    assert not await world.reaches(container.netns_fd, two.address, 80)
+    assert (await world.ask_tcp(container.netns_fd, "172.18.0.1", 9000)).startswith("9000")
     assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")
 
 
@@ -91,18 +91,18 @@ async def test_with_icc_off_a_link_opens_the_exposed_ports_of_one_container(worl
     spec = await world.network(18, ipv6=True, options=ICC_OFF)
     database, other = await world.container(spec, 2), await world.container(spec, 3)
     web = await linked(world, spec, 4, opening(database, "5432/tcp", "53/udp"))
-    for each in (database, other, web):
-        await world.serve_tcp(each.netns_fd, 5432)
-        await world.serve_tcp(each.netns_fd, 5433)
-        await world.serve_tcp(each.netns_fd, 5432, address=each.address6)
-        await world.serve_udp(each.netns_fd, 53)
+    for container in (database, other, web):
+        await world.serve_tcp(container.netns_fd, 5432)
+        await world.serve_tcp(container.netns_fd, 5433)
+        await world.serve_tcp(container.netns_fd, 5432, address=container.address6)
+        await world.serve_udp(container.netns_fd, 53)
     assert await world.ask_tcp(web.netns_fd, database.address, 5432) == f"5432 {web.address}"
     assert await world.ask_tcp(web.netns_fd, database.address6, 5432) == f"5432 {web.address6}"
     assert await world.ask_udp(web.netns_fd, database.address, 53) == "53 hello"
     refused = [(web, database, 5433), (web, other, 5432), (database, web, 5432), (database, web, 5433)]
     refused += [(other, web, 5432), (other, database, 5432), (database, other, 5432)]
-    for one, two, port in refused:
-        assert not await world.reaches(one.netns_fd, two.address, port), (one.address, two.address, port)
+    for first, two, port in refused:
+        assert not await world.reaches(first.netns_fd, two.address, port), (first.address, two.address, port)
     with pytest.raises(trio.TooSlowError):
         await world.ask_udp(web.netns_fd, other.address, 53, within_s=0.3)
     await world.serve_tcp(HOST, 9000)
@@ -149,15 +149,15 @@ async def test_datagrams_in_fragments_pass_a_link(world: World, br_netfilter: st
 async def test_what_a_link_opened_follows_the_links_and_ends_with_its_container(world: World) -> None:
     """NET-18, CTR-44."""
     spec = await world.network(18, options=ICC_OFF)
-    one, two = await world.container(spec, 2), await world.container(spec, 3)
-    web = await linked(world, spec, 4, opening(one, "80/tcp"))
-    for each in (one, two):
-        await world.serve_tcp(each.netns_fd, 80)
+    first, two = await world.container(spec, 2), await world.container(spec, 3)
+    web = await linked(world, spec, 4, opening(first, "80/tcp"))
+    for container in (first, two):
+        await world.serve_tcp(container.netns_fd, 80)
     sandboxes = world.networking.sandboxes
     moved = msgspec.structs.replace(web.joins[0], openings=(opening(two, "80/tcp"),))
     await sandboxes.open_between(moved)
     await sandboxes.open_between(moved)
-    assert not await world.reaches(web.netns_fd, one.address, 80)
+    assert not await world.reaches(web.netns_fd, first.address, 80)
     assert await world.ask_tcp(web.netns_fd, two.address, 80) == f"80 {web.address}"
     await sandboxes.open_between(msgspec.structs.replace(moved, openings=()))
     assert not await world.reaches(web.netns_fd, two.address, 80)
@@ -219,11 +219,11 @@ async def test_forwarding_is_left_alone_when_the_option_is_off(namespace: None) 
 async def test_an_isolated_network_has_no_address_of_the_host(world: World) -> None:
     options = {"com.docker.network.bridge.gateway_mode_ipv4": "isolated"}
     spec = await world.network(18, internal=True, options=options)
-    one, two = await world.container(spec, 2), await world.container(spec, 3)
+    first, two = await world.container(spec, 2), await world.container(spec, 3)
     await world.serve_tcp(two.netns_fd, 80)
     await world.serve_tcp(HOST, 9000)
-    assert await world.ask_tcp(one.netns_fd, two.address, 80) == f"80 {one.address}"
-    assert not await world.reaches(one.netns_fd, "172.18.0.1", 9000)
+    assert await world.ask_tcp(first.netns_fd, two.address, 80) == f"80 {first.address}"
+    assert not await world.reaches(first.netns_fd, "172.18.0.1", 9000)
     assert "172.18.0.1" not in os.popen("ip addr").read()
 
 
@@ -232,32 +232,32 @@ async def test_a_routed_network_is_reached_at_its_own_addresses_and_only_publish
     world: World, version: int
 ) -> None:
     spec = await world.network(18, ipv6=True, options=ROUTED)
-    one = await world.container(spec, 2, published(8080), published(8080, host_ip="::"))
-    here, there, any_address = {
-        4: (HOST_ADDRESS, one.address, "0.0.0.0"),
-        6: ("fd99::1", one.address6, "::"),
+    container = await world.container(spec, 2, published(8080), published(8080, host_ip="::"))
+    host_address, container_address, any_address = {
+        4: (HOST_ADDRESS, container.address, "0.0.0.0"),
+        6: ("fd99::1", container.address6, "::"),
     }[version]
     for port in (80, 81):
-        await world.serve_tcp(one.netns_fd, port, address=any_address)
+        await world.serve_tcp(container.netns_fd, port, address=any_address)
     family = "-6" if version == 6 else "-4"
     subnet = next(subnet for subnet in spec.subnets if (":" in subnet) == (version == 6))
-    await world.inside(world.outside_fd, lambda: os.system(f"ip {family} route add {subnet} via {here}"))
-    assert (await world.ask_tcp(world.outside_fd, there, 80)).startswith("80 ")
-    assert not await world.reaches(world.outside_fd, there, 81)
-    assert not await world.reaches(world.outside_fd, here, 8080), "the host has no such port"
-    assert not await world.reaches(HOST, here, 8080)
+    await world.inside(world.outside_fd, lambda: os.system(f"ip {family} route add {subnet} via {host_address}"))
+    assert (await world.ask_tcp(world.outside_fd, container_address, 80)).startswith("80 ")
+    assert not await world.reaches(world.outside_fd, container_address, 81)
+    assert not await world.reaches(world.outside_fd, host_address, 8080), "the host has no such port"
+    assert not await world.reaches(HOST, host_address, 8080)
     outside = {4: "10.99.0.2", 6: "fd99::2"}[version]
     await world.serve_tcp(world.outside_fd, 7000, address=any_address)
-    assert await world.ask_tcp(one.netns_fd, outside, 7000) == f"7000 {there}", "not masqueraded"
-    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+    assert await world.ask_tcp(container.netns_fd, outside, 7000) == f"7000 {container_address}", "not masqueraded"
+    await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
     assert "dport" not in os.popen("nft list set ip ishmael opened").read()
-    assert one.address not in os.popen("nft list table ip ishmael").read()
+    assert container.address not in os.popen("nft list table ip ishmael").read()
 
 
 async def test_one_family_may_be_routed_and_the_other_not(world: World) -> None:
     spec = await world.network(18, ipv6=True, options={"com.docker.network.bridge.gateway_mode_ipv6": "routed"})
-    one = await world.container(spec, 2, published(8080), published(8080, host_ip="::"))
-    await world.serve_tcp(one.netns_fd, 80)
+    container = await world.container(spec, 2, published(8080), published(8080, host_ip="::"))
+    await world.serve_tcp(container.netns_fd, 80)
     assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80 ")
     assert not await world.reaches(world.outside_fd, "fd99::1", 8080)
 
@@ -291,8 +291,8 @@ async def test_a_port_published_on_loopback_is_not_reached_from_a_neighbour_host
 ) -> None:
     """moby#45610. The neighbouring host sends packets for 127.0.0.1 to the host's network card."""
     async with open_world(NetworkingOptions(firewall=firewall, pool_size=1)) as world:
-        one = await world.container(await world.network(18), 2, published(8080, host_ip="127.0.0.1"))
-        await world.serve_tcp(one.netns_fd, 80)
+        container = await world.container(await world.network(18), 2, published(8080, host_ip="127.0.0.1"))
+        await world.serve_tcp(container.netns_fd, 80)
         assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80 ")
         await world.inside(world.outside_fd, lambda: send_loopback_to(HOST_ADDRESS))
         assert not await world.reaches(world.outside_fd, "127.0.0.1", 8080)
@@ -311,15 +311,15 @@ async def test_a_container_does_not_reach_what_the_host_serves_on_loopback(names
         subprocess.run(["nft", "flush", "ruleset"], check=True)
     async with open_world(NetworkingOptions(firewall=firewall, pool_size=1)) as world:
         await world.networking.networks.create(spec)
-        one = await world.container(spec, 2)
+        container = await world.container(spec, 2)
         await world.serve_tcp(HOST, 9000, address="127.0.0.1")
-        await world.inside(one.netns_fd, lambda: send_loopback_to("172.18.0.1"))
-        assert not await world.reaches(one.netns_fd, "127.0.0.1", 9000)
+        await world.inside(container.netns_fd, lambda: send_loopback_to("172.18.0.1"))
+        assert not await world.reaches(container.netns_fd, "127.0.0.1", 9000)
 
 
 async def test_a_container_cannot_speak_for_the_hosts_loopback(world: World) -> None:
     """A service that trusts 127.0.0.0/8 must not get datagrams from there that a container sent."""
-    one = await world.container(await world.network(18), 2)
+    container = await world.container(await world.network(18), 2)
     heard = await world.inside(HOST, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     heard.bind(("172.18.0.1", 9000))
     heard.setblocking(False)
@@ -330,9 +330,9 @@ async def test_a_container_cannot_speak_for_the_hosts_loopback(world: World) -> 
             client.bind((source, 0))
             client.sendto(source.encode(), ("172.18.0.1", 9000))
 
-    await world.inside(one.netns_fd, lambda: Path("/proc/sys/net/ipv4/conf/all/route_localnet").write_text("1"))
+    await world.inside(container.netns_fd, lambda: Path("/proc/sys/net/ipv4/conf/all/route_localnet").write_text("1"))
     for source in ("127.0.0.2", "172.18.0.9"):
-        await world.inside(one.netns_fd, lambda source=source: send(source))
+        await world.inside(container.netns_fd, lambda source=source: send(source))
     with heard, trio.fail_after(5):
         await trio.lowlevel.wait_readable(heard)
         assert heard.recv(100) == b"172.18.0.9"
@@ -345,8 +345,8 @@ async def test_a_container_that_says_it_is_a_router_does_not_become_the_hosts(
     """CVE-2020-13401: with forwarding off, the kernel accepts routes from router advertisements."""
     async with open_world(NetworkingOptions(forwarding=forwarding, pool_size=1)) as world:
         spec = await world.network(18, ipv6=True)
-        one = await world.container(spec, 2)
-        await world.inside(one.netns_fd, advertise_router)
+        container = await world.container(spec, 2)
+        await world.inside(container.netns_fd, advertise_router)
         await trio.sleep(0.1)
         routes = subprocess.run(["ip", "-6", "route"], capture_output=True, text=True, check=True).stdout
         assert "proto ra" not in routes
@@ -356,12 +356,12 @@ async def test_a_container_that_says_it_is_a_router_does_not_become_the_hosts(
 
 @pytest.mark.parametrize("firewall", [True, False])
 async def test_a_router_advertisement_does_not_get_past_the_bridge(namespace: None, firewall: bool) -> None:
-    addresses = b"".join(socket.inet_pton(socket.AF_INET6, each) for each in ("fe80::bad", "ff02::1"))
+    addresses = b"".join(socket.inet_pton(socket.AF_INET6, address) for address in ("fe80::bad", "ff02::1"))
     checksum = -int.from_bytes(addresses + bytes.fromhex("0010003a860040000708")) % 0xFFFF
     packet = bytes.fromhex(f"6000000000103aff{addresses.hex()}8600{checksum:04x}40000708") + bytes(8)
     async with open_world(NetworkingOptions(firewall=firewall, pool_size=1)) as world:
-        one = await world.container(await world.network(18), 2)
-        with await world.inside(one.netns_fd, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)) as raw:
+        container = await world.container(await world.network(18), 2)
+        with await world.inside(container.netns_fd, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)) as raw:
             for last in range(16):
                 raw.sendto(packet, ("eth0", 0x86DD, 0, 0, bytes.fromhex(f"0180c20000{last:02x}")))
         assert b"proto ra" not in subprocess.check_output(["ip", "-6", "route"])

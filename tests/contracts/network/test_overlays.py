@@ -120,10 +120,10 @@ async def test_a_tunnel_carries_the_packets_of_nodes_only_and_is_restored(encryp
     if encrypted and not wireguard_family():
         pytest.skip("this kernel has no WireGuard")
     async with two_hosts() as (world, near, far):
-        there, back = near.path_to(far, encrypted), far.path_to(near, encrypted)
-        assert await near.overlays.apply(there) == await far.overlays.apply(back) == {}
+        outbound, back = near.path_to(far, encrypted), far.path_to(near, encrypted)
+        assert await near.overlays.apply(outbound) == await far.overlays.apply(back) == {}
         subprocess.run(["ip", "link", "delete", "vx-" + "z" * 12], check=True)
-        assert await near.overlays.apply(there) == {}
+        assert await near.overlays.apply(outbound) == {}
         await near.overlays.balance(near.fd, {"10.0.1.100": ("10.0.1.2",), "10.0.1.101": ()})
         await world.serve_tcp(far.fd, 80)
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
@@ -151,9 +151,9 @@ async def test_a_change_of_virtual_addresses_moves_udp_flows_and_keeps_the_other
         await near.overlays.apply(near.path_to(far, False))
         await far.overlays.apply(far.path_to(near, False))
         await world.serve_tcp(far.fd, 80)
-        kept, moved, removed, added = (f"10.0.1.{number}" for number in range(100, 104))
-        old = {kept: ("10.0.1.2",), moved: ("10.0.1.9",), removed: ("10.0.1.2",), "fd00::1": ()}
-        new = {kept: ("10.0.1.2",), moved: ("10.0.1.2",), added: (), "fd00::1": ("fd00::2",)}
+        unchanged, moved, removed, added = (f"10.0.1.{number}" for number in range(100, 104))
+        old = {unchanged: ("10.0.1.2",), moved: ("10.0.1.9",), removed: ("10.0.1.2",), "fd00::1": ()}
+        new = {unchanged: ("10.0.1.2",), moved: ("10.0.1.2",), added: (), "fd00::1": ("fd00::2",)}
         await near.overlays.balance(near.fd, old)
         with await world.inside(far.fd, udp) as server, await world.inside(near.fd, udp) as client:
             server.bind(("", 53))
@@ -164,11 +164,11 @@ async def test_a_change_of_virtual_addresses_moves_udp_flows_and_keeps_the_other
             client.sendto(b"moved", (moved, 53))
             server.settimeout(30)
             assert server.recv(16) == b"moved"
-        assert await world.ask_tcp(near.fd, kept, 80, within_s=30) == "80 10.0.1.1"
+        assert await world.ask_tcp(near.fd, unchanged, 80, within_s=30) == "80 10.0.1.1"
         with pytest.raises(ConnectionRefusedError):
             await world.ask_tcp(near.fd, added, 80, within_s=30)
         ruleset = await world.inside(near.fd, lambda: subprocess.getoutput("nft list ruleset"))
-        assert kept in ruleset
+        assert unchanged in ruleset
         assert removed not in ruleset
 
 
@@ -179,21 +179,21 @@ async def test_the_mesh_carries_both_families_over_either(outer: tuple[str, str]
     if encrypted and not wireguard_family():
         pytest.skip("this kernel has no WireGuard")
     async with two_hosts() as (world, near, far):
-        plain = {"com.docker.network.bridge.enable_ip_masquerade": "false"}
-        client = await world.container(await world.network(19, ipv6=True, options=plain), 9)
+        no_masquerade = {"com.docker.network.bridge.enable_ip_masquerade": "false"}
+        client = await world.container(await world.network(19, ipv6=True, options=no_masquerade), 9)
         gateway, key = await world.network(18), ContainerID(far.endpoint.container_id)
         join = replace(world.plan_join(gateway, key, 2, interface="eth1"), default_route=True)
         await far.networking.networks.create(gateway)
         await far.networking.sandboxes.join(key, far.fd, [join])
         await world.serve_tcp(far.fd, 80, address="::")
-        one, two = replace(near.peer, address=outer[0]), replace(far.peer, address=outer[1])
+        first, two = replace(near.peer, address=outer[0]), replace(far.peer, address=outer[1])
         mesh = Mesh(vni=4096, mtu=1370, bridge=bridge_name(gateway), subnet=gateway.subnets[0], ports=())
-        for side, own, other, port in (
-            (near, one, two, MeshPort(protocol="tcp", port=8080, remote={2: 1})),
-            (far, two, one, MeshPort(protocol="tcp", port=8080, local=((join.endpoint, 80),))),
+        for side, local, other, port in (
+            (near, first, two, MeshPort(protocol="tcp", port=8080, remote={2: 1})),
+            (far, two, first, MeshPort(protocol="tcp", port=8080, local=((join.endpoint, 80),))),
         ):
             mesh = replace(mesh, ports=(port,), ipv6_ports=(port,), is_encrypted=encrypted)
-            assert await side.overlays.apply(DataPath(own=own, peers=(other,), port=4789, mesh=mesh)) == {}
+            assert await side.overlays.apply(DataPath(own=local, peers=(other,), port=4789, mesh=mesh)) == {}
         assert await far.overlays.admit_ipv6(far.fd, join.endpoint, {"80/tcp"})
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as tap:
             tap.bind(("uplink", ALL_PROTOCOLS))
@@ -273,8 +273,8 @@ async def test_a_new_key_is_used_when_the_other_nodes_know_it() -> None:
         await world.serve_tcp(far.fd, 80)
 
         async def connect() -> None:
-            there, back = near.path_to(far, True), far.path_to(near, True)
-            assert await near.overlays.apply(there) == await far.overlays.apply(back) == {}
+            outbound, back = near.path_to(far, True), far.path_to(near, True)
+            assert await near.overlays.apply(outbound) == await far.overlays.apply(back) == {}
             assert await world.ask_tcp(near.fd, "10.0.1.2", 80, within_s=30) == "80 10.0.1.1"
 
         await connect()

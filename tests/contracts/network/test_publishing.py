@@ -40,49 +40,49 @@ HOST = -1
 @pytest.mark.parametrize("host_address", [HOST_ADDRESS, "127.0.0.1", "172.18.0.1"])
 async def test_a_published_port_answers_at_every_address_of_the_host(world: World, host_address: str) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2, published(8080))
-    await world.serve_tcp(one.netns_fd, 80)
+    container = await world.container(spec, 2, published(8080))
+    await world.serve_tcp(container.netns_fd, 80)
     assert (await world.ask_tcp(HOST, host_address, 8080)).startswith("80 ")
 
 
 async def test_a_published_port_answers_another_host_and_shows_its_address(world: World) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2, published(8080))
-    await world.serve_tcp(one.netns_fd, 80)
+    container = await world.container(spec, 2, published(8080))
+    await world.serve_tcp(container.netns_fd, 80)
     assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080) == "80 10.99.0.2"
 
 
 @pytest.mark.parametrize("host_address", [HOST_ADDRESS, "172.18.0.1"])
 async def test_a_published_port_answers_siblings_and_the_container_itself(world: World, host_address: str) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2, published(8080))
+    container = await world.container(spec, 2, published(8080))
     two = await world.container(spec, 3)
-    await world.serve_tcp(one.netns_fd, 80)
+    await world.serve_tcp(container.netns_fd, 80)
     assert (await world.ask_tcp(two.netns_fd, host_address, 8080)).startswith("80 ")
-    assert (await world.ask_tcp(one.netns_fd, host_address, 8080)).startswith("80 ")
+    assert (await world.ask_tcp(container.netns_fd, host_address, 8080)).startswith("80 ")
 
 
 async def test_a_published_port_answers_a_container_of_another_network(world: World) -> None:
-    one = await world.container(await world.network(18), 2, published(8080))
+    container = await world.container(await world.network(18), 2, published(8080))
     two = await world.container(await world.network(19), 2)
-    await world.serve_tcp(one.netns_fd, 80)
+    await world.serve_tcp(container.netns_fd, 80)
     assert (await world.ask_tcp(two.netns_fd, HOST_ADDRESS, 8080)).startswith("80 ")
     assert (await world.ask_tcp(two.netns_fd, "172.19.0.1", 8080)).startswith("80 ")
 
 
 async def test_a_published_udp_port_answers(world: World) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2, published(5353, 53, "udp"))
-    await world.serve_udp(one.netns_fd, 53)
+    container = await world.container(spec, 2, published(5353, 53, "udp"))
+    await world.serve_udp(container.netns_fd, 53)
     assert await world.ask_udp(HOST, "127.0.0.1", 5353) == "53 hello"
     assert await world.ask_udp(world.outside_fd, HOST_ADDRESS, 5353) == "53 hello"
-    assert await world.ask_udp(one.netns_fd, HOST_ADDRESS, 5353) == "53 hello"
+    assert await world.ask_udp(container.netns_fd, HOST_ADDRESS, 5353) == "53 hello"
 
 
 async def test_a_port_published_at_one_address_answers_only_there(world: World) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2, published(8080, host_ip="127.0.0.1"))
-    await world.serve_tcp(one.netns_fd, 80)
+    container = await world.container(spec, 2, published(8080, host_ip="127.0.0.1"))
+    await world.serve_tcp(container.netns_fd, 80)
     assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80 ")
     assert not await world.reaches(world.outside_fd, HOST_ADDRESS, 8080)
     assert not await world.reaches(HOST, HOST_ADDRESS, 8080)
@@ -90,7 +90,7 @@ async def test_a_port_published_at_one_address_answers_only_there(world: World) 
 
 async def test_containers_can_not_reach_what_listens_on_the_hosts_loopback(world: World) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2)
+    container = await world.container(spec, 2)
     await world.serve_tcp(HOST, 9000, address="127.0.0.1")
 
     def to_host_loopback() -> None:
@@ -100,8 +100,8 @@ async def test_containers_can_not_reach_what_listens_on_the_hosts_loopback(world
             "ip route del local 127.0.0.0/8 table local 2>/dev/null; ip route add 127.0.0.1 via 172.18.0.1"
         )
 
-    await world.inside(one.netns_fd, to_host_loopback)
-    assert not await world.reaches(one.netns_fd, "127.0.0.1", 9000)
+    await world.inside(container.netns_fd, to_host_loopback)
+    assert not await world.reaches(container.netns_fd, "127.0.0.1", 9000)
 
 
 async def test_a_port_in_use_by_another_process_fails_with_dockers_message_and_leaks_nothing(world: World) -> None:
@@ -130,18 +130,18 @@ async def test_a_published_port_can_not_be_taken_by_a_foreign_process(world: Wor
 async def test_published_ports_survive_the_engine_and_are_adopted(namespace: None) -> None:
     async with open_world() as world:
         spec: NetworkSpec = await world.network(18)
-        one = await world.container(spec, 2, published(8080))
-        await world.serve_tcp(one.netns_fd, 80)
+        container = await world.container(spec, 2, published(8080))
+        await world.serve_tcp(container.netns_fd, 80)
         # A second driver takes over after the first has closed its sockets, as in a restart of the engine.
-        for held in list(world.networking.sandboxes._endpoints.values()):
-            for reservation in held.reservations:
+        for endpoint in list(world.networking.sandboxes._endpoints.values()):
+            for reservation in endpoint.reservations:
                 reservation.close()
         assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")
         second = new_networking(NetworkingOptions(pool_size=1))
         async with running(second):
             assert (await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)).startswith("80")
             await second.networks.create(spec)
-            await second.sandboxes.adopt(one.container_id, os.getpid(), one.joins)
+            await second.sandboxes.adopt(container.container_id, os.getpid(), container.joins)
             with socket.socket() as foreign, pytest.raises(OSError, match="in use"):
                 foreign.bind(("0.0.0.0", 8080))
             assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80")
@@ -149,15 +149,15 @@ async def test_published_ports_survive_the_engine_and_are_adopted(namespace: Non
 
 async def test_an_ipv6_host_address_leads_to_a_container_without_ipv6(world: World) -> None:
     spec = await world.network(18)
-    one = await world.container(
+    container = await world.container(
         spec, 2, published(8080), published(8080, host_ip="::"), published(5353, 53, "udp", host_ip="::")
     )
-    await world.serve_tcp(one.netns_fd, 80)
-    await world.serve_udp(one.netns_fd, 53)
+    await world.serve_tcp(container.netns_fd, 80)
+    await world.serve_udp(container.netns_fd, 53)
     assert await world.ask_tcp(HOST, "::1", 8080) == "80 172.18.0.1"
     assert await world.ask_tcp(world.outside_fd, "fd99::1", 8080) == "80 172.18.0.1"
     assert await world.ask_udp(HOST, "::1", 5353) == "53 hello"
-    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+    await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
     assert not await world.reaches(HOST, "::1", 8080)
 
 
@@ -180,10 +180,10 @@ async def test_a_udp_flow_from_before_follows_a_port_when_it_is_published_and_wh
         with pytest.raises(ConnectionRefusedError):
             await ask()
         more = [published(6000 + number, protocol="udp") for number in range(others)]
-        one = await world.container(spec, 2, published(5353, 53, "udp"), *more)
-        await world.serve_udp(one.netns_fd, 53)
+        container = await world.container(spec, 2, published(5353, 53, "udp"), *more)
+        await world.serve_udp(container.netns_fd, 53)
         assert await ask() == "53 hello"
-        await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+        await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
         two = await world.container(spec, 3, published(5353, 54, "udp"), *more)
         await world.serve_udp(two.netns_fd, 54)
         assert await ask() == "54 hello"
@@ -196,9 +196,9 @@ async def test_connections_that_say_nothing_do_not_close_a_relayed_port_to_other
     monkeypatch.setattr(userland_proxy, "_connections_max", lambda: 20)
     async with open_world() as world:
         ports = (published(8080, host_ip="::1"), published(5353, 53, "udp", host_ip="::1"))
-        one = await world.container(await world.network(18), 2, *ports)
-        await world.serve_tcp(one.netns_fd, 80)
-        await world.serve_udp(one.netns_fd, 53)
+        container = await world.container(await world.network(18), 2, *ports)
+        await world.serve_tcp(container.netns_fd, 80)
+        await world.serve_udp(container.netns_fd, 53)
         with contextlib.ExitStack() as silent:
             for _ in range(100):
                 client = silent.enter_context(trio.socket.socket(socket.AF_INET6))
@@ -210,8 +210,8 @@ async def test_connections_that_say_nothing_do_not_close_a_relayed_port_to_other
 
 
 async def test_stalled_relays_hold_no_data_in_the_engine_and_lose_none(world: World) -> None:
-    one = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
-    server = await world.inside(one.netns_fd, lambda: socket.create_server(("", 80)))
+    container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
+    server = await world.inside(container.netns_fd, lambda: socket.create_server(("", 80)))
     server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     payload = os.urandom(8 << 20)
     with trio.socket.from_stdlib_socket(server) as listener, contextlib.ExitStack() as sockets:
@@ -236,8 +236,8 @@ async def test_a_client_with_many_connections_does_not_displace_an_idle_one_of_a
 ) -> None:
     monkeypatch.setattr(userland_proxy, "_connections_max", lambda: 20)
     async with open_world(NetworkingOptions(firewall=False, pool_size=1)) as world:
-        one = await world.container(await world.network(18), 2, published(8080))
-        await world.serve_tcp(one.netns_fd, 80)
+        container = await world.container(await world.network(18), 2, published(8080))
+        await world.serve_tcp(container.netns_fd, 80)
         with trio.socket.socket() as idle, contextlib.ExitStack() as flood:
             await idle.connect((HOST_ADDRESS, 8080))
             for _ in range(60):
@@ -252,10 +252,10 @@ async def test_what_clients_of_a_relayed_port_do_at_random_ends_their_connection
 ) -> None:
     chance = random.Random(7)
     numbers = ((8080, 80, "tcp"), (81, 81, "tcp"), (5353, 53, "udp"))
-    ports = [published(*each, host_ip="::1") for each in numbers]
-    one = await world.container(await world.network(18), 2, *ports)
-    await world.serve_tcp(one.netns_fd, 80)
-    await world.serve_udp(one.netns_fd, 53)
+    ports = [published(*pair, host_ip="::1") for pair in numbers]
+    container = await world.container(await world.network(18), 2, *ports)
+    await world.serve_tcp(container.netns_fd, 80)
+    await world.serve_udp(container.netns_fd, 53)
     for _ in range(200):
         kind, port = chance.choice([(socket.SOCK_STREAM, 8080), (socket.SOCK_STREAM, 81), (socket.SOCK_DGRAM, 5353)])
         with trio.socket.socket(socket.AF_INET6, kind) as client:
@@ -277,14 +277,14 @@ async def test_without_a_firewall_no_rules_are_written_and_published_ports_are_r
     """NET-17."""
     async with open_world(NetworkingOptions(firewall=False, pool_size=1)) as world:
         spec = await world.network(18)
-        one = await world.container(spec, 2, published(8080), published(5353, 53, "udp"))
-        await world.serve_tcp(one.netns_fd, 80)
-        await world.serve_udp(one.netns_fd, 53)
+        container = await world.container(spec, 2, published(8080), published(5353, 53, "udp"))
+        await world.serve_tcp(container.netns_fd, 80)
+        await world.serve_udp(container.netns_fd, 53)
         assert await world.ask_tcp(HOST, "127.0.0.1", 8080) == "80 172.18.0.1"
         assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080) == "80 172.18.0.1"
         assert await world.ask_udp(world.outside_fd, HOST_ADDRESS, 5353) == "53 hello"
         assert os.popen("nft list ruleset").read() == ""
-        await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+        await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
         await world.networking.networks.remove(spec)
         socket.create_server(("0.0.0.0", 8080)).close()
 
@@ -292,8 +292,8 @@ async def test_without_a_firewall_no_rules_are_written_and_published_ports_are_r
 async def test_without_relays_the_port_is_reserved_but_only_dnat_leads_to_it(namespace: None) -> None:
     """NET-15."""
     async with open_world(NetworkingOptions(relays=False, pool_size=1)) as world:
-        one = await world.container(await world.network(18), 2, published(8080), published(8080, host_ip="::"))
-        await world.serve_tcp(one.netns_fd, 80)
+        container = await world.container(await world.network(18), 2, published(8080), published(8080, host_ip="::"))
+        await world.serve_tcp(container.netns_fd, 80)
         assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80")
         assert not await world.reaches(HOST, "::1", 8080)
 
@@ -330,8 +330,8 @@ async def test_a_published_sctp_port_answers_another_host_and_a_sibling(world: W
 
 
 async def test_a_port_of_a_container_with_ipv6_answers_at_the_hosts_link_local_address(world: World) -> None:
-    one = await world.container(await world.network(18, ipv6=True), 2, published(8080, host_ip="::"))
-    await world.serve_tcp(one.netns_fd, 80, address="::")
+    container = await world.container(await world.network(18, ipv6=True), 2, published(8080, host_ip="::"))
+    await world.serve_tcp(container.netns_fd, 80, address="::")
 
     def link_local() -> str:
         listed = subprocess.run(["ip", "-6", "-o", "addr", "show", "dev", "uplink"], capture_output=True, text=True)
@@ -362,13 +362,13 @@ async def test_a_network_leaves_the_host_under_the_address_it_names(world: World
     subprocess.run(["ip", "addr", "add", "fd99::77/64", "dev", "uplink", "nodad"], check=True)
     options = {"com.docker.network.host_ipv4": "10.99.0.77", "com.docker.network.host_ipv6": "fd99::77"}
     spec = await world.network(18, ipv6=True, options=options)
-    one = await world.container(spec, 2)
+    container = await world.container(spec, 2)
     await world.serve_tcp(world.outside_fd, 7000)
     await world.serve_tcp(world.outside_fd, 7001, address="::")
-    assert await world.ask_tcp(one.netns_fd, OUTSIDE_ADDRESS, 7000) == "7000 10.99.0.77"
-    assert await world.ask_tcp(one.netns_fd, OUTSIDE_ADDRESS6, 7001) == "7001 fd99::77"
-    assert await mended(world.networking, spec, one) == []
-    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+    assert await world.ask_tcp(container.netns_fd, OUTSIDE_ADDRESS, 7000) == "7000 10.99.0.77"
+    assert await world.ask_tcp(container.netns_fd, OUTSIDE_ADDRESS6, 7001) == "7001 fd99::77"
+    assert await mended(world.networking, spec, container) == []
+    await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
     await world.networking.networks.remove(spec)
     assert await mended(world.networking) == []
 
@@ -392,9 +392,9 @@ async def test_trusted_interfaces_reach_published_ports_at_the_containers_addres
 async def test_the_engines_own_changes_do_not_cause_a_check(world: World) -> None:
     inspector = world.networking.inspector
     spec = await world.network(18)
-    one = await world.container(spec, 2, published(8080))
-    world.end(one)
-    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=True)
+    container = await world.container(spec, 2, published(8080))
+    world.end(container)
+    await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=True)
     await world.networking.networks.remove(spec)
     await world.container(await world.network(19, ipv6=True), 2, published(8080))
     with pytest.raises(trio.TooSlowError), trio.fail_after(1):

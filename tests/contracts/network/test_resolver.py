@@ -104,11 +104,11 @@ async def exchange_tcp(world: World, netns_fd: int, server: str, packet: bytes) 
 
 async def upstream(world: World, address: str, *, code: int = 0, silent: bool = False) -> list[str]:
     """Run a name server on the host that returns 9.9.9.9 for every name. Return the list of its queries."""
-    asked: list[str] = []
+    queries: list[str] = []
 
     def reply(packet: bytes) -> bytes:
         query = dnslib.DNSRecord.parse(packet)
-        asked.append(str(query.q.qname))
+        queries.append(str(query.q.qname))
         answer = query.reply()
         answer.header.rcode = code
         if not code:
@@ -133,7 +133,7 @@ async def upstream(world: World, address: str, *, code: int = 0, silent: bool = 
     listeners = await trio.open_tcp_listeners(53, host=address)
     world.nursery.start_soon(serve_udp)
     world.nursery.start_soon(trio.serve_listeners, serve_tcp, listeners)
-    return asked
+    return queries
 
 
 def addresses(answer: dnslib.DNSRecord) -> list[str]:
@@ -199,10 +199,10 @@ async def test_an_address_is_named_with_its_network(site: Site) -> None:
 
 async def test_unknown_names_are_forwarded_by_the_host(site: Site) -> None:
     """NET-25."""
-    asked = await upstream(site.world, "127.0.0.53")
+    queries = await upstream(site.world, "127.0.0.53")
     assert addresses(await site.ask("example.com")) == ["9.9.9.9"]
     assert addresses(await site.ask("example.org", tcp=True)) == ["9.9.9.9"]
-    assert asked == ["example.com.", "example.org."]
+    assert queries == ["example.com.", "example.org."]
 
 
 async def test_a_failing_upstream_is_passed_over(site: Site) -> None:
@@ -220,7 +220,7 @@ async def test_a_failing_upstream_is_passed_over(site: Site) -> None:
 async def test_a_server_that_a_user_named_is_asked_from_the_container(site: Site) -> None:
     """The server may be on an internal network or in the container itself. The host may have another one at that
     address."""
-    asked = await upstream(site.world, "127.0.0.53")
+    queries = await upstream(site.world, "127.0.0.53")
     server = await site.world.container(await site.world.network(21, internal=True), 2)
     reply = dnslib.DNSRecord.question("x").reply().pack()
 
@@ -242,7 +242,7 @@ async def test_a_server_that_a_user_named_is_asked_from_the_container(site: Site
         packet = dnslib.DNSRecord.question("example.com").pack()
         given = dnslib.DNSRecord.parse(await exchange_udp(site.world, served.netns_fd, RESOLVER, packet))
         assert given.header.rcode == dnslib.RCODE.NOERROR
-    assert asked == []
+    assert queries == []
 
 
 async def test_sockets_inside_a_container_are_used_again_from_new_ports(site: Site) -> None:
@@ -540,16 +540,16 @@ async def test_records_that_point_into_each_other_do_not_hold_the_engine_up(site
     chain = b"".join(b"\x01a" + struct.pack(">H", 0xC000 | at) for at in range(12, 12 + 4 * 900, 4))
     records = (struct.pack(">H", 0xC000 | 12 + 4 * 899) + struct.pack(">HHIH", 1, 1, 0, 0)) * 4000
     packet = struct.pack(">HHHHHH", 7, 0x0100, 1, 4000, 0, 0) + b"\0" + struct.pack(">HH", 1, 1) + chain + records
-    began = trio.current_time()
+    started_at = trio.current_time()
     await tell(site, [packet[:60000]] * 5)
     assert addresses(await site.ask("web")) == ["172.18.0.5"]
-    assert trio.current_time() - began < 1
+    assert trio.current_time() - started_at < 1
 
 
 async def test_an_unexpected_error_fails_one_question_and_is_logged_once(
     namespace: None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def broken(zones: Any, query: dnslib.DNSRecord, turn: int) -> dnslib.DNSRecord:
+    def broken(zones: Any, query: dnslib.DNSRecord, rotation: int) -> dnslib.DNSRecord:
         if str(query.q.qname) == "breaks.":
             raise RuntimeError("nobody expects this")
         return query.reply()
@@ -567,9 +567,9 @@ async def test_an_unexpected_error_fails_one_question_and_is_logged_once(
                 await client.sendto(dnslib.DNSRecord.question(name).pack(), (RESOLVER, 53))
                 assert dnslib.DNSRecord.parse(await client.recv(512)).header.rcode == code
         nursery.cancel_scope.cancel()
-    told = [record for record in caplog.records if record.name == "ishmael.bulkhead"]
-    assert len(told) == 1
-    assert "nobody expects this" in str(told[0].exc_info)
+    errors = [record for record in caplog.records if record.name == "ishmael.bulkhead"]
+    assert len(errors) == 1
+    assert "nobody expects this" in str(errors[0].exc_info)
 
 
 async def test_connections_that_say_nothing_do_not_keep_others_out(site: Site) -> None:
@@ -581,8 +581,8 @@ async def test_connections_that_say_nothing_do_not_keep_others_out(site: Site) -
         await silent[-1].connect((RESOLVER, 53))
     with trio.fail_after(3):
         assert addresses(await site.ask("web", tcp=True)) == ["172.18.0.5"]
-    for each in silent:
-        each.close()
+    for sock in silent:
+        sock.close()
 
 
 async def test_a_client_that_never_reads_its_replies_is_no_longer_read(site: Site) -> None:

@@ -45,46 +45,46 @@ async def test_the_driver_has_the_shape_of_the_ports() -> None:
 
 async def test_containers_of_a_network_reach_each_other_and_their_host(world: World) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2)
+    container = await world.container(spec, 2)
     two = await world.container(spec, 3)
     await world.serve_tcp(two.netns_fd, 80)
     await world.serve_tcp(HOST, 9000)
-    assert await world.ask_tcp(one.netns_fd, two.address, 80) == f"80 {one.address}"
-    assert await world.ask_tcp(one.netns_fd, "172.18.0.1", 9000) == f"9000 {one.address}"
+    assert await world.ask_tcp(container.netns_fd, two.address, 80) == f"80 {container.address}"
+    assert await world.ask_tcp(container.netns_fd, "172.18.0.1", 9000) == f"9000 {container.address}"
     assert await world.ask_tcp(HOST, two.address, 80) == "80 172.18.0.1"
 
 
 async def test_a_container_has_loopback_its_own_address_and_nothing_of_ipv6_on_eth0(world: World) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2)
-    await world.serve_tcp(one.netns_fd, 80, address="127.0.0.1")
-    assert await world.ask_tcp(one.netns_fd, "127.0.0.1", 80) == "80 127.0.0.1"
-    addresses = await world.inside(one.netns_fd, lambda: Path("/proc/thread-self/net/if_inet6").read_text())
+    container = await world.container(spec, 2)
+    await world.serve_tcp(container.netns_fd, 80, address="127.0.0.1")
+    assert await world.ask_tcp(container.netns_fd, "127.0.0.1", 80) == "80 127.0.0.1"
+    addresses = await world.inside(container.netns_fd, lambda: Path("/proc/thread-self/net/if_inet6").read_text())
     assert "eth0" not in addresses
 
 
 async def test_a_container_leaves_under_the_address_of_the_host(world: World) -> None:
     spec = await world.network(18)
-    one = await world.container(spec, 2)
+    container = await world.container(spec, 2)
     await world.serve_tcp(world.outside_fd, 7000)
-    assert await world.ask_tcp(one.netns_fd, "10.99.0.2", 7000) == f"7000 {HOST_ADDRESS}"
+    assert await world.ask_tcp(container.netns_fd, "10.99.0.2", 7000) == f"7000 {HOST_ADDRESS}"
 
 
 async def test_without_masquerade_a_container_leaves_under_its_own_address(world: World) -> None:
     """NET-08."""
     spec = await world.network(18, options={"com.docker.network.bridge.enable_ip_masquerade": "false"})
-    one = await world.container(spec, 2)
+    container = await world.container(spec, 2)
     await world.serve_tcp(world.outside_fd, 7000)
-    assert await world.ask_tcp(one.netns_fd, "10.99.0.2", 7000) == "7000 172.18.0.2"
+    assert await world.ask_tcp(container.netns_fd, "10.99.0.2", 7000) == "7000 172.18.0.2"
 
 
 async def test_after_leave_and_the_end_of_its_processes_nothing_of_a_container_is_left(world: World) -> None:
     spec = await world.network(18)
     before = link_names()
-    one = await world.container(spec, 2, published(8080), published(5353, 53, "udp"))
+    container = await world.container(spec, 2, published(8080), published(5353, 53, "udp"))
     assert link_names() != before
-    world.end(one)
-    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=True)
+    world.end(container)
+    await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=True)
     inventory = await world.networking.networks.inventory()
     assert inventory.ports == ()
     with trio.fail_after(10):
@@ -97,19 +97,19 @@ async def test_after_leave_and_the_end_of_its_processes_nothing_of_a_container_i
 
 async def test_leave_of_a_living_sandbox_takes_the_interface_away_and_may_be_repeated(world: World) -> None:
     first, second = await world.network(18), await world.network(19)
-    one = await world.container(first, 2)
-    extra = world.plan_join(second, one.container_id, 7, published(8080), interface="eth1")
-    await world.networking.sandboxes.join(one.container_id, one.netns_fd, [extra])
-    assert await world.inside(one.netns_fd, link_names) == ["lo", "eth0", "eth1"]
-    await world.networking.sandboxes.leave(one.container_id, [extra], sandbox_gone=False)
-    await world.networking.sandboxes.leave(one.container_id, [extra], sandbox_gone=False)
-    assert await world.inside(one.netns_fd, link_names) == ["lo", "eth0"]
+    container = await world.container(first, 2)
+    extra = world.plan_join(second, container.container_id, 7, published(8080), interface="eth1")
+    await world.networking.sandboxes.join(container.container_id, container.netns_fd, [extra])
+    assert await world.inside(container.netns_fd, link_names) == ["lo", "eth0", "eth1"]
+    await world.networking.sandboxes.leave(container.container_id, [extra], sandbox_gone=False)
+    await world.networking.sandboxes.leave(container.container_id, [extra], sandbox_gone=False)
+    assert await world.inside(container.netns_fd, link_names) == ["lo", "eth0"]
     assert (await world.networking.networks.inventory()).ports == ()
 
 
 async def test_several_endpoints_are_joined_at_once_and_one_carries_the_default_route(world: World) -> None:
-    one = await world.container_on(await world.network(18), await world.network(19))
-    routes = await world.inside(one.netns_fd, lambda: os.popen("ip route show default").read())
+    container = await world.container_on(await world.network(18), await world.network(19))
+    routes = await world.inside(container.netns_fd, lambda: os.popen("ip route show default").read())
     assert routes.split()[:5] == ["default", "via", "172.18.0.1", "dev", "eth0"]
 
 
@@ -129,10 +129,10 @@ async def test_sysctls_are_written_in_the_sandbox_and_a_wrong_one_is_named(world
 async def test_mac_address_and_mtu_are_as_asked(world: World) -> None:
     """NET-23."""
     spec = await world.network(18, options={"com.docker.network.driver.mtu": "1400"})
-    one = await world.container(spec, 9)
-    shown = await world.inside(one.netns_fd, lambda: os.popen("ip -o link show eth0").read())
-    assert "mtu 1400" in shown
-    assert "02:42:ac:00:00:09" in shown
+    container = await world.container(spec, 9)
+    output = await world.inside(container.netns_fd, lambda: os.popen("ip -o link show eth0").read())
+    assert "mtu 1400" in output
+    assert "02:42:ac:00:00:09" in output
 
 
 async def test_create_is_idempotent_and_remove_leaves_nothing(world: World) -> None:
@@ -178,15 +178,15 @@ async def test_a_bridge_that_the_user_made_is_used_and_never_deleted(world: Worl
     """NET-08."""
     os.system("ip link add mine type bridge")
     spec = await world.network(18, options={"com.docker.network.bridge.name": "mine"})
-    one = await world.container(spec, 2)
-    await world.serve_tcp(one.netns_fd, 80)
-    assert (await world.ask_tcp(HOST, one.address, 80)).startswith("80")
+    container = await world.container(spec, 2)
+    await world.serve_tcp(container.netns_fd, 80)
+    assert (await world.ask_tcp(HOST, container.address, 80)).startswith("80")
     await world.networking.networks.remove(spec)
     assert "mine" in link_names()
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         ({"com.docker.network.bridge.gateway_mode_ipv4": "isolated"}, "can only be used for an internal network"),
         ({"com.docker.network.bridge.gateway_mode_ipv6": "odd"}, "unknown gateway mode odd"),
@@ -196,9 +196,11 @@ async def test_a_bridge_that_the_user_made_is_used_and_never_deleted(world: Worl
         ({"com.docker.network.bridge.enable_icc": "maybe"}, "failed to parse com.docker.network.bridge.enable_icc"),
     ],
 )
-async def test_options_that_can_not_be_honoured_are_refused(world: World, options: dict[str, str], words: str) -> None:
+async def test_options_that_can_not_be_honoured_are_refused(
+    world: World, options: dict[str, str], message: str
+) -> None:
     before = link_names()
-    with pytest.raises(DriverError, match=words):
+    with pytest.raises(DriverError, match=message):
         await world.network(18, options=options)
     assert link_names() == before
 
@@ -206,10 +208,10 @@ async def test_options_that_can_not_be_honoured_are_refused(world: World, option
 async def test_orphans_are_listed_by_their_owners_and_removed_and_foreign_things_stay(world: World) -> None:
     os.system("ip link add br-foreign type bridge; nft add table ip foreign")
     spec = await world.network(18)
-    one = await world.container(spec, 2, published(8080), published(8081, host_ip="127.0.0.1"))
+    container = await world.container(spec, 2, published(8080), published(8081, host_ip="127.0.0.1"))
     inventory = await world.networking.networks.inventory()
     assert inventory.bridges == (spec.network_id[:12],)
-    assert inventory.veths == (one.joins[0].endpoint.endpoint_id[:7],)
+    assert inventory.veths == (container.joins[0].endpoint.endpoint_id[:7],)
     assert [(port.host_ip, port.host_port) for port in inventory.ports] == [("0.0.0.0", 8080), ("127.0.0.1", 8081)]
     await mended(world.networking)
     assert await mended(world.networking) == []
@@ -224,15 +226,15 @@ async def test_orphans_are_listed_by_their_owners_and_removed_and_foreign_things
 async def test_ipv6_works_together_with_ipv4(world: World) -> None:
     """NET-12."""
     spec = await world.network(18, ipv6=True)
-    one = await world.container(spec, 2, published(8080, host_ip="::"), published(8080))
+    container = await world.container(spec, 2, published(8080, host_ip="::"), published(8080))
     two = await world.container(spec, 3)
-    await world.serve_tcp(one.netns_fd, 80, address="::")
-    assert await world.ask_tcp(two.netns_fd, one.address6, 80) == f"80 {two.address6}"
+    await world.serve_tcp(container.netns_fd, 80, address="::")
+    assert await world.ask_tcp(two.netns_fd, container.address6, 80) == f"80 {two.address6}"
     assert (await world.ask_tcp(world.outside_fd, "fd99::1", 8080)) == "80 fd99::2"
     assert (await world.ask_tcp(HOST, "fd99::1", 8080)).startswith("80 ")
     assert (await world.ask_tcp(HOST, "::1", 8080)).startswith("80 ")
     assert (await world.ask_tcp(two.netns_fd, "fd99::1", 8080)).startswith("80 ")
-    assert not await world.reaches(world.outside_fd, one.address6, 80)
+    assert not await world.reaches(world.outside_fd, container.address6, 80)
 
 
 async def test_a_failed_join_of_several_undoes_the_first(world: World) -> None:
@@ -305,13 +307,13 @@ trio.run(main)
 
 async def test_the_default_route_can_move_to_another_endpoint(world: World) -> None:
     first, second = await world.network(18), await world.network(19)
-    one = await world.container(first, 2)
-    extra = world.plan_join(second, one.container_id, 7, interface="eth1")
-    await world.networking.sandboxes.join(one.container_id, one.netns_fd, [extra])
-    await world.networking.sandboxes.leave(one.container_id, one.joins, sandbox_gone=False)
+    container = await world.container(first, 2)
+    extra = world.plan_join(second, container.container_id, 7, interface="eth1")
+    await world.networking.sandboxes.join(container.container_id, container.netns_fd, [extra])
+    await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=False)
     for _ in range(2):
-        await world.networking.sandboxes.route(one.container_id, one.netns_fd, extra)
-    routes = await world.inside(one.netns_fd, lambda: os.popen("ip route show default").read())
+        await world.networking.sandboxes.route(container.container_id, container.netns_fd, extra)
+    routes = await world.inside(container.netns_fd, lambda: os.popen("ip route show default").read())
     assert routes.split()[:5] == ["default", "via", "172.19.0.1", "dev", "eth1"]
 
 
@@ -321,10 +323,10 @@ async def test_a_bridge_of_an_earlier_engine_passes_to_the_new_network_of_its_na
     assert (await world.networking.networks.inventory()).bridges == (spec.network_id[:12],)
     assert "172.17.0.1" not in os.popen("ip -4 addr show docker0").read()
     assert await mended(world.networking, spec) == []
-    one = await world.container(spec, 2, published(8080))
-    await world.serve_tcp(one.netns_fd, 80)
+    container = await world.container(spec, 2, published(8080))
+    await world.serve_tcp(container.netns_fd, 80)
     await world.serve_tcp(world.outside_fd, 7000)
-    assert await world.ask_tcp(one.netns_fd, "10.99.0.2", 7000) == f"7000 {HOST_ADDRESS}"
+    assert await world.ask_tcp(container.netns_fd, "10.99.0.2", 7000) == f"7000 {HOST_ADDRESS}"
     assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80")
     await world.networking.networks.remove(spec)
     assert "docker0" not in link_names()
@@ -344,9 +346,9 @@ async def test_a_stopped_driver_gives_its_ports_back_and_a_new_one_keeps_the_for
 
 
 async def test_whoever_is_not_root_in_a_container_may_bind_low_ports_and_ping(world: World) -> None:
-    one = await world.container(await world.network(18), 2)
+    container = await world.container(await world.network(18), 2)
     read = await world.inside(
-        one.netns_fd,
+        container.netns_fd,
         lambda: [
             Path(f"/proc/sys/net/ipv4/{n}").read_text() for n in ("ip_unprivileged_port_start", "ping_group_range")
         ],
@@ -356,16 +358,19 @@ async def test_whoever_is_not_root_in_a_container_may_bind_low_ports_and_ping(wo
 
 async def test_a_join_that_a_killed_engine_did_not_record_is_repeated(world: World) -> None:
     first, second = await world.network(18), await world.network(19)
-    one = await world.container(first, 2)
-    extra = world.plan_join(second, one.container_id, 7, interface="eth1")
+    container = await world.container(first, 2)
+    extra = world.plan_join(second, container.container_id, 7, interface="eth1")
     again = msgspec.structs.replace(extra, interface="eth2")
     for join in (extra, again):
-        await world.networking.sandboxes.join(one.container_id, one.netns_fd, [join])
-    shown = await world.inside(one.netns_fd, link_names)
-    assert sorted(shown) == ["eth0", "eth2", "lo"]
-    await world.serve_tcp(one.netns_fd, 80)
+        await world.networking.sandboxes.join(container.container_id, container.netns_fd, [join])
+    links = await world.inside(container.netns_fd, link_names)
+    assert sorted(links) == ["eth0", "eth2", "lo"]
+    await world.serve_tcp(container.netns_fd, 80)
     assert (await world.ask_tcp(HOST, extra.endpoint.ipv4_address, 80)).startswith("80 ")
-    assert await mended(world.networking, first, second, Container(one.container_id, -1, [*one.joins, again])) == []
+    assert (
+        await mended(world.networking, first, second, Container(container.container_id, -1, [*container.joins, again]))
+        == []
+    )
 
 
 async def test_a_bridge_without_room_refuses_a_container_and_keeps_nothing_of_it(world: World) -> None:
@@ -373,9 +378,9 @@ async def test_a_bridge_without_room_refuses_a_container_and_keeps_nothing_of_it
     spec = await world.network(18)
     bridge = f"br-{spec.network_id[:12]}"
     with transport.open_socket(transport.ROUTE) as route:
-        found = links.find(route, bridge)
-        assert found is not None
-        fill_ports(route, found.index)
+        link = links.find(route, bridge)
+        assert link is not None
+        fill_ports(route, link.index)
         before = link_names()
         with pytest.raises(
             DriverError, match=f"adding interface veth[0-9a-f]{{7}} to bridge {bridge} failed: exchange full"
@@ -392,11 +397,11 @@ async def test_a_bridge_without_room_refuses_a_container_and_keeps_nothing_of_it
 
 def fill_ports(route: socket.socket, bridge: int) -> None:
     """Use all 1,023 ports: both ends of 511 pairs, and one of another."""
-    here = namespaces.open_current()
+    current_namespace = namespaces.open_current()
     for number in range(512):
-        transport.transact(route, [links.new_veth(f"port{number}", f"end{number}", here)])
+        transport.transact(route, [links.new_veth(f"port{number}", f"end{number}", current_namespace)])
         for name in (f"port{number}", f"end{number}")[: 1 if number == 0 else 2]:
             end = links.find(route, name)
             assert end is not None
             transport.transact(route, [links.set_link(end.index, master=bridge)])
-    os.close(here)
+    os.close(current_namespace)

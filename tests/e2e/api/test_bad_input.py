@@ -26,8 +26,8 @@ def create(engine: Engine, body: object, name: str = "", **headers: str) -> tupl
 def nothing_is_made(engine: Engine) -> Any:
     before = len(engine.json("/volumes")["Volumes"] or ())
     yield
-    left = [row["Names"][0] for row in engine.json("/containers/json?all=1")]
-    assert [name for name in left if not name.startswith("/ok")] == []
+    remaining = [row["Names"][0] for row in engine.json("/containers/json?all=1")]
+    assert [name for name in remaining if not name.startswith("/ok")] == []
     assert len(engine.json("/volumes")["Volumes"] or ()) == before
 
 
@@ -38,14 +38,14 @@ def test_an_unknown_image(engine: Engine) -> None:
 
 def test_a_slip_is_told_before_an_image_is_pulled_for_it(engine: Engine) -> None:
     """CTR-02: the CLI pulls the image after a 404, so a missing container in the request is another error."""
-    for options, words in (
+    for options, message in (
         ({"Memory": 1}, "Minimum memory limit allowed is 6MB"),
         ({"NetworkMode": "container:nosuch"}, "No such container: nosuch"),
         ({"PidMode": "container:nosuch"}, "No such container: nosuch"),
         ({"VolumesFrom": ["nosuch"]}, "No such container: nosuch"),
     ):
         image = "busybox" if "VolumesFrom" in options else "nosuch"
-        assert create(engine, {"Image": image, "HostConfig": options}) == (400, words)
+        assert create(engine, {"Image": image, "HostConfig": options}) == (400, message)
 
 
 @pytest.mark.parametrize("body", [{}, None, {"HostConfig": {"Memory": 1 << 30}}])
@@ -83,7 +83,7 @@ def test_bad_json_and_a_wrong_content_type(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "host", "words"),
+    ("body", "host", "expected_message"),
     [
         ({}, {"AutoRemove": True, "RestartPolicy": {"Name": "always"}}, "can't create 'AutoRemove' container"),
         ({}, {"RestartPolicy": {"Name": "sometimes"}}, "restart policy"),
@@ -115,11 +115,11 @@ def test_bad_json_and_a_wrong_content_type(engine: Engine) -> None:
         ({}, {"PidMode": "nosuch"}, "PID mode"),
     ],
 )  # fmt: skip
-def test_options_that_make_no_sense(engine: Engine, body: Host, host: Host, words: str) -> None:
+def test_options_that_make_no_sense(engine: Engine, body: Host, host: Host, expected_message: str) -> None:
     """CTR-07: 400, with the reason."""
     status, message = create(engine, {"Image": "busybox", **body, "HostConfig": host})
     assert status == 400, message
-    assert words.lower() in message.lower()
+    assert expected_message.lower() in message.lower()
 
 
 def test_neither_command_nor_entry_point(engine: Engine) -> None:
@@ -201,20 +201,20 @@ def test_numbers_that_are_longer_than_any_machine_needs(engine: Engine) -> None:
     ):
         body = {"Image": "busybox"} if "create" in path else None
         assert engine.request(method, path, body)[0] == expected, path[:80]
-    for user, words in (
+    for user, message in (
         ("-1", "uids and gids must be in range 0-2147483647"),
         ("1:2147483648", "uids and gids must be in range 0-2147483647"),
         ("\u00b2", "unable to find user \u00b2: no matching entries in passwd file"),
     ):
         create(engine, {"Image": "busybox", "User": user}, "ok-user")
         status, body = engine.request("POST", "/containers/ok-user/start")
-        assert (status, json.loads(body)["message"]) == (500, words)
+        assert (status, json.loads(body)["message"]) == (500, message)
         engine.request("DELETE", "/containers/ok-user")
 
 
 def test_what_no_kernel_call_can_take(engine: Engine) -> None:
     """CTR-07, NET-01: zero bytes and invalid interface names are refused before anything is created."""
-    for path, body, words in (
+    for path, body, message in (
         ("/containers/create", {"Image": "busybox", "Cmd": ["a\0b"]}, "zero byte"),
         ("/containers/create", {"Image": "busybox", "Labels": {"a\0b": "c"}}, "zero byte"),
         ("/containers/create", {"Image": "busybox", "HostConfig": {"Binds": ["/a\0b:/x"]}}, "zero byte"),
@@ -230,20 +230,20 @@ def test_what_no_kernel_call_can_take(engine: Engine) -> None:
         ("/volumes/create", {"Name": "ok-volume", "Labels": {"a": "\0"}}, "zero byte"),
     ):
         status, answer = engine.request("POST", path, body)
-        assert (status, words in json.loads(answer)["message"]) == (400, True), answer
+        assert (status, message in json.loads(answer)["message"]) == (400, True), answer
     assert create(engine, {"Image": "busybox", "Cmd": ["printf", "\\u0000"]}, "ok-u")[0] == 201, "no zero byte"
 
 
 def test_starts_that_fail_for_what_is_too_long(engine: Engine) -> None:
     """RES-05, CTR-41, SEC-03: the error message explains the cause."""
-    for host, words in (
+    for host, expected_message in (
         ({"Binds": [f"/{'a/' * 5000}:/x"]}, "file name too long"),
         ({"SecurityOpt": ["seccomp=" + "[" * 100000]}, "decoding seccomp profile failed"),
         ({"DeviceCgroupRules": [f"c {'9' * 5000}:1 r"]}, "invalid major value in device cgroup rule format"),
     ):
         create(engine, {"Image": "busybox", "HostConfig": host}, "ok-long")
         status, answer = engine.request("POST", "/containers/ok-long/start")
-        assert (status >= 400, words in json.loads(answer)["message"]) == (True, True), answer[-300:]
+        assert (status >= 400, expected_message in json.loads(answer)["message"]) == (True, True), answer[-300:]
         engine.request("DELETE", "/containers/ok-long")
     log = {"Type": "json-file", "Config": {"max-size": "9" * 5000, "max-file": "2"}}
     assert create(engine, {"Image": "busybox", "HostConfig": {"LogConfig": log}}, "ok-log")[0] == 201
@@ -271,8 +271,8 @@ def test_who_waits_longer_than_anybody_lives_waits_for_ever(engine: Engine) -> N
 
 
 def listed(**filters: str) -> str:
-    told = json.dumps({name: [value] for name, value in filters.items()})
-    return f"/containers/json?all=1&filters={quote(told)}"
+    encoded = json.dumps({name: [value] for name, value in filters.items()})
+    return f"/containers/json?all=1&filters={quote(encoded)}"
 
 
 def test_an_ambiguous_beginning_of_an_id(engine: Engine) -> None:
@@ -295,12 +295,12 @@ def test_an_unknown_path_and_a_version_from_the_future(engine: Engine) -> None:
 
 def test_what_is_not_there_says_so(engine: Engine) -> None:
     """Unsupported features return 501 with a message, never a silent success."""
-    for method, path, words in (
+    for method, path, message in (
         ("POST", "/containers/ok/checkpoints", "This experimental feature is disabled by default"),
     ):
         status, body = engine.request(method, path)
         assert status == 501, path
-        assert words in json.loads(body)["message"]
+        assert message in json.loads(body)["message"]
 
 
 def test_leaving_a_swarm_that_is_none(engine: Engine) -> None:

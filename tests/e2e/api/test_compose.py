@@ -247,7 +247,7 @@ volumes: {kept: {external: true, name: theirs}}
     done = project.run("up", "-d")
     # Compose 2.26 passes on the engine's words. Later versions look for the network first.
     refusals = ("network outer not found", "network outer declared as external, but could not be found")
-    assert done.returncode == 1 and any(words in done.stderr for words in refusals), done.stderr
+    assert done.returncode == 1 and any(refusal in done.stderr for refusal in refusals), done.stderr
     engine.cli("network", "create", "--subnet", "172.41.0.0/24", "outer")
     engine.cli("volume", "create", "theirs")
     engine.cli("run", "--rm", "-v", "theirs:/kept", "busybox", "sh", "-c", "echo was here > /kept/before")

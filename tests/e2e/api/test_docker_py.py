@@ -65,7 +65,7 @@ def test_a_container_with_everything(client: docker.DockerClient) -> None:
     assert container.attrs["HostConfig"]["Memory"] == 64 << 20
     code, output = container.exec_run("sh -c 'id -un; pwd; echo $A; touch /data/x'")
     assert (code, output.splitlines()[:3]) == (1, [b"nobody", b"/tmp", b"b"])
-    assert [found.name for found in client.containers.list(filters={"label": "l=v"})] == ["full"]
+    assert [listed_container.name for listed_container in client.containers.list(filters={"label": "l=v"})] == ["full"]
 
 
 def test_logs_at_once_and_as_a_stream(client: docker.DockerClient) -> None:
@@ -188,24 +188,24 @@ def test_life_of_a_container(client: docker.DockerClient, engine: Engine) -> Non
 def test_wait_with_a_condition_and_a_deadline(client: docker.DockerClient) -> None:
     """CTR-14."""
     container = client.containers.create("busybox", ["sh", "-c", "exit 8"])
-    found: list[int] = []
-    waiting = threading.Thread(target=lambda: found.append(container.wait(condition="next-exit")["StatusCode"]))
+    exit_codes: list[int] = []
+    waiting = threading.Thread(target=lambda: exit_codes.append(container.wait(condition="next-exit")["StatusCode"]))
     waiting.start()
-    while not found:
+    while not exit_codes:
         container.start()
         waiting.join(0.2)
-    assert found == [8]
+    assert exit_codes == [8]
 
 
 def test_networks(client: docker.DockerClient) -> None:
     """NET-01..05."""
     pool = IPAMPool(subnet="10.88.0.0/24", gateway="10.88.0.1")
     network = client.networks.create("quay", driver="bridge", ipam=IPAMConfig(pool_configs=[pool]), labels={"a": "b"})
-    assert [found.name for found in client.networks.list(names=["quay"])] == ["quay"]
+    assert [listed_network.name for listed_network in client.networks.list(names=["quay"])] == ["quay"]
     container = client.containers.run("busybox", ["sleep", "1000"], detach=True)
     network.connect(container, aliases=["ship"], ipv4_address="10.88.0.7")
     network.reload()
-    assert [found.id for found in network.containers] == [container.id]
+    assert [listed_container.id for listed_container in network.containers] == [container.id]
     assert b"10.88.0.7/24" in container.exec_run("ip addr").output
     with pytest.raises(APIError) as refused:
         network.remove()
@@ -242,7 +242,10 @@ def test_images(client: docker.DockerClient) -> None:
     assert loaded.tags == ["greeter:v1"]
     assert loaded.tag("greeter", "v2")
     assert client.images.get("greeter:v2").labels == {"k": "v"}
-    assert {tag for found in client.images.list("greeter") for tag in found.tags} == {"greeter:v1", "greeter:v2"}
+    assert {tag for listed_image in client.images.list("greeter") for tag in listed_image.tags} == {
+        "greeter:v1",
+        "greeter:v2",
+    }
     assert len(loaded.history()) == 1
     archive = io.BytesIO(b"".join(loaded.save(named=True)))
     with tarfile.open(fileobj=archive) as tar:

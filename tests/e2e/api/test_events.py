@@ -151,8 +151,8 @@ def test_keys_detach_from_a_container_and_from_an_exec(engine: Engine) -> None:
         client.read_all()
     engine.wait_for(lambda: "container exec_detach" in actions(told(engine, since, type="container")))
     messages = told(engine, since, container="host")
-    found = [message["Action"] for message in messages]
-    assert found == ["attach", "detach", "exec_create: sh", "exec_start: sh", "exec_detach"]
+    matching = [message["Action"] for message in messages]
+    assert matching == ["attach", "detach", "exec_create: sh", "exec_start: sh", "exec_detach"]
     assert len(last(messages, "exec_detach")["execID"]) == 64
     assert engine.json("/containers/host/json")["State"]["Running"]
 

@@ -98,16 +98,16 @@ ANSWERS = {
 
 @pytest.mark.parametrize("path", ANSWERS)
 def test_an_answer_has_the_fields_of_mobys_type(objects: Engine, path: str) -> None:
-    found = sorted(set(differences(ANSWERS[path], objects.json("/v1.53" + path))))
-    assert not found
+    mismatches = sorted(set(differences(ANSWERS[path], objects.json("/v1.53" + path))))
+    assert not mismatches
 
 
 def test_an_exec_and_events_have_the_fields_of_mobys_types(objects: Engine) -> None:
     exec_id = objects.create_exec("none", "true", AttachStdout=True)
-    found = set(differences("container.ExecInspectResponse", objects.json(f"/v1.53/exec/{exec_id}/json")))
+    mismatches = set(differences("container.ExecInspectResponse", objects.json(f"/v1.53/exec/{exec_id}/json")))
     until = objects.json("/info")["SystemTime"]
     lines = objects.request("GET", f"/v1.53/events?since=1&until={until}")[1]
     for line in lines.splitlines():
-        found |= set(differences("events.Message", json.loads(line)))
+        mismatches |= set(differences("events.Message", json.loads(line)))
     assert lines
-    assert not sorted(found)
+    assert not sorted(mismatches)

@@ -64,8 +64,8 @@ class Yard:
         self.must("POST", "/containers/stopped/kill", 204)
         self.must("POST", "/containers/paused/pause", 204)
         self.engine.wait_for(lambda: self.engine.json("/containers/stopped/json")["State"]["Status"] == "exited")
-        made = [self.must("POST", "/containers/runs/exec", 201, body={"Cmd": ["true"]}) for _ in EXECS]
-        self.exec_ids = {name: json.loads(answer)["Id"] for name, answer in zip(EXECS, made, strict=True)}
+        execs = [self.must("POST", "/containers/runs/exec", 201, body={"Cmd": ["true"]}) for _ in EXECS]
+        self.exec_ids = {name: json.loads(answer)["Id"] for name, answer in zip(EXECS, execs, strict=True)}
 
     def place(self, target: str) -> str:
         """Replace the names of execs by their current ids: the drawn data must not depend on earlier requests."""
@@ -85,8 +85,8 @@ class Yard:
     def appended(self, after: int, correlation: str) -> list[str]:
         """Return the names of the events of one request, except the record of its refusal."""
         with LogReader(self.engine.data_root / "events.db", CODEC) as log:
-            events = [one for one in log.events(after=after) if one.cause.correlation == correlation]
-        return [one.event.NAME for one in events if one.kind != "refusal"]
+            events = [recorded for recorded in log.events(after=after) if recorded.cause.correlation == correlation]
+        return [recorded.event.NAME for recorded in events if recorded.kind != "refusal"]
 
     def traceback(self) -> str:
         """Return the engine's errors since the last call."""
@@ -117,8 +117,8 @@ def check(yard: Yard, operation: Operation, target: str, headers: dict[str, str]
     """Send the request, and check the rules for every response."""
     before, correlation = yard.position(), secrets.token_hex(16)
     note(f"{operation.method} {target} {headers} {body!r}")
-    told = {**headers, "X-Request-Id": correlation}
-    answer = ask(yard.engine, operation.method, target, told, body, stream=streams(operation, target))
+    request_headers = {**headers, "X-Request-Id": correlation}
+    answer = ask(yard.engine, operation.method, target, request_headers, body, stream=streams(operation, target))
     note(f"{answer.status} {answer.body[:300]!r}")
     assert answer.status != 0, "no answer"
     if answer.status >= 400:
@@ -132,8 +132,8 @@ def check(yard: Yard, operation: Operation, target: str, headers: dict[str, str]
         if not operation.path.endswith(STARTS):
             assert yard.appended(before, correlation) == [], "a refused request left events"
     if operation.method in ("GET", "HEAD"):
-        left = yard.appended(before, correlation)
-        assert [name for name in left if not name.endswith(".noted")] == [], "reading changed something"
+        appended = yard.appended(before, correlation)
+        assert [name for name in appended if not name.endswith(".noted")] == [], "reading changed something"
     assert not (complaint := yard.traceback()), complaint
     return answer
 
@@ -167,8 +167,8 @@ HOST_FIELDS = spec.fields_of({"$ref": "HostConfig"})
 def created(draw: st.DrawFn) -> dict[str, Any]:
     """Draw a valid body with a few changed fields."""
     body: dict[str, Any] = {"Image": "busybox", "Cmd": ["sleep", "1000"], "StopTimeout": 0}
-    plain = sorted(set(CREATE_FIELDS) - {"HostConfig", "NetworkingConfig"})
-    for name in draw(st.lists(st.sampled_from(plain), max_size=2, unique=True)):
+    top_level = sorted(set(CREATE_FIELDS) - {"HostConfig", "NetworkingConfig"})
+    for name in draw(st.lists(st.sampled_from(top_level), max_size=2, unique=True)):
         body[name] = draw(spec.values(CREATE_FIELDS[name], name))
     host = {
         name: draw(spec.values(HOST_FIELDS[name], name))

@@ -64,9 +64,9 @@ class ImageYard(Yard):
     """An engine with two images and a few names."""
 
     def tidy(self) -> None:
-        wanted = {"app:v1", "app:latest", "127.0.0.1:1/app:v1", "other:latest", "busybox:latest"}
+        expected_names = {"app:v1", "app:latest", "127.0.0.1:1/app:v1", "other:latest", "busybox:latest"}
         rows = self.engine.json("/images/json?all=1")
-        if {name for row in rows for name in row["RepoTags"]} == wanted and len(rows) == 3:
+        if {name for row in rows for name in row["RepoTags"]} == expected_names and len(rows) == 3:
             return
         for row in rows:
             if "busybox:latest" not in row["RepoTags"]:
@@ -87,11 +87,11 @@ def yard(module_engine: Engine) -> Iterator[ImageYard]:
 
 def queries(operation: Operation) -> st.SearchStrategy[str]:
     """Draw values that are valid here, or any general ones."""
-    known = [name for name in sorted(operation.query) if name in WORDS]
+    parameters = [name for name in sorted(operation.query) if name in WORDS]
     general = spec.queries(operation)
-    if not known:
+    if not parameters:
         return general
-    pairs = st.sampled_from(known).flatmap(
+    pairs = st.sampled_from(parameters).flatmap(
         lambda name: st.sampled_from(WORDS[name]).map(lambda text: f"{name}={spec.quote_from_bytes(text.encode())}")
     )
     return st.tuples(st.lists(pairs, max_size=4).map("&".join), general).map("&".join) | general
@@ -128,11 +128,11 @@ def test_every_operation_bears_every_request(yard: ImageYard, operation: Operati
         body = data.draw(bodies(operation)) if operation.body else None
         before, correlation = yard.position(), secrets.token_hex(16)
         note(f"{operation.method} {target}?{query} {headers} {len(body or b'')} bytes")
-        told = {**headers, "X-Request-Id": correlation}
-        answer = ask(yard.engine, operation.method, f"{target}?{query}", told, body, stream=False)
+        request_headers = {**headers, "X-Request-Id": correlation}
+        answer = ask(yard.engine, operation.method, f"{target}?{query}", request_headers, body, stream=False)
         note(f"{answer.status} {answer.body[:300]!r}")
         assert answer.status != 0, "no answer"
-        left = [name for name in yard.appended(before, correlation) if not name.startswith(ATTEMPTS)]
+        appended = [name for name in yard.appended(before, correlation) if not name.startswith(ATTEMPTS)]
         if answer.status >= 400:
             assert list(json.loads(answer.body)) == ["message"], "Docker's shape"
             assert json.loads(answer.body)["message"].strip(), "and words"
@@ -141,11 +141,11 @@ def test_every_operation_bears_every_request(yard: ImageYard, operation: Operati
             elif answer.status >= 500:
                 asks = operation.path.endswith(ASK_A_REGISTRY) and not operation.path.startswith("/images/{name}")
                 assert asks and operation.path != "/images/json", "a failure"
-            assert left == [], "a refused request left events"
+            assert appended == [], "a refused request left events"
         elif operation.method == "GET":
-            assert [name for name in left if not name.endswith(".noted")] == [], "reading changed something"
+            assert [name for name in appended if not name.endswith(".noted")] == [], "reading changed something"
         elif b'"errorDetail"' in answer.body:
-            assert left == [], "what failed in its stream left events"
+            assert appended == [], "what failed in its stream left events"
         assert not (complaint := yard.traceback()), complaint
 
     bears()

@@ -55,12 +55,12 @@ def business(engine: Engine, clients: int) -> Iterator[None]:
 
 def never(engine: Engine, clients: int, wrong: Callable[[], object]) -> None:
     """`wrong` returns nothing in all of the attempts."""
-    found: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     with business(engine, clients):
         for _ in range(TRIES):
             if trouble := wrong():
-                found[str(trouble)] += 1
-    assert not found
+                counts[str(trouble)] += 1
+    assert not counts
 
 
 KINDS: dict[str, tuple[str, dict[str, Any]]] = {
@@ -112,8 +112,8 @@ def test_who_has_read_an_exec_to_its_end_finds_its_exit(engine: Engine, script: 
         exec_id = engine.create_exec(container, "sh", "-c", script, AttachStdout=True, AttachStderr=True)
         with hijacked(engine, f"/exec/{exec_id}/start", {}) as client:
             client.read_all()
-            found = engine.json(f"/exec/{exec_id}/json")
-        return (found["Running"], found["ExitCode"]) != (False, 3) and found
+            inspected = engine.json(f"/exec/{exec_id}/json")
+        return (inspected["Running"], inspected["ExitCode"]) != (False, 3) and inspected
 
     never(engine, 3, wrong)
 
@@ -307,12 +307,12 @@ def test_an_inspection_during_a_start_shows_its_outcome(engine: Engine) -> None:
     def wrong() -> object:
         container = create(engine, "sleep", "1000")
         starter = threading.Thread(target=engine.request, args=("POST", f"/containers/{container}/start"))
-        began = time.monotonic()
+        started_at = time.monotonic()
         starter.start()
         while starter.is_alive() and not any(glob.glob(f"/sys/fs/cgroup/{p.format(container)}") for p in patterns):
             pass
         state = engine.json(f"/containers/{container}/json")["State"]
-        has_given_up = time.monotonic() - began >= START_WAIT_S
+        has_given_up = time.monotonic() - started_at >= START_WAIT_S
         starter.join()
         return not (state["Running"] or has_given_up) and state
 

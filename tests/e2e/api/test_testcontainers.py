@@ -41,11 +41,11 @@ def service(client: docker.DockerClient, **options: object) -> Container:
     return container
 
 
-def wait_for_line(container: Container, words: str) -> None:
+def wait_for_line(container: Container, text: str) -> None:
     for line in container.logs(stream=True, follow=True):
-        if words in line.decode():
+        if text in line.decode():
             return
-    raise AssertionError(f"{container.name} ended without saying {words!r}")
+    raise AssertionError(f"{container.name} ended without saying {text!r}")
 
 
 def fetch(engine: Engine, port: int) -> str:
@@ -59,10 +59,10 @@ def test_services_side_by_side_on_random_ports(engine: Engine, client: docker.Do
     ports = []
     for container in services:
         wait_for_line(container, "database system is ready")
-        found = client.api.port(container.id, 8080)
-        ports.append(int(found[0]["HostPort"]))
+        bindings = client.api.port(container.id, 8080)
+        ports.append(int(bindings[0]["HostPort"]))
         container.reload()
-        assert container.ports["8080/tcp"] == found
+        assert container.ports["8080/tcp"] == bindings
         engine.wait_for(lambda: fetch(engine, ports[-1]) == "hello\n")
     assert ports[0] != ports[1]
     assert client.api.port(services[0].id, 9999) is None
@@ -78,8 +78,8 @@ def test_files_commands_and_logs(client: docker.DockerClient) -> None:
         tar.addfile(entry, io.BytesIO(b"seed"))
     assert container.put_archive("/", out.getvalue())
     assert container.exec_run(["cat", "/seed/data.sql"]) == (0, b"seed")
-    chunks, found = container.get_archive("/seed/data.sql", encode_stream=True)
-    assert (found["name"], found["size"], found["mode"] & 0o777) == ("data.sql", 4, 0o600)
+    chunks, stat = container.get_archive("/seed/data.sql", encode_stream=True)
+    assert (stat["name"], stat["size"], stat["mode"] & 0o777) == ("data.sql", 4, 0o600)
     with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as tar:
         assert tar.extractfile("data.sql").read() == b"seed"  # type: ignore[union-attr]
     with pytest.raises(NotFound):
@@ -100,7 +100,9 @@ def test_a_network_of_the_session(client: docker.DockerClient) -> None:
     )
     server.reload()
     assert server.attrs["NetworkSettings"]["Networks"]["session-net"]["IPAddress"].encode() in output
-    assert [found.id for found in client.networks.list(filters={"label": "org.testcontainers=true"})] == [network.id]
+    assert [
+        listed_network.id for listed_network in client.networks.list(filters={"label": "org.testcontainers=true"})
+    ] == [network.id]
     server.remove(force=True, v=True)
     network.remove()
     assert client.networks.list(filters={"label": ["org.testcontainers=true"]}) == []
@@ -109,7 +111,7 @@ def test_a_network_of_the_session(client: docker.DockerClient) -> None:
 def test_a_reaper_with_the_mounted_socket(engine: Engine, client: docker.DockerClient) -> None:
     """Like Ryuk, it runs in a container, lists by label, and removes what the session left, except itself."""
     keep = client.containers.run("busybox", ["sleep", "1000"], detach=True)
-    left = [service(client, volumes=["/cache"]) for _ in range(2)]
+    leftovers = [service(client, volumes=["/cache"]) for _ in range(2)]
     volume = client.volumes.create("session-volume", labels=SESSION)
     network = client.networks.create("session-net", labels=SESSION)
     sweep = (
@@ -123,7 +125,7 @@ def test_a_reaper_with_the_mounted_socket(engine: Engine, client: docker.DockerC
         "run", "--rm", "-v", f"{engine.socket}:/var/run/docker.sock", "-v", f"{tool('docker')}:/docker:ro", *host,
         "-e", "HOME=/tmp", "busybox", "sh", "-c", sweep,
     )  # fmt: skip
-    assert {container.id[:12] for container in left} <= set(done.stdout.split())
+    assert {container.id[:12] for container in leftovers} <= set(done.stdout.split())
     assert [container.id for container in client.containers.list(all=True)] == [keep.id]
-    assert volume.name not in [found.name for found in client.volumes.list()]
-    assert network.id not in [found.id for found in client.networks.list()]
+    assert volume.name not in [listed_volume.name for listed_volume in client.volumes.list()]
+    assert network.id not in [listed_network.id for listed_network in client.networks.list()]

@@ -41,8 +41,8 @@ def test_the_list_tells_of_health(engine: Engine) -> None:
                 "docker.io/*/busybox", "busy*"]
 )  # fmt: skip
 def test_images_are_found_by_every_form_of_their_name(engine: Engine, pattern: str) -> None:
-    found = json.loads(engine.request("GET", f'/images/json?filters={{"reference":["{pattern}"]}}')[1])
-    assert [image["RepoTags"] for image in found] == [["busybox:latest"]]
+    listed = json.loads(engine.request("GET", f'/images/json?filters={{"reference":["{pattern}"]}}')[1])
+    assert [image["RepoTags"] for image in listed] == [["busybox:latest"]]
 
 
 @pytest.mark.parametrize("alias", ["alias", "/alias"])
@@ -54,21 +54,21 @@ def test_a_linked_container_answers_to_its_alias(engine: Engine, alias: str) -> 
 
 
 def test_a_working_directory_is_shown_clean(engine: Engine) -> None:
-    for given, shown in (("/tmp/", "/tmp"), ("/tmp/./../etc//", "/etc"), ("/", "/")):
-        created = engine.post("/containers/create", {"Image": "busybox", "WorkingDir": given})["Id"]
-        assert engine.json(f"/containers/{created}/json")["Config"]["WorkingDir"] == shown
+    for source, expected in (("/tmp/", "/tmp"), ("/tmp/./../etc//", "/etc"), ("/", "/")):
+        created = engine.post("/containers/create", {"Image": "busybox", "WorkingDir": source})["Id"]
+        assert engine.json(f"/containers/{created}/json")["Config"]["WorkingDir"] == expected
 
 
 def test_images_that_no_container_can_be_made_of(engine: Engine) -> None:
     image_id = engine.json("/images/busybox/json")["Id"]
     bare = image_id.removeprefix("sha256:")
-    for name, status, words in (
+    for name, status, message in (
         (f"busybox:{image_id}", 400, "invalid reference format"),
         (f"busybox:{bare}", 404, f"No such image: busybox:{bare}"),
         ("f" * 64, 404, f"No such image: {'f' * 64}"),
     ):
         answer: tuple[int, Any] = engine.request("POST", "/containers/create", {"Image": name})
-        assert (answer[0], json.loads(answer[1])["message"]) == (status, words)
+        assert (answer[0], json.loads(answer[1])["message"]) == (status, message)
 
 
 def test_a_path_is_no_url_to_import_from(engine: Engine) -> None:

@@ -235,12 +235,12 @@ COPY f /up/planted
 def test_a_client_that_leaves_ends_its_build(engine: Engine) -> None:
     """BLD-15: and the process of its step."""
     body = context({"Dockerfile": "FROM busybox\nRUN sleep 987"})
-    left = threading.Thread(target=lambda: engine.request("POST", "/build?buildid=one", body), daemon=True)
-    left.start()
+    builder = threading.Thread(target=lambda: engine.request("POST", "/build?buildid=one", body), daemon=True)
+    builder.start()
     engine.wait_for(lambda: "sleep 987" in subprocess.run(["ps", "ax"], capture_output=True, text=True).stdout)
     assert engine.request("POST", "/build/cancel?id=one")[0] == 200
-    left.join(20)
-    assert not left.is_alive()
+    builder.join(20)
+    assert not builder.is_alive()
     engine.wait_for(lambda: "sleep 987" not in subprocess.run(["ps", "ax"], capture_output=True, text=True).stdout)
     engine.wait_for(lambda: engine.json("/networks/bridge")["Containers"] == {})
 
@@ -249,13 +249,13 @@ def test_two_builds_share_a_step(engine: Engine) -> None:
     """Equal steps at the same time run once."""
     files = {"Dockerfile": 'FROM busybox\nRUN cat /proc/sys/kernel/random/uuid > /id; sleep 1\nCMD ["cat", "/id"]'}
     threads = [threading.Thread(target=post, args=(engine, files, f"t=twin{number}")) for number in range(3)]
-    began = time.monotonic()
+    started_at = time.monotonic()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(30)
     assert len({engine.out("run", "--rm", f"twin{number}") for number in range(3)}) == 1
-    assert time.monotonic() - began < 20
+    assert time.monotonic() - started_at < 20
 
 
 def test_a_build_survives_the_death_of_the_engine(engine: Engine) -> None:
@@ -305,12 +305,17 @@ def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
     build(engine, tmp_path, "-t", "loose")
     engine.cli("rmi", "loose")
     rows = {row["Description"]: row for row in engine.json("/v1.47/system/df")["BuildCache"]}
-    kept, loose = (next(row for name, row in rows.items() if word in name) for word in ("/kept", "/loose"))
-    assert (kept["Size"], kept["Shared"], loose["Size"], loose["Shared"]) == (100_000, True, 50_000, False)
-    gone = engine.post("/build/prune")
-    assert loose["ID"] in gone["CachesDeleted"]
-    assert kept["ID"] not in gone["CachesDeleted"]
-    assert gone["SpaceReclaimed"] >= 50_000
+    kept_record, loose = (next(row for name, row in rows.items() if word in name) for word in ("/kept", "/loose"))
+    assert (kept_record["Size"], kept_record["Shared"], loose["Size"], loose["Shared"]) == (
+        100_000,
+        True,
+        50_000,
+        False,
+    )
+    pruned = engine.post("/build/prune")
+    assert loose["ID"] in pruned["CachesDeleted"]
+    assert kept_record["ID"] not in pruned["CachesDeleted"]
+    assert pruned["SpaceReclaimed"] >= 50_000
     assert "Using cache" not in build(engine, tmp_path).stdout
     engine.post("/build/prune?all=1")
     assert engine.json("/v1.47/system/df")["BuildCache"] == []

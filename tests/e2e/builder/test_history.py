@@ -59,10 +59,10 @@ def test_requests_with_invalid_utf8_are_refused_without_a_traceback(engine: Engi
     assert "Traceback" not in engine.log.read_text()
 
 
-def history(engine: Engine, **wanted: object) -> list[pb.HistoryRecord]:
-    request = encode(pb.HistoryRequest(early_exit=True, **wanted))  # type: ignore[arg-type]
-    found = [decode(answer, pb.HistoryEvent) for answer in trio.run(ask, engine, "ListenBuildHistory", request)]
-    return [event.record for event in found if event.HasField("record")]
+def history(engine: Engine, **fields: object) -> list[pb.HistoryRecord]:
+    request = encode(pb.HistoryRequest(early_exit=True, **fields))  # type: ignore[arg-type]
+    events = [decode(answer, pb.HistoryEvent) for answer in trio.run(ask, engine, "ListenBuildHistory", request)]
+    return [event.record for event in events if event.HasField("record")]
 
 
 def test_past_builds_are_listed_after_a_restart_and_removed_when_asked(engine: Engine, tmp_path: Path) -> None:

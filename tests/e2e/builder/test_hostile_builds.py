@@ -177,12 +177,12 @@ COPY f /f
 """, "-t", "secretive", "--secret", f"id=s,src={tmp_path / 'secret'}", "--secret", "id=e,env=SWORD",
             "--build-arg", "TOKEN=swordfish-argument")  # fmt: skip
     assert "14 /run/secrets/s" in output
-    own = [title for title in titles if b"swordfish" in title and b"--build-arg" not in title]
-    assert not own
-    found = subprocess.run(("grep", "-rl", "swordfish", str(engine.root)), capture_output=True, text=True, check=False)
+    leaking = [title for title in titles if b"swordfish" in title and b"--build-arg" not in title]
+    assert not leaking
+    grep = subprocess.run(("grep", "-rl", "swordfish", str(engine.root)), capture_output=True, text=True, check=False)
     # As with Docker, a build argument that a step uses is in the image's history.
-    left = [path for path in found.stdout.split() if "swordfish-argument" not in Path(path).read_text(errors="replace")]
-    assert not left
+    leaks = [path for path in grep.stdout.split() if "swordfish-argument" not in Path(path).read_text(errors="replace")]
+    assert not leaks
     assert b"swordfish" not in (engine.data_root / "events.db").read_bytes()
     assert b"swordfish" not in (engine.data_root / "events.db-wal").read_bytes()
     assert "swordfish-file" not in engine.out("history", "--no-trunc", "secretive")

@@ -232,15 +232,15 @@ def test_a_cache_spares_another_engine_all_stages(
     }[kind]
     message = ("-t", name, "--cache-to", f"type={kind},mode={mode},{to}", "--cache-from", source)
     build(engine, folder, *message, *["--push"] * (kind == "inline"))
-    image, made = engine.json(f"/images/{name}/json")["Id"], engine.out("run", "--rm", name, "cat", "/made")
+    image, content = engine.json(f"/images/{name}/json")["Id"], engine.out("run", "--rm", name, "cat", "/made")
     forget(engine, name)
     output = build(engine, folder, *message)
     assert engine.json(f"/images/{name}/json")["Id"] == image
     assert "layers of [make" not in output
-    assert engine.out("run", "--rm", name, "sh", "-c", "test ! -e /bin/vi && cat /made") == made
+    assert engine.out("run", "--rm", name, "sh", "-c", "test ! -e /bin/vi && cat /made") == content
     forget(engine, name)
     build(engine, write(folder, {"early": "2"}), *message)
-    assert (engine.out("run", "--rm", name, "cat", "/made") == made) == (mode == "max")
+    assert (engine.out("run", "--rm", name, "cat", "/made") == content) == (mode == "max")
     forget(engine, name)
     settled_without_leaks(engine, besides=TRASH)
 

@@ -146,7 +146,7 @@ async def be_the_frontend(connection: socket.socket) -> None:
         for method in (f"{CONTROL}/Solve", f"{CONTROL}/Prune", f"{SERVICE}/NewContainer"):
             with pytest.raises(Status, match="unknown method"):
                 await caller.call(method, b"")
-        for hostile, words in (
+        for hostile, message in (
             (run("true", security=op.Security.INSECURE), "security.insecure is not allowed"),
             (run("true", network=op.Network.HOST), "network.host is not allowed"),
             (file(run("mknod /device c 1 3"), "/device", b"to the host"), "not a regular file"),
@@ -155,7 +155,7 @@ async def be_the_frontend(connection: socket.socket) -> None:
             (stolen, "another session"),
             (step(op.Source(identifier=layout, attributes={"oci.session": "other"})), "another session"),
         ):
-            with pytest.raises(Status, match=words):
+            with pytest.raises(Status, match=message):
                 await solve(hostile)
         detour = pb.BridgeSolveRequest(frontend="dockerfile.v0", options={"local-sessionid:dockerfile": "other"})
         unevaluated = pb.BridgeSolveRequest(definition=to_definition(assemble(stolen)))

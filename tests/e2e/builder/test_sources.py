@@ -62,9 +62,9 @@ def test_an_archive_or_a_dockerfile_comes_on_stdin(engine: Engine, tmp_path: Pat
         (["-f", "-", str(tmp_path / "context")], DOCKERFILE.encode()),
         (["-f", str(tmp_path / "Outside"), str(tmp_path / "context")], b""),
     )
-    for arguments, given in ways:
+    for arguments, stdin in ways:
         done = subprocess.run(
-            [tool("docker"), "build", "-t", "stdin", *arguments], input=given, capture_output=True, timeout=60,
+            [tool("docker"), "build", "-t", "stdin", *arguments], input=stdin, capture_output=True, timeout=60,
             env={**engine.environment, "DOCKER_BUILDKIT": buildkit}, check=False,
         )  # fmt: skip
         assert done.returncode == 0, done.stderr

@@ -23,8 +23,8 @@ ZERO_TIME = "0001-01-01T00:00:00Z"
 def ask(engine: Engine, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
     """Return the status and the JSON of a response; for an error only its message; None without a body."""
     status, answer = engine.request(method, path, body, **headers)
-    told = json.loads(answer) if answer.strip() else None
-    return status, told["message"] if status >= 400 and isinstance(told, dict) else told
+    decoded = json.loads(answer) if answer.strip() else None
+    return status, decoded["message"] if status >= 400 and isinstance(decoded, dict) else decoded
 
 
 def create(engine: Engine, name: str = "", prefix: str = "", **config: Any) -> tuple[int, Any]:
@@ -47,8 +47,8 @@ def test_create_answers_with_an_id_and_warnings(engine: Engine) -> None:
     status, answer = create(engine)
     assert (status, answer["Warnings"], len(answer["Id"])) == (201, [], 64)
     path = "/containers/create"
-    status, words = ask(engine, "POST", path, b"{}", **{"Content-Type": "text/plain"})
-    assert (status, words) == (400, "unsupported Content-Type header (text/plain): must be 'application/json'")
+    status, message = ask(engine, "POST", path, b"{}", **{"Content-Type": "text/plain"})
+    assert (status, message) == (400, "unsupported Content-Type header (text/plain): must be 'application/json'")
     assert ask(engine, "POST", path, b"{", **{"Content-Type": "application/json"})[0] == 400
     assert ask(engine, "POST", path, b"", **{"Content-Type": "application/json"})[0] == 400
     assert ask(engine, "POST", path, {}, **{"Content-Type": "application/json"})[0] >= 400
@@ -57,8 +57,8 @@ def test_create_answers_with_an_id_and_warnings(engine: Engine) -> None:
 
 def test_an_unknown_image_is_told_in_the_words_clients_know(engine: Engine) -> None:
     """CTR-02, CTR-05: 404; without Cmd and Entrypoint 400."""
-    status, words = create(engine, Image="nothing-here:1")
-    assert (status, words) == (404, "No such image: nothing-here:1")
+    status, message = create(engine, Image="nothing-here:1")
+    assert (status, message) == (404, "No such image: nothing-here:1")
     engine.cli("import", "-", "bare", data="")
     assert create(engine, Image="bare", Cmd=None) == (400, "no command specified")
 
@@ -66,21 +66,21 @@ def test_an_unknown_image_is_told_in_the_words_clients_know(engine: Engine) -> N
 def test_names_are_checked_and_taken_once(engine: Engine) -> None:
     """CTR-03, CTR-29: invalid names 400, names in use 409 with Docker's message; a generated name has two words; the
     same for a rename."""
-    status, made = create(engine, "/web")
+    status, created = create(engine, "/web")
     assert status == 201
     for bad in ("a", "-a", "a/b", "a b", "/"):
-        status, words = create(engine, bad)
+        status, message = create(engine, bad)
         assert status == 400
-        assert words == f"Invalid container name ({bad}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
-    taken = (
-        f'Conflict. The container name "/web" is already in use by container "{made["Id"]}". '
+        assert message == f"Invalid container name ({bad}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
+    conflict = (
+        f'Conflict. The container name "/web" is already in use by container "{created["Id"]}". '
         "You have to remove (or rename) that container to be able to reuse that name."
     )
-    assert create(engine, "web") == (409, taken)
+    assert create(engine, "web") == (409, conflict)
     _, other = create(engine)
     name = engine.json(f"/containers/{other['Id']}/json")["Name"]
     assert re.fullmatch(r"/[a-z]+_[a-z]+", name)
-    assert ask(engine, "POST", f"/containers/{other['Id']}/rename?name=web") == (409, taken)
+    assert ask(engine, "POST", f"/containers/{other['Id']}/rename?name=web") == (409, conflict)
     assert ask(engine, "POST", "/containers/web/rename?name=") == (400, "Neither old nor new names may be empty")
     same = "Renaming a container with the same name as its current name"
     assert ask(engine, "POST", "/containers/web/rename?name=/web") == (400, same)
@@ -94,36 +94,41 @@ def test_a_container_is_found_by_id_name_and_prefix(engine: Engine) -> None:
     ids = [create(engine)[1]["Id"] for _ in range(17)]
     assert engine.json(f"/containers/{ids[0][:12]}/json")["Id"] == ids[0]
     first = next(letter for letter in "0123456789abcdef" if sum(i.startswith(letter) for i in ids) > 1)
-    status, words = ask(engine, "GET", f"/containers/{first}/json")
-    assert status == 400, words
-    assert "multiple IDs found with provided prefix" in words
+    status, message = ask(engine, "GET", f"/containers/{first}/json")
+    assert status == 400, message
+    assert "multiple IDs found with provided prefix" in message
 
 
 def test_defaults_are_dockers(engine: Engine) -> None:
     """CTR-06, CTR-22: inspect's result for a container without any options."""
-    _, made = create(engine, "plain")
-    shown = engine.json("/containers/plain/json")
-    host, config = shown["HostConfig"], shown["Config"]
-    assert config["Hostname"] == made["Id"][:12]
+    _, created = create(engine, "plain")
+    inspected = engine.json("/containers/plain/json")
+    host, config = inspected["HostConfig"], inspected["Config"]
+    assert config["Hostname"] == created["Id"][:12]
     assert (host["ShmSize"], host["IpcMode"], host["NetworkMode"]) == (64 << 20, "private", "bridge")
     assert host["RestartPolicy"] == {"Name": "no", "MaximumRetryCount": 0}
     assert host["LogConfig"]["Type"] == "json-file"
     assert host["CgroupnsMode"] in ("host", "private")
-    assert (shown["Path"], shown["Args"], shown["Name"]) == ("sleep", ["1000"], "/plain")
-    assert (shown["RestartCount"], shown["Platform"], shown["ExecIDs"], shown["Mounts"]) == (0, "linux", None, [])
-    assert (shown["Driver"], shown["Image"][:7]) == ("overlay2", "sha256:")
-    state = shown["State"]
+    assert (inspected["Path"], inspected["Args"], inspected["Name"]) == ("sleep", ["1000"], "/plain")
+    assert (inspected["RestartCount"], inspected["Platform"], inspected["ExecIDs"], inspected["Mounts"]) == (
+        0,
+        "linux",
+        None,
+        [],
+    )
+    assert (inspected["Driver"], inspected["Image"][:7]) == ("overlay2", "sha256:")
+    state = inspected["State"]
     assert (state["Status"], state["Running"], state["Pid"], state["ExitCode"]) == ("created", False, 0, 0)
     assert (state["StartedAt"], state["FinishedAt"]) == (ZERO_TIME, ZERO_TIME)
-    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{1,9}Z", shown["Created"])
-    assert shown["NetworkSettings"]["Networks"]["bridge"]["IPAddress"] == ""
+    assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{1,9}Z", inspected["Created"])
+    assert inspected["NetworkSettings"]["Networks"]["bridge"]["IPAddress"] == ""
     _status, _ = create(engine, "old", prefix="/v1.39")
     assert engine.json("/containers/old/json")["HostConfig"]["IpcMode"] == "shareable"
     assert create(engine, Hostname="x" * 65)[0] == 400
 
 
 @pytest.mark.parametrize(
-    ("config", "words"),
+    ("config", "message"),
     [
         ({"HostConfig": {"AutoRemove": True, "RestartPolicy": {"Name": "always"}}},
          "can't create 'AutoRemove' container with restart policy"),
@@ -139,9 +144,9 @@ def test_defaults_are_dockers(engine: Engine) -> None:
          "invalid restart policy: unknown policy 'odd'; use one of 'no', 'always', 'on-failure', or 'unless-stopped'"),
     ],
 )  # fmt: skip
-def test_illegal_configurations_are_refused(engine: Engine, config: dict[str, Any], words: str) -> None:
+def test_illegal_configurations_are_refused(engine: Engine, config: dict[str, Any], message: str) -> None:
     """CTR-07: with Docker's message, and nothing is created."""
-    assert create(engine, **config) == (400, words)
+    assert create(engine, **config) == (400, message)
     assert engine.json("/containers/json?all=1") == []
 
 
@@ -151,14 +156,14 @@ def test_a_start_and_its_refusals(engine: Engine) -> None:
     assert engine.request("POST", "/containers/one/start") == (204, b"")
     assert engine.request("POST", "/containers/one/start") == (304, b"")
     assert ask(engine, "POST", "/containers/one/pause")[0] == 204
-    words = "cannot start a paused container, try unpause instead"
-    assert ask(engine, "POST", "/containers/one/start") == (409, words)
-    status, words = ask(engine, "POST", "/containers/one/start", {"Binds": ["/a:/b"]})
-    assert (status, "non-empty request body" in words) == (400, True)
+    message = "cannot start a paused container, try unpause instead"
+    assert ask(engine, "POST", "/containers/one/start") == (409, message)
+    status, message = ask(engine, "POST", "/containers/one/start", {"Binds": ["/a:/b"]})
+    assert (status, "non-empty request body" in message) == (400, True)
     assert ask(engine, "POST", "/containers/nobody/start") == (404, "No such container: nobody")
     create(engine, "bad", Cmd=["nothing-here"])
-    status, words = ask(engine, "POST", "/containers/bad/start")
-    assert (status, "nothing-here" in words) == (400, True)
+    status, message = ask(engine, "POST", "/containers/bad/start")
+    assert (status, "nothing-here" in message) == (400, True)
     state = engine.json("/containers/bad/json")["State"]
     assert (state["Status"], state["ExitCode"]) == ("created", 127)
     assert "nothing-here" in state["Error"]
@@ -167,21 +172,21 @@ def test_a_start_and_its_refusals(engine: Engine) -> None:
 def test_checkpoints_are_refused_as_without_experimental_mode(engine: Engine) -> None:
     """CTR-45: 501 with Docker's message, and 400 for a start from a checkpoint."""
     create(engine, "one")
-    words = (
+    message = (
         "This experimental feature is disabled by default. "
         "Start the Docker daemon in experimental mode in order to enable it."
     )
-    assert ask(engine, "GET", "/containers/one/checkpoints") == (501, words)
-    assert ask(engine, "POST", "/containers/one/checkpoints", {"CheckpointID": "x"}) == (501, words)
-    assert ask(engine, "DELETE", "/containers/one/checkpoints/x") == (501, words)
+    assert ask(engine, "GET", "/containers/one/checkpoints") == (501, message)
+    assert ask(engine, "POST", "/containers/one/checkpoints", {"CheckpointID": "x"}) == (501, message)
+    assert ask(engine, "DELETE", "/containers/one/checkpoints/x") == (501, message)
     start = ask(engine, "POST", "/containers/one/start?checkpoint=x")
     assert start == (400, "checkpoint is only supported in experimental mode")
 
 
 def test_stop_kill_and_pause_say_what_they_cannot(engine: Engine) -> None:
     """CTR-10, CTR-11, CTR-13: already stopped 304; not running 409; invalid signals 400; unpause without pause 500."""
-    _status, made = create(engine, "one")
-    container = made["Id"]
+    _status, created = create(engine, "one")
+    container = created["Id"]
     assert engine.request("POST", "/containers/one/stop") == (304, b"")
     not_running = f"container {container} is not running"
     assert ask(engine, "POST", "/containers/one/kill") == (409, f"cannot kill container: one: {not_running}")
@@ -230,8 +235,8 @@ def waiting(engine: Engine, path: str) -> Iterator[Any]:
             data = seen
             while b"}\n" not in data:
                 data += client.recv(4096)
-            found: dict[str, Any] = json.loads(data[data.index(b"{") : data.rindex(b"}") + 1])
-            return found
+            body: dict[str, Any] = json.loads(data[data.index(b"{") : data.rindex(b"}") + 1])
+            return body
 
         yield answer
 
@@ -259,11 +264,11 @@ def test_a_removal_and_its_refusals(engine: Engine) -> None:
     time."""
     create(engine, "one")
     engine.cli("start", "one")
-    words = 'cannot remove container "one": container is running: stop the container before removing or force remove'
-    assert ask(engine, "DELETE", "/containers/one") == (409, words)
+    message = 'cannot remove container "one": container is running: stop the container before removing or force remove'
+    assert ask(engine, "DELETE", "/containers/one") == (409, message)
     engine.cli("pause", "one")
-    words = 'cannot remove container "one": container is paused and must be unpaused first'
-    assert ask(engine, "DELETE", "/containers/one") == (409, words)
+    message = 'cannot remove container "one": container is paused and must be unpaused first'
+    assert ask(engine, "DELETE", "/containers/one") == (409, message)
     assert ask(engine, "DELETE", "/containers/one?force=1") == (204, None)
     assert ask(engine, "DELETE", "/containers/one?force=1") == (404, "No such container: one")
     for number in range(6):
@@ -316,7 +321,7 @@ def test_the_list_and_its_filters(engine: Engine) -> None:
     assert create(engine, "fifth", Image="child")[0] == 201
     assert "fifth" in listed(engine, ancestor=["busybox"])
     assert listed(engine, ancestor=["child"]) == ["fifth"]
-    for filters, words in (
+    for filters, message in (
         ({"odd": ["x"]}, "invalid filter 'odd'"),
         ({"exited": ["x"]}, "invalid filter 'exited=x': strconv.Atoi: parsing \"x\": invalid syntax"),
         ({"status": ["odd"]}, "invalid filter 'status=odd': invalid value for state (odd): must be one of created, "
@@ -324,7 +329,7 @@ def test_the_list_and_its_filters(engine: Engine) -> None:
         ({"health": ["odd"]}, "invalid filter 'health=odd': invalid value for health (odd): must be one of none, "
                               "starting, healthy, unhealthy"),
     ):  # fmt: skip
-        assert ask(engine, "GET", f"/containers/json?filters={quote(json.dumps(filters))}") == (400, words)
+        assert ask(engine, "GET", f"/containers/json?filters={quote(json.dumps(filters))}") == (400, message)
     engine.cli("rm", "fifth")
     engine.cli("rmi", "child")
 
@@ -416,17 +421,17 @@ def test_annotations_and_labels(engine: Engine) -> None:
 def test_a_platform_that_does_not_match(engine: Engine) -> None:
     """CTR-47: a missing requested platform is 404, an invalid one 400; without a request there is a warning."""
     body = {"Image": "busybox", "Cmd": ["true"]}
-    status, words = ask(engine, "POST", "/containers/create?platform=linux/s390x", body)
+    status, message = ask(engine, "POST", "/containers/create?platform=linux/s390x", body)
     assert status == 404
-    assert "was found but its platform" in words
-    assert "does not match the specified platform (linux/s390x)" in words
+    assert "was found but its platform" in message
+    assert "does not match the specified platform (linux/s390x)" in message
     assert ask(engine, "POST", "/containers/create?platform=a/b/c/d", body)[0] == 400
     assert ask(engine, "POST", "/v1.40/containers/create?platform=linux/s390x", body)[0] == 201
     engine.cli("import", "--platform", "linux/s390x", "-", "foreign", data="")
-    status, made = create(engine, Image="foreign")
+    status, created = create(engine, Image="foreign")
     assert status == 201
-    assert len(made["Warnings"]) == 1
-    assert made["Warnings"][0].startswith(
+    assert len(created["Warnings"]) == 1
+    assert created["Warnings"][0].startswith(
         "The requested image's platform (linux/s390x) does not match the detected host platform (linux/"
     )
     assert create(engine)[1]["Warnings"] == []

@@ -83,13 +83,13 @@ def test_a_big_output_over_a_websocket_is_whole(engine: Engine) -> None:
 def test_a_websocket_is_refused_with_a_status(engine: Engine) -> None:
     """EXE-05: unknown 404, paused 409, bad keys 400, no handshake 400; all before the handshake."""
     engine.cli("run", "-dit", "--name", "one", "busybox", "cat")
-    for path, wanted in (
+    for path, expected in (
         ("/containers/nobody/attach/ws?stream=1", 404),
         ("/containers/one/attach/ws?stream=1&detachKeys=ctrl-xx", 400),
     ):
         with pytest.raises(websocket_client.WebSocketBadStatusException) as refused, websocket(engine, path):
             pass
-        assert refused.value.status_code == wanted
+        assert refused.value.status_code == expected
     status, body = engine.request("GET", "/containers/one/attach/ws?stream=1")
     assert (status, "handshake" in json.loads(body)["message"]) == (400, True)
     engine.cli("pause", "one")
@@ -134,10 +134,10 @@ def test_a_half_close_ends_the_input_alone(engine: Engine) -> None:
     body = {"Image": "busybox", "Cmd": ["cat"], "OpenStdin": True}
     assert engine.request("POST", "/containers/create?name=open", body)[0] == 201
     engine.cli("start", "open")
-    for words in (b"first\n", b"second\n"):
+    for text in (b"first\n", b"second\n"):
         with hijacked(engine, f"/containers/open/attach?{ALL}") as client:
-            client.send(words)
-            client.read_until(words)
+            client.send(text)
+            client.read_until(text)
             client.close_input()
             client.read_all()
     assert engine.json("/containers/open/json")["State"]["Running"]
@@ -165,9 +165,9 @@ def test_what_cannot_be_attached_to_says_why(engine: Engine) -> None:
     """EXE-01: paused and restarting 409, unknown 404."""
     engine.cli("run", "-d", "--name", "one", "busybox", "sleep", "1000")
     engine.cli("pause", "one")
-    words = "container one is paused, unpause the container before attach"
+    message = "container one is paused, unpause the container before attach"
     status, body = engine.request("POST", "/containers/one/attach?stream=1")
-    assert (status, json.loads(body)["message"]) == (409, words)
+    assert (status, json.loads(body)["message"]) == (409, message)
     engine.cli("run", "-d", "--restart", "always", "--name", "loop", "busybox", "false")
     engine.wait_for(lambda: engine.json("/containers/loop/json")["State"]["Status"] == "restarting")
     status, body = engine.request("POST", "/containers/loop/attach?stream=1")

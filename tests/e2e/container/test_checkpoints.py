@@ -28,8 +28,10 @@ def own(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     script = tmp_path_factory.mktemp("runtime") / "slow"
     script.write_text(STAND_IN.format(runc=tool("runc")))
     script.chmod(0o755)
-    with running_engine("--experimental", f"--add-runtime=runc={tool('runc')}", f"--add-runtime=slow={script}") as made:
-        yield made
+    with running_engine(
+        "--experimental", f"--add-runtime=runc={tool('runc')}", f"--add-runtime=slow={script}"
+    ) as started:
+        yield started
 
 
 def test_processes_continue_where_they_were_saved(own: Engine) -> None:
@@ -63,7 +65,7 @@ def test_a_checkpoint_has_an_outcome_also_if_the_engine_dies(own: Engine, outcom
     name = own.out("run", "-d", "--runtime=slow", "--restart=unless-stopped", "busybox", "sleep", "1000")
     folder, route = own.data_root / "containers" / name / "checkpoints", f"/containers/{name}/checkpoints"
     with ThreadPoolExecutor() as pool:
-        asked = pool.submit(own.cli, "checkpoint", "create", name, "one", check=False)
+        request = pool.submit(own.cli, "checkpoint", "create", name, "one", check=False)
         own.wait_for((folder / f".{name}").exists)
         assert own.request("POST", route, {"CheckpointID": "two"})[0] == 409
         assert own.request("POST", f"/containers/{name}/pause")[0] == 409
@@ -72,7 +74,7 @@ def test_a_checkpoint_has_an_outcome_also_if_the_engine_dies(own: Engine, outcom
             own.start()
         (folder / f".{name}/outcome").write_text(outcome)
     if outcome == "bad":
-        assert "no luck" in asked.result().stderr
+        assert "no luck" in request.result().stderr
     else:
         own.wait_for(lambda: own.json(route) == [{"Name": "one"}])
         own.cli("wait", name)
@@ -92,7 +94,7 @@ def test_others_cannot_redirect_a_checkpoint(own: Engine, tmp_path: Path, attack
     (precious / "file").touch()
     which = f"--checkpoint-dir={shared}", name, "one"
     with ThreadPoolExecutor() as pool:
-        asked = pool.submit(own.cli, "checkpoint", "create", *which, check=False)
+        request = pool.submit(own.cli, "checkpoint", "create", *which, check=False)
         own.wait_for((folder / f".{name}").exists)
         if attack == "folder":
             shared.rmdir()
@@ -101,15 +103,15 @@ def test_others_cannot_redirect_a_checkpoint(own: Engine, tmp_path: Path, attack
         (folder / f".{name}/outcome").write_text("good")
     assert os.listdir(precious) == ["file"]
     if attack != "none":
-        assert f"{folder}/one-1 instead" in asked.result().stderr
+        assert f"{folder}/one-1 instead" in request.result().stderr
         assert (folder / "one-1/outcome").exists()
         return
     assert ((shared / "one/outcome").read_text(), os.listdir(folder)) == ("good", [])
-    made = (shared / "one").rename(tmp_path / "made")
+    moved = (shared / "one").rename(tmp_path / "made")
     precious.rename(shared / "one")
     assert "not a folder that the engine has made" in own.cli("checkpoint", "rm", *which, check=False).stderr
     (shared / "one").rename(precious)
-    made.rename(shared / "one")
+    moved.rename(shared / "one")
     own.cli("checkpoint", "rm", *which)
     assert (os.listdir(shared), os.listdir(precious)) == ([], ["file"])
 

@@ -27,8 +27,8 @@ def _no_images_left(engine: Engine) -> None:
 
 
 def commit(engine: Engine, container: str, *, body: object = None, **query: object) -> tuple[int, dict[str, str]]:
-    words = urlencode({"container": container, **query}, doseq=True)
-    status, answer = engine.request("POST", f"/commit?{words}", body)
+    query_string = urlencode({"container": container, **query}, doseq=True)
+    status, answer = engine.request("POST", f"/commit?{query_string}", body)
     return status, json.loads(answer)
 
 
@@ -60,8 +60,8 @@ def test_what_a_container_wrote_is_in_its_image(engine: Engine) -> None:
         "cat /new /etc/passwd /tmp/fresh; test ! -e /etc/group && ls /tmp; "
         "stat -c '%a %u %g %h' /new; readlink /link; ls /deep/er"
     )
-    told = engine.out("run", "--rm", "written:v1", "sh", "-c", show).splitlines()
-    assert told == ["new", "changed", "in", "fresh", "4750 1000 2000 2", "/new", "x"]
+    output = engine.out("run", "--rm", "written:v1", "sh", "-c", show).splitlines()
+    assert output == ["new", "changed", "in", "fresh", "4750 1000 2000 2", "/new", "x"]
     inspected = engine.json("/images/written:v1/json")
     below = engine.json("/images/busybox/json")
     assert inspected["Id"] == image
@@ -104,9 +104,11 @@ def test_a_running_container_is_frozen_meanwhile_and_goes_on(engine: Engine) -> 
     engine.wait_for(lambda: engine.cli("exec", "writer", "test", "-s", "/file", check=False).returncode == 0)
     image = engine.out("commit", "-m", "why", "writer", "written:v2")
     assert engine.json("/containers/writer/json")["State"]["Status"] == "running"
-    told = [message for message in messages(engine, "writer") if message["Action"] in ("pause", "commit", "unpause")]
-    assert [message["Action"] for message in told] == ["pause", "commit", "unpause"]
-    attributes = told[1]["Actor"]["Attributes"]  # type: ignore[index]  # JSON
+    messages_seen = [
+        message for message in messages(engine, "writer") if message["Action"] in ("pause", "commit", "unpause")
+    ]
+    assert [message["Action"] for message in messages_seen] == ["pause", "commit", "unpause"]
+    attributes = messages_seen[1]["Actor"]["Attributes"]  # type: ignore[index]  # JSON
     assert (attributes["comment"], attributes["imageID"], attributes["imageRef"]) == ("why", image, "written:v2")
     engine.cli("pause", "writer")
     engine.cli("commit", "writer")
@@ -193,9 +195,9 @@ def test_commits_side_by_side_thaw_the_container_once_all_are_done(engine: Engin
         thread.join()
     assert [status for status, _ in answers] == [201] * 4
     engine.wait_for(lambda: engine.json("/containers/writer/json")["State"]["Status"] == "running")
-    told = [action for action in actions(engine, "writer") if action in ("pause", "unpause", "commit")]
-    assert told.count("commit") == 4
-    assert told.count("pause") == told.count("unpause") >= 1
+    seen_actions = [action for action in actions(engine, "writer") if action in ("pause", "unpause", "commit")]
+    assert seen_actions.count("commit") == 4
+    assert seen_actions.count("pause") == seen_actions.count("unpause") >= 1
 
 
 def test_what_lies_deeper_than_a_path_can_say_is_left_out(engine: Engine) -> None:
@@ -205,8 +207,8 @@ def test_what_lies_deeper_than_a_path_can_say_is_left_out(engine: Engine) -> Non
     engine.cli("wait", container)
     assert "A /last" in engine.out("diff", container).splitlines()
     engine.cli("commit", container, "deep")
-    shown = engine.out("run", "--rm", "deep", "sh", "-c", "cat /last; find / -xdev -name file 2>/dev/null | wc -l")
+    output = engine.out("run", "--rm", "deep", "sh", "-c", "cat /last; find / -xdev -name file 2>/dev/null | wc -l")
     engine.cli("rm", container)
     engine.cli("rmi", "deep")
-    first, count = shown.split()
+    first, count = output.split()
     assert (first, int(count)) == ("x", 20)

@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.root, pytest.mark.both_start_paths]
 @pytest.fixture
 def host(engine: Engine) -> str:
     """Return the id of a sleeping container."""
-    own = ("-u", "1000", "-w", "/tmp", "-e", "A=1")
-    return engine.out("run", "-d", "--name", "host", *own, "busybox", "sleep", "1000")
+    options = ("-u", "1000", "-w", "/tmp", "-e", "A=1")
+    return engine.out("run", "-d", "--name", "host", *options, "busybox", "sleep", "1000")
 
 
 def refused(answer: tuple[int, bytes]) -> tuple[int, str]:
@@ -34,13 +34,13 @@ def create(engine: Engine, body: dict[str, Any], name: str = "host") -> tuple[in
 def test_what_cannot_be_created_says_why(engine: Engine, host: str) -> None:
     """EXE-06: no Cmd 400, unknown user 400, unknown container 404, paused, restarting or stopped 409."""
     assert create(engine, {"Cmd": []}) == (400, "No exec command specified")
-    status, words = create(engine, {"Cmd": ["true"], "User": "nobody-here"})
-    assert (status, words) == (400, "unable to find user nobody-here: no matching entries in passwd file")
+    status, message = create(engine, {"Cmd": ["true"], "User": "nobody-here"})
+    assert (status, message) == (400, "unable to find user nobody-here: no matching entries in passwd file")
     assert create(engine, {"Cmd": ["true"], "Env": ["=x"]}) == (400, "invalid environment variable: =x")
     assert create(engine, {"Cmd": ["true"]}, "stranger") == (404, "No such container: stranger")
     engine.cli("pause", "host")
-    words = "Container host is paused, unpause the container before exec"
-    assert create(engine, {"Cmd": ["true"]}) == (409, words)
+    message = "Container host is paused, unpause the container before exec"
+    assert create(engine, {"Cmd": ["true"]}) == (409, message)
     engine.cli("unpause", "host")
     engine.cli("create", "--name", "still", "busybox", "true")
     still = engine.json("/containers/still/json")["Id"]
@@ -52,8 +52,8 @@ def test_inspect_tells_every_field(engine: Engine, host: str) -> None:
     """EXE-08: before, during and after the run. ExitCode is null until the exit. The exec is kept after its end."""
     fields = {"AttachStdin": True, "AttachStdout": True, "Privileged": True, "DetachKeys": "ctrl-a"}
     exec_id = engine.create_exec("host", "cat", **fields)
-    shown = engine.json(f"/exec/{exec_id}/json")
-    assert shown == {
+    inspected = engine.json(f"/exec/{exec_id}/json")
+    assert inspected == {
         "ID": exec_id, "Running": False, "ExitCode": None, "OpenStdin": True, "OpenStdout": True, "OpenStderr": False,
         "CanRemove": False, "ContainerID": host, "DetachKeys": "ctrl-a", "Pid": 0,
         "ProcessConfig": {"tty": False, "entrypoint": "cat", "arguments": [], "privileged": True, "user": "1000"},
@@ -93,8 +93,8 @@ def test_a_start_happens_once(engine: Engine, host: str) -> None:
     engine.wait_for(lambda: engine.json(f"/exec/{done}/json")["ExitCode"] == 0)
     ran = (409, f"exec command {done} has already run")
     assert refused(engine.request("POST", f"/exec/{done}/start", {"Detach": True})) == ran
-    status, words = refused(engine.request("POST", "/exec/nothing/start", {"Detach": True}))
-    assert (status, words) == (404, "No such exec instance: nothing")
+    status, message = refused(engine.request("POST", "/exec/nothing/start", {"Detach": True}))
+    assert (status, message) == (404, "No such exec instance: nothing")
 
 
 def test_a_command_that_is_not_there(engine: Engine, host: str) -> None:
@@ -107,8 +107,8 @@ def test_a_command_that_is_not_there(engine: Engine, host: str) -> None:
             assert command in b"".join(client.read_streams().values()).decode()
         assert engine.json(f"/exec/{exec_id}/json")["ExitCode"] == code
     exec_id = engine.create_exec("host", "nothing-here")
-    status, words = refused(engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True}))
-    assert (status, "nothing-here" in words) == (400, True)
+    status, message = refused(engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True}))
+    assert (status, "nothing-here" in message) == (400, True)
 
 
 def test_an_exec_makes_no_working_directory(engine: Engine, host: str) -> None:
@@ -123,22 +123,22 @@ def test_an_exec_inherits_and_overrides(engine: Engine, host: str) -> None:
     capabilities."""
     show = ("sh", "-c", "id -u; pwd; echo $A $B; grep CapEff /proc/self/status")
 
-    def told(**fields: Any) -> list[str]:
+    def status_lines(**fields: Any) -> list[str]:
         exec_id = engine.create_exec("host", *show, AttachStdout=True, **fields)
         with hijacked(engine, f"/exec/{exec_id}/start", {}) as client:
             return client.read_streams()[1].decode().split("\n")
 
-    assert told()[:3] == ["1000", "/tmp", "1"]
-    assert told(User="0", WorkingDir="/etc", Env=["B=2", "A=3"])[:3] == ["0", "/etc", "3 2"]
-    plain, privileged = told(User="0")[3], told(User="0", Privileged=True)[3]
-    assert int(plain.split()[1], 16) < int(privileged.split()[1], 16)
+    assert status_lines()[:3] == ["1000", "/tmp", "1"]
+    assert status_lines(User="0", WorkingDir="/etc", Env=["B=2", "A=3"])[:3] == ["0", "/etc", "3 2"]
+    unprivileged, privileged = status_lines(User="0")[3], status_lines(User="0", Privileged=True)[3]
+    assert int(unprivileged.split()[1], 16) < int(privileged.split()[1], 16)
 
 
 def test_the_size_of_a_terminal(engine: Engine, host: str) -> None:
     """EXE-10, CTR-36: set with ConsoleSize of create or start, or with resize during the run. Before the start it is
     400, and so are invalid sizes. Clients before 1.42 have no ConsoleSize."""
     size = ("sh", "-c", "read x; stty size")
-    for prefix, at_create, at_start, wanted in (
+    for prefix, at_create, at_start, expected in (
         ("", [30, 90], None, b"30 90"),
         ("", [30, 90], [40, 99], b"40 99"),
         ("/v1.41", [30, 90], None, b"stty: standard input"),
@@ -148,7 +148,7 @@ def test_the_size_of_a_terminal(engine: Engine, host: str) -> None:
         start = {"Tty": True, "ConsoleSize": at_start}
         with hijacked(engine, f"{prefix}/exec/{exec_id}/start", start) as client:
             client.send(b"\r")
-            assert wanted in client.read_all()
+            assert expected in client.read_all()
     exec_id = engine.create_exec("host", *size, Tty=True, AttachStdin=True, AttachStdout=True)
     assert engine.request("POST", f"/exec/{exec_id}/resize?h=1&w=2")[0] == 400
     with hijacked(engine, f"/exec/{exec_id}/start", {"Tty": True}) as client:
@@ -156,14 +156,14 @@ def test_the_size_of_a_terminal(engine: Engine, host: str) -> None:
         assert engine.request("POST", f"/exec/{exec_id}/resize?h=50&w=101")[0] == 200
         client.send(b"\r")
         assert b"50 101" in client.read_all()
-    for query, words in (
+    for query, message in (
         ("h=x&w=1", 'invalid resize height "x": invalid syntax'),
         ("h=1", 'invalid resize width "": invalid syntax'),
         ("h=1&w=-1", 'invalid resize width "-1": value out of range'),
         ("h=99999999999&w=1", 'invalid resize height "99999999999": value out of range'),
     ):
-        assert refused(engine.request("POST", f"/exec/{exec_id}/resize?{query}")) == (400, words)
-        assert refused(engine.request("POST", f"/containers/host/resize?{query}")) == (400, words)
+        assert refused(engine.request("POST", f"/exec/{exec_id}/resize?{query}")) == (400, message)
+        assert refused(engine.request("POST", f"/containers/host/resize?{query}")) == (400, message)
     engine.cli("create", "--name", "still", "busybox", "true")
     assert engine.request("POST", "/containers/still/resize?h=1&w=1")[0] == 409
 
@@ -171,13 +171,13 @@ def test_the_size_of_a_terminal(engine: Engine, host: str) -> None:
 def test_the_size_given_at_create_is_there_from_the_start(engine: Engine) -> None:
     """CTR-36: HostConfig.ConsoleSize, since 1.42."""
     body = {"Image": "busybox", "Tty": True, "Cmd": ["stty", "size"], "HostConfig": {"ConsoleSize": [33, 77]}}
-    for prefix, wanted in (("", "33 77"), ("/v1.41", "stty: standard input")):
+    for prefix, expected in (("", "33 77"), ("/v1.41", "stty: standard input")):
         status, answer = engine.request("POST", f"{prefix}/containers/create", body)
         assert status == 201, answer
         container = json.loads(answer)["Id"]
         engine.cli("start", container)
         engine.cli("wait", container)
-        assert engine.out("logs", container).strip() == wanted
+        assert engine.out("logs", container).strip() == expected
 
 
 def test_who_has_read_to_the_end_finds_the_exit_code(engine: Engine, host: str) -> None:
@@ -186,8 +186,8 @@ def test_who_has_read_to_the_end_finds_the_exit_code(engine: Engine, host: str) 
         exec_id = engine.create_exec("host", "sh", "-c", f"echo out; exit {number}", AttachStdout=True)
         with hijacked(engine, f"/exec/{exec_id}/start", {}) as client:
             assert client.read_streams() == {1: b"out\n"}
-        shown = engine.json(f"/exec/{exec_id}/json")
-        assert (shown["Running"], shown["ExitCode"]) == (False, number)
+        inspected = engine.json(f"/exec/{exec_id}/json")
+        assert (inspected["Running"], inspected["ExitCode"]) == (False, number)
 
 
 def test_a_process_that_closes_its_output_and_runs_on_keeps_its_client(engine: Engine, host: str) -> None:
@@ -198,8 +198,8 @@ def test_a_process_that_closes_its_output_and_runs_on_keeps_its_client(engine: E
         engine.wait_for(lambda: engine.json(f"/exec/{exec_id}/json")["Running"])
         engine.cli("exec", "-u", "0", "host", "touch", "/go")
         assert client.read_all() == b""
-        shown = engine.json(f"/exec/{exec_id}/json")
-        assert (shown["Running"], shown["ExitCode"]) == (False, 4)
+        inspected = engine.json(f"/exec/{exec_id}/json")
+        assert (inspected["Running"], inspected["ExitCode"]) == (False, 4)
 
 
 def begun(engine: Engine, command: list[str]) -> tuple[str, socket.socket]:
@@ -230,9 +230,9 @@ def test_output_comes_behind_the_head_and_not_with_it(
         first = client.recv(65536)
         assert first.endswith(b"\r\n\r\n")
         assert output not in first
-        told = b""
-        while output not in told:
-            told += client.recv(65536)
+        received = b""
+        while output not in received:
+            received += client.recv(65536)
 
 
 def test_a_client_that_reads_nothing_holds_nobody_up(engine: Engine, host: str) -> None:

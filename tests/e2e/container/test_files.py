@@ -68,11 +68,11 @@ def test_a_directory_of_the_host(engine: Engine, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("from the host\n")
     engine.cli("run", "--rm", "-v", f"{tmp_path}:/c", "busybox", "sh", "-c", "cp /c/file /c/copy")
     assert (tmp_path / "copy").read_text() == "from the host\n"
-    shown = engine.cli(
+    output = engine.cli(
         "run", "--rm", "-v", f"{tmp_path}:/c:ro", "busybox", "sh", "-c", "cat /c/file; touch /c/x", check=False
     )
-    assert (shown.stdout, shown.returncode) == ("from the host\n", 1)
-    assert "Read-only file system" in shown.stderr
+    assert (output.stdout, output.returncode) == ("from the host\n", 1)
+    assert "Read-only file system" in output.stderr
     assert (
         engine.out("run", "--rm", "-v", f"{tmp_path}/file:/etc/motd:ro", "busybox", "cat", "/etc/motd")
         == "from the host"
@@ -283,9 +283,9 @@ def test_the_export_of_a_running_container_worries_no_kernel(engine: Engine, tmp
     mark = f"before-{container}"
     Path("/dev/kmsg").write_text(mark)
     engine.cli("export", "-o", str(tmp_path / "root.tar"), container)
-    said = subprocess.run(["dmesg"], capture_output=True, text=True, check=True).stdout.rpartition(mark)[2]
+    kernel_log = subprocess.run(["dmesg"], capture_output=True, text=True, check=True).stdout.rpartition(mark)[2]
     engine.cli("rm", "-f", "-v", container)
-    assert not [line for line in said.splitlines() if "overlayfs" in line and "in-use" in line]
+    assert not [line for line in kernel_log.splitlines() if "overlayfs" in line and "in-use" in line]
     with tarfile.open(tmp_path / "root.tar") as archive:
         names = archive.getnames()
     assert {"new", "inner", "scratch", "bin/busybox"} <= set(names)

@@ -33,8 +33,8 @@ def test_a_container_turns_unhealthy_and_then_healthy(engine: Engine) -> None:
     assert seen["Log"][-1]["Output"] == "looked\n"
     assert len(seen["Log"]) <= 5
     # With the raw API, because the CLI rounds `--until` down to whole seconds.
-    told = engine.request("GET", f"/events?since=0&until={time.time()}")[1].splitlines()
-    actions = [json.loads(line)["Action"] for line in told]
+    lines = engine.request("GET", f"/events?since=0&until={time.time()}")[1].splitlines()
+    actions = [json.loads(line)["Action"] for line in lines]
     assert [action for action in actions if action.startswith("health_status")] == [
         "health_status: unhealthy",
         "health_status: healthy",

@@ -22,17 +22,17 @@ def run_until_ready(engine: Engine, name: str, script: str, *options: str) -> No
 
 
 def state(engine: Engine, name: str) -> dict[str, object]:
-    found = engine.json(f"/containers/{name}/json")["State"]
-    assert isinstance(found, dict)
-    return found
+    state = engine.json(f"/containers/{name}/json")["State"]
+    assert isinstance(state, dict)
+    return state
 
 
 def test_stop_sends_sigterm_and_waits(engine: Engine) -> None:
     """CTR-10: the process handles the signal, and its own exit code is recorded."""
     run_until_ready(engine, "polite", OBEDIENT)
-    began = time.monotonic()
+    started_at = time.monotonic()
     assert engine.out("stop", "polite") == "polite"
-    assert time.monotonic() - began < 8
+    assert time.monotonic() - started_at < 8
     assert state(engine, "polite")["ExitCode"] == 6
     assert "got TERM" in engine.out("logs", "polite")
     assert engine.request("POST", "/containers/polite/stop")[0] == 304
@@ -41,9 +41,9 @@ def test_stop_sends_sigterm_and_waits(engine: Engine) -> None:
 def test_stop_kills_after_its_timeout(engine: Engine) -> None:
     """CTR-10: not earlier, and not after the default of 10 seconds."""
     run_until_ready(engine, "deaf", STUBBORN)
-    began = time.monotonic()
+    started_at = time.monotonic()
     engine.cli("stop", "-t", "1", "deaf")
-    assert 1.0 <= time.monotonic() - began < 8
+    assert 1.0 <= time.monotonic() - started_at < 8
     assert state(engine, "deaf")["ExitCode"] == 137
     assert state(engine, "deaf")["OOMKilled"] is False
 
@@ -135,14 +135,14 @@ def test_wait_tells_the_exit_code_of_each(engine: Engine) -> None:
 def test_on_failure_restarts_as_often_as_it_may(engine: Engine) -> None:
     """CTR-17: three times, then it stays stopped with its last exit code."""
     engine.cli("run", "-d", "--restart", "on-failure:3", "--name", "weak", "busybox", "sh", "-c", "echo try; exit 5")
-    found = engine.wait_for(
+    actual = engine.wait_for(
         lambda: (
             (inspected := engine.json("/containers/weak/json"))["RestartCount"] == 3
             and inspected["State"]["Status"] == "exited"
             and inspected
         )
     )
-    assert found["State"]["ExitCode"] == 5
+    assert actual["State"]["ExitCode"] == 5
     assert engine.out("logs", "weak").split() == ["try"] * 4
 
 
@@ -206,8 +206,8 @@ def test_container_prune_takes_the_stopped_ones_only(engine: Engine) -> None:
     engine.cli("run", "-d", "--name", "busy", "busybox", "sleep", "1000")
     engine.cli("run", "--name", "over", "busybox", "true")
     engine.cli("run", "--name", "kept", "--label", "keep=yes", "busybox", "true")
-    told = engine.out("container", "prune", "-f", "--filter", "label!=keep")
-    assert "Total reclaimed space" in told
+    output = engine.out("container", "prune", "-f", "--filter", "label!=keep")
+    assert "Total reclaimed space" in output
     assert sorted(engine.out("ps", "-a", "--format", "{{.Names}}").split()) == ["busy", "kept"]
 
 
@@ -222,7 +222,7 @@ def test_ps_tells_states_and_filters(engine: Engine) -> None:
     assert rows["new"] == "Created"
 
     def names(*filters: str) -> list[str]:
-        flags = [word for one in filters for word in ("--filter", one)]
+        flags = [word for condition in filters for word in ("--filter", condition)]
         return engine.out("ps", "-a", "--format", "{{.Names}}", *flags).split()
 
     assert names("status=exited") == ["down"]

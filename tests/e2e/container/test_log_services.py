@@ -35,21 +35,21 @@ class InCloud(Engine):
 
 
 def shippers(engine: Engine) -> list[int]:
-    found = []
+    pids = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
-            found += [int(path.parent.name)] * (f"{engine.exec_root}/logs-".encode() in path.read_bytes())
-    return found
+            pids += [int(path.parent.name)] * (f"{engine.exec_root}/logs-".encode() in path.read_bytes())
+    return pids
 
 
 @pytest.fixture(scope="module")
 def module_engine() -> Iterator[Engine]:
     with contextlib.closing(InCloud()) as engine:
         root, name = engine.root, URL.removeprefix("https://")
-        made = (
+        command = (
             f"openssl req -x509 -newkey rsa -nodes -keyout key -out cert -subj /CN=a -addext subjectAltName=DNS:{name}"
         )
-        subprocess.run(made.split(), cwd=root, check=True, capture_output=True)
+        subprocess.run(command.split(), cwd=root, check=True, capture_output=True)
         account = {"type": "service_account", "client_email": "a@b", "project_id": "a", "token_uri": f"{URL}/token"}
         (root / "account").write_text(json.dumps({**account, "private_key": (root / "key").read_text()}))
         (root / "hosts").write_text(f"127.0.0.1 {name}\n")
@@ -67,7 +67,7 @@ def module_engine() -> Iterator[Engine]:
 
 
 def run(driver: str, script: str, *options: str) -> tuple[str, ...]:
-    named = (f"--log-opt={'gcp' if driver == 'gcplogs' else driver}-{each}" for each in options)
+    named = (f"--log-opt={'gcp' if driver == 'gcplogs' else driver}-{option}" for option in options)
     return ("run", "-d", f"--log-driver={driver}", *named, "busybox", "sh", "-c", script)
 
 
@@ -85,21 +85,26 @@ def test_splunk_gets_every_line_although_engine_and_shipper_die(engine: Engine) 
     options = ("url=https://127.0.0.1", "token=open-sesame", "format=json", "gzip=1", f"capath={engine.root}/cert")
     assert "splunk-token is expected" in refusal(engine, *run("splunk", "true", options[0]))
     assert "certificate verify failed" in refusal(engine, *run("splunk", "true", *options))
-    made = engine.out(*run("splunk", "seq 3000; echo end; sleep 999", *options, "caname=logging.googleapis.com"))
-    assert engine.json(f"/containers/{made}/json")["HostConfig"]["LogConfig"]["Config"]["splunk-token"] == "open-sesame"
+    container_id = engine.out(
+        *run("splunk", "seq 3000; echo end; sleep 999", *options, "caname=logging.googleapis.com")
+    )
+    assert (
+        engine.json(f"/containers/{container_id}/json")["HostConfig"]["LogConfig"]["Config"]["splunk-token"]
+        == "open-sesame"
+    )
     assert refused.wait(60)
     engine.kill()
     os.kill(*shippers(engine), signal.SIGKILL)
     is_up.set()
     try:
-        engine.wait_for(lambda: any(each["event"]["line"] == "end" for each in events), 60)
+        engine.wait_for(lambda: any(event["event"]["line"] == "end" for event in events), 60)
     finally:
         engine.start()
-    assert list(dict.fromkeys(each["event"]["line"] for each in events)) == [*range(1, 3001), "end"]
-    assert events[0]["event"] == {"line": 1, "source": "stdout", "tag": made[:12]}
+    assert list(dict.fromkeys(event["event"]["line"] for event in events)) == [*range(1, 3001), "end"]
+    assert events[0]["event"] == {"line": 1, "source": "stdout", "tag": container_id[:12]}
     assert CLOUD.headers["Authorization"] == "Splunk open-sesame"
     assert "open-sesame" not in engine.replay("export").stdout
-    assert engine.out("logs", "--tail=1", made) == "end"
+    assert engine.out("logs", "--tail=1", container_id) == "end"
 
 
 def test_awslogs_creates_its_group_and_joins_lines(engine: Engine) -> None:
@@ -109,10 +114,12 @@ def test_awslogs_creates_its_group_and_joins_lines(engine: Engine) -> None:
     CLOUD.methods["CreateLogGroup"] = lambda _: {}
     options = (f"endpoint={URL}", "group=shop", "datetime-format=^%b %d", "force-flush-interval-seconds=600")
     assert "failed to create Cloudwatch log stream" in refusal(engine, *run("awslogs", "true", *options))
-    made = engine.out(*run("awslogs", r"printf 'May 01 a\n b\nMay 02 %40000s\n' c", *options, "create-group=true"))
+    container_id = engine.out(
+        *run("awslogs", r"printf 'May 01 a\n b\nMay 02 %40000s\n' c", *options, "create-group=true")
+    )
     (put,) = engine.wait_for(lambda: CLOUD.asked("PutLogEvents"))
-    assert (put["logGroupName"], put["logStreamName"]) == ("shop", made)
-    assert [each["message"] for each in put["logEvents"]] == ["May 01 a\n b\n", f"May 02 {'c':>40000}\n"]
+    assert (put["logGroupName"], put["logStreamName"]) == ("shop", container_id)
+    assert [event["message"] for event in put["logEvents"]] == ["May 01 a\n b\n", f"May 02 {'c':>40000}\n"]
     assert "/eu-north-1/logs/aws4_request" in CLOUD.headers["Authorization"]
 
 
@@ -121,9 +128,11 @@ def test_gcplogs_writes_entries_as_a_service_account(engine: Engine) -> None:
     assert "No project was specified" in refusal(engine, *run("gcplogs", "true"))
     assert "unable to connect or authenticate" in refusal(engine, *run("gcplogs", "true", "project=shop"))
     CLOUD.methods["entries:write"] = lambda _: {}
-    made = engine.out(*run("gcplogs", "echo hello", "project=shop", "meta-zone=north", "meta-id=7"))
-    (write,) = engine.wait_for(lambda: [each for each in CLOUD.asked("entries:write") if "ping" not in each["logName"]])
+    container_id = engine.out(*run("gcplogs", "echo hello", "project=shop", "meta-zone=north", "meta-id=7"))
+    (write,) = engine.wait_for(
+        lambda: [request for request in CLOUD.asked("entries:write") if "ping" not in request["logName"]]
+    )
     assert write["resource"] == {"type": "gce_instance", "labels": {"instance_id": "7", "zone": "north"}}
     payload = write["entries"][0]["jsonPayload"]
-    assert (payload["message"], payload["container"]["id"]) == ("hello", made)
+    assert (payload["message"], payload["container"]["id"]) == ("hello", container_id)
     assert CLOUD.headers["authorization"] == "Bearer granted"

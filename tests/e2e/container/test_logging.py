@@ -51,8 +51,10 @@ def give_line(engine: Engine) -> None:
 def copier(engine: Engine) -> int:
     """Return the pid of the supervisor's child process."""
     pids = engine.supervisors()
-    (found,) = [pid for pid in pids if int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1]) in pids]
-    return found
+    (pid_found,) = [
+        pid for pid in pids if int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1]) in pids
+    ]
+    return pid_found
 
 
 def test_json_file_lines_carry_what_was_asked_for_and_the_event_log_does_not(engine: Engine) -> None:
@@ -87,9 +89,9 @@ def test_a_local_log_is_read_in_every_way(engine: Engine) -> None:
     assert engine.out("logs", "--since", "1h", "--until", "1m", "web") == ""
     assert engine.out("logs", "--since", "1h", "web").startswith("one")
     assert engine.out("inspect", "-f", "{{.LogPath}}", "web") == ""
-    kept = folder(engine, "web") / "local-logs"
-    assert sorted(path.name for path in kept.iterdir()) == ["container.log", "container.log.1.gz"]
-    assert gzip.decompress((kept / "container.log.1.gz").read_bytes())[4:12] == b"\x0a\x06stdout"
+    log_folder = folder(engine, "web") / "local-logs"
+    assert sorted(path.name for path in log_folder.iterdir()) == ["container.log", "container.log.1.gz"]
+    assert gzip.decompress((log_folder / "container.log.1.gz").read_bytes())[4:12] == b"\x0a\x06stdout"
 
 
 def test_following_a_local_log_goes_through_rotations_to_the_end(engine: Engine) -> None:
@@ -117,9 +119,9 @@ def test_unknown_drivers_options_and_tags_are_refused_in_dockers_words(engine: E
     """LOG-03, LOG-08"""
     assert "logger: no log driver named 'etwlogs' is registered" in refusal(engine, "--log-driver", "etwlogs")
     assert "unknown log opt 'x' for log driver local" in refusal(engine, "--log-driver", "local", "--log-opt", "x=1")
-    words = refusal(engine, "--log-opt", "tag={{.Colour}}")
-    assert "failed to create task for container: failed to initialize logging driver: template: log-tag:1:2:" in words
-    assert "can't evaluate field Colour in type *logger.Info" in words
+    message = refusal(engine, "--log-opt", "tag={{.Colour}}")
+    assert "failed to create task for container: failed to initialize logging driver: template: log-tag:1:2:" in message
+    assert "can't evaluate field Colour in type *logger.Info" in message
     info = engine.json("/info")
     assert info["Plugins"]["Log"] == "awslogs fluentd gcplogs gelf journald json-file local splunk syslog".split()
     assert info["LoggingDriver"] == "json-file"
@@ -162,11 +164,13 @@ def test_syslog_over_tls_checks_the_server(engine: Engine) -> None:
     cert, context = certificate(engine.root)
     with log_server(socket_in(engine.name, TCP), tls=context) as server:
         address = f"syslog-address=tcp+tls://127.0.0.1:{server.port}"
-        words = refusal(engine, "--log-driver", "syslog", "--log-opt", address)
-        assert "failed to initialize logging driver: tls: failed to verify certificate: x509:" in words
+        message = refusal(engine, "--log-driver", "syslog", "--log-opt", address)
+        assert "failed to initialize logging driver: tls: failed to verify certificate: x509:" in message
         options = {"syslog-address": address.partition("=")[2], "syslog-format": "rfc5424"}
-        words = refusal(engine, "--log-driver", "syslog", "--log-opt", address, "--log-opt", "syslog-tls-ca-cert=/nope")
-        assert "could not load the TLS files (/nope): No such file or directory" in words
+        message = refusal(
+            engine, "--log-driver", "syslog", "--log-opt", address, "--log-opt", "syslog-tls-ca-cert=/nope"
+        )
+        assert "could not load the TLS files (/nope): No such file or directory" in message
         relative = f"engine/../{os.path.relpath(cert, ROOT)}"  # only from the engine's working directory
         run(engine, "syslog", {**options, "syslog-tls-ca-cert": relative}, "seq", "1", "500")
         server.until(lambda server: b" - 500\n" in server.data)
@@ -216,11 +220,11 @@ def test_a_server_that_is_not_there_fails_the_start_unless_it_is_not_waited_for(
     with socket_in(engine.name, TCP) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     before = "failed to create task for container: failed to initialize logging driver: "
-    words = f"dial tcp {address}: connect: connection refused"
+    message = f"dial tcp {address}: connect: connection refused"
     for driver, option, expected in (
-        ("fluentd", f"fluentd-address={address}", words),
-        ("syslog", f"syslog-address=tcp://{address}", words),
-        ("gelf", f"gelf-address=tcp://{address}", f"gelf: cannot connect to GELF endpoint: {address} {words}"),
+        ("fluentd", f"fluentd-address={address}", message),
+        ("syslog", f"syslog-address=tcp://{address}", message),
+        ("gelf", f"gelf-address=tcp://{address}", f"gelf: cannot connect to GELF endpoint: {address} {message}"),
         ("syslog", "syslog-address=unix:///no/such", "dial unix /no/such: connect: no such file or directory"),
     ):
         assert before + expected in refusal(engine, "--log-driver", driver, "--log-opt", option)
@@ -332,16 +336,16 @@ def test_the_journal_finds_a_containers_lines_by_its_name(engine: Engine) -> Non
     script = "echo out; echo err >&2; head -c 20000 /dev/zero | tr '\\0' x; echo"
     run(engine, "journald", {"tag": "fleet/{{.Name}}"}, "sh", "-c", script, name=name)
 
-    def found() -> list[dict[str, str]]:
+    def read_entries() -> list[dict[str, str]]:
         done = subprocess.run(
             ["journalctl", "-o", "json", "--all", f"CONTAINER_NAME={name}"], capture_output=True, text=True, check=True
         )
         entries = [json.loads(line) for line in done.stdout.splitlines()]
         return entries if len(entries) == 4 else []
 
-    entries = sorted(engine.wait_for(found), key=lambda entry: int(entry["CONTAINER_LOG_ORDINAL"]))
-    said = {entry["MESSAGE"]: entry["PRIORITY"] for entry in entries if len(entry["MESSAGE"]) < 10}
-    assert said == {"out": "6", "err": "3"}
+    entries = sorted(engine.wait_for(read_entries), key=lambda entry: int(entry["CONTAINER_LOG_ORDINAL"]))
+    priorities = {entry["MESSAGE"]: entry["PRIORITY"] for entry in entries if len(entry["MESSAGE"]) < 10}
+    assert priorities == {"out": "6", "err": "3"}
     first, last = [entry for entry in entries if "CONTAINER_PARTIAL_ID" in entry]
     assert (len(first["MESSAGE"]), len(last["MESSAGE"])) == (16384, 3616)
     assert (first["CONTAINER_PARTIAL_LAST"], last["CONTAINER_PARTIAL_LAST"]) == ("false", "true")

@@ -75,14 +75,14 @@ def live_once(engine: Engine, name: str) -> None:
         "ExposedPorts": {"80/tcp": {}},
         "HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": ""}]}},
     }
-    for method, path, given, wanted in (
+    for method, path, payload, expected in (
         ("POST", f"/containers/create?name={name}", body, 201),
         ("POST", f"/containers/{name}/start", None, 204),
         ("POST", f"/containers/{name}/wait", None, 200),
         ("DELETE", f"/containers/{name}?v=1", None, 204),
     ):
-        status, answer = engine.request(method, path, given)
-        assert status == wanted, (name, path, answer)
+        status, answer = engine.request(method, path, payload)
+        assert status == expected, (name, path, answer)
 
 
 def test_lives_in_sequence_leave_nothing_behind(engine: Engine) -> None:
@@ -118,14 +118,14 @@ def test_many_containers_at_once_leave_nothing_behind(engine: Engine) -> None:
     def live(number: int) -> None:
         name = f"parallel-{number}"
         body = {"Image": "busybox", "Cmd": ["sleep", "1000"], "HostConfig": {"Binds": [f"v{number % 5}:/data"]}}
-        for method, path, given, wanted in (
+        for method, path, payload, expected in (
             ("POST", f"/containers/create?name={name}", body, 201),
             ("POST", f"/containers/{name}/start", None, 204),
             ("POST", f"/containers/{name}/stop?t=0", None, 204),
             ("DELETE", f"/containers/{name}", None, 204),
         ):
-            status, answer = engine.request(method, path, given)
-            if status != wanted:
+            status, answer = engine.request(method, path, payload)
+            if status != expected:
                 failures.append(f"{method} {path}: {status} {answer!r}")
                 return
 

@@ -9,9 +9,9 @@ from tests.support.engine import Engine
 pytestmark = pytest.mark.root
 
 
-def inside(engine: Engine, *words: str) -> str:
+def inside(engine: Engine, *arguments: str) -> str:
     """Return the output of `run --rm OPTIONS busybox sh -c SCRIPT`; the last word is the script."""
-    *options, script = words
+    *options, script = arguments
     return engine.out("run", "--rm", *options, "busybox", "sh", "-c", script)
 
 
@@ -28,8 +28,8 @@ def test_memory_limit(engine: Engine) -> None:
 
 def test_cpus(engine: Engine) -> None:
     """RES: --cpus 0.5 is a quota of half a period."""
-    shown = inside(engine, "--cpus", "0.5", v1_or_v2("cpu", "cpu.cfs_quota_us", "cpu.max"))
-    assert shown.split()[0] == "50000"
+    output = inside(engine, "--cpus", "0.5", v1_or_v2("cpu", "cpu.cfs_quota_us", "cpu.max"))
+    assert output.split()[0] == "50000"
 
 
 def test_pids_limit(engine: Engine) -> None:
@@ -66,17 +66,17 @@ def test_environment(engine: Engine) -> None:
 
 def test_hostname(engine: Engine) -> None:
     """CTR-06: --hostname in the kernel and in the files; the default is the beginning of the id."""
-    shown = inside(engine, "--hostname", "box.example", "hostname; cat /etc/hostname; grep box.example /etc/hosts")
-    assert shown.splitlines()[:2] == ["box.example", "box.example"]
-    assert "box.example" in shown.splitlines()[2]
+    output = inside(engine, "--hostname", "box.example", "hostname; cat /etc/hostname; grep box.example /etc/hosts")
+    assert output.splitlines()[:2] == ["box.example", "box.example"]
+    assert "box.example" in output.splitlines()[2]
     container_id = engine.out("run", "-d", "busybox", "sleep", "1000")
     assert engine.out("exec", container_id, "hostname") == container_id[:12]
 
 
 def test_capabilities_can_be_dropped_and_added(engine: Engine) -> None:
     """SEC: --cap-drop ALL leaves none, --cap-add adds one; without CHOWN a chown fails."""
-    shown = "grep -E 'Cap(Inh|Prm|Eff|Bnd|Amb)' /proc/self/status | cut -f2 | sort -u"
-    assert inside(engine, "--cap-drop", "ALL", shown) == "0" * 16
+    script = "grep -E 'Cap(Inh|Prm|Eff|Bnd|Amb)' /proc/self/status | cut -f2 | sort -u"
+    assert inside(engine, "--cap-drop", "ALL", script) == "0" * 16
     bounding = "grep CapBnd /proc/self/status | cut -f2"
     assert int(inside(engine, "--cap-drop", "ALL", "--cap-add", "NET_RAW", bounding), 16) == 1 << 13
     assert inside(engine, "--cap-drop", "CHOWN", "touch /f; chown 5 /f 2>/dev/null || echo refused") == "refused"
@@ -90,15 +90,15 @@ def test_read_only_root(engine: Engine) -> None:
 
 def test_tmpfs(engine: Engine) -> None:
     """CTR-39: --tmpfs with its options, and --mount type=tmpfs; programs on them cannot be executed."""
-    shown = inside(
+    output = inside(
         engine, "--tmpfs", "/scratch:size=1m,mode=700", "grep ' /scratch ' /proc/mounts; stat -c %a /scratch"
     )
-    assert shown.startswith("tmpfs /scratch tmpfs rw,nosuid,nodev,noexec")
-    assert "size=1024k" in shown
-    assert shown.endswith("700")
-    shown = inside(engine, "--mount", "type=tmpfs,dst=/scratch,tmpfs-size=2097152", "grep ' /scratch ' /proc/mounts")
-    assert shown.startswith("tmpfs /scratch tmpfs rw,nosuid,nodev,noexec")
-    assert "size=2048k" in shown
+    assert output.startswith("tmpfs /scratch tmpfs rw,nosuid,nodev,noexec")
+    assert "size=1024k" in output
+    assert output.endswith("700")
+    output = inside(engine, "--mount", "type=tmpfs,dst=/scratch,tmpfs-size=2097152", "grep ' /scratch ' /proc/mounts")
+    assert output.startswith("tmpfs /scratch tmpfs rw,nosuid,nodev,noexec")
+    assert "size=2048k" in output
 
 
 def test_shared_memory_and_ulimits(engine: Engine) -> None:
@@ -118,13 +118,13 @@ def test_entrypoint_and_labels(engine: Engine) -> None:
 
 def test_extra_hosts_and_name_servers(engine: Engine) -> None:
     """CTR-40, NET-27."""
-    shown = inside(
+    output = inside(
         engine, "--add-host", "friend:192.0.2.7", "--dns", "192.0.2.53", "--dns-search", "example.org",
         "cat /etc/hosts /etc/resolv.conf",
     )  # fmt: skip
-    assert "192.0.2.7\tfriend" in shown
-    assert "nameserver 192.0.2.53" in shown
-    assert "search example.org" in shown
+    assert "192.0.2.7\tfriend" in output
+    assert "nameserver 192.0.2.53" in output
+    assert "search example.org" in output
 
 
 def test_sysctls_and_devices(engine: Engine) -> None:
@@ -136,8 +136,8 @@ def test_sysctls_and_devices(engine: Engine) -> None:
 
 def test_privileged(engine: Engine) -> None:
     """SEC: all capabilities, no filter, devices of the host."""
-    shown = inside(engine, "--privileged", "grep -E 'CapEff|^Seccomp:' /proc/self/status; ls /dev | wc -l")
-    lines = shown.splitlines()
+    output = inside(engine, "--privileged", "grep -E 'CapEff|^Seccomp:' /proc/self/status; ls /dev | wc -l")
+    lines = output.splitlines()
     assert int(lines[0].split()[1], 16) > 0xA80425FB
     assert lines[1].split()[1] == "0"
     assert int(lines[2]) > 16

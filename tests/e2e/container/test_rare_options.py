@@ -27,8 +27,8 @@ def test_a_container_with_its_network_disabled_has_only_loopback(engine: Engine,
 def test_link_local_addresses_are_set_at_start_and_connect(engine: Engine) -> None:
     for name in ("one", "two"):
         engine.cli("network", "create", name)
-    wanted = ("--link-local-ip=169.254.7.7", "--link-local-ip=fe80::77")
-    engine.cli("run", "-d", "--name=one", "--network=one", *wanted, *SLEEP)
+    flags = ("--link-local-ip=169.254.7.7", "--link-local-ip=fe80::77")
+    engine.cli("run", "-d", "--name=one", "--network=one", *flags, *SLEEP)
     engine.cli("network", "connect", "--link-local-ip=169.254.8.8", "two", "one")
     assert {"169.254.7.7/16", "fe80::77/64", "169.254.8.8/16"} <= set(
         engine.out("exec", "one", "ip", "address").split()
@@ -36,7 +36,7 @@ def test_link_local_addresses_are_set_at_start_and_connect(engine: Engine) -> No
 
 
 @pytest.mark.parametrize(
-    ("endpoint", "words"),
+    ("endpoint", "message"),
     [
         ({"IPAMConfig": {"IPv4Address": "typo"}}, b"unable to parse IP"),
         ({"IPAMConfig": {"IPv4Address": "192.0.2.9"}}, b"no configured subnet contains IP address 192.0.2.9"),
@@ -45,12 +45,12 @@ def test_link_local_addresses_are_set_at_start_and_connect(engine: Engine) -> No
         ({"MacAddress": "typo"}, b"invalid MAC address"),
     ],
 )
-def test_create_refuses_a_bad_endpoint(engine: Engine, endpoint: dict[str, Any], words: bytes) -> None:
+def test_create_refuses_a_bad_endpoint(engine: Engine, endpoint: dict[str, Any], message: bytes) -> None:
     engine.post("/networks/create", {"Name": "net"})
     body = {"Image": "busybox", "NetworkingConfig": {"EndpointsConfig": {"net": endpoint}}}
     status, answer = engine.request("POST", "/containers/create", body)
     assert status == 400
-    assert words in answer
+    assert message in answer
     assert engine.json("/containers/json?all=1") == []
 
 
@@ -60,9 +60,9 @@ def test_answers_hold_only_ports_and_addresses_that_go_can_parse(engine: Engine)
         assert engine.request("POST", "/networks/create", {"Name": "net", "IPAM": ipam})[0] == 400
     host = {"PortBindings": {"80/tcp": [{"HostIp": "[::1]"}]}}
     engine.post("/containers/create?name=one", {"Image": "busybox", "ExposedPorts": {"80-81": {}}, "HostConfig": host})
-    shown = engine.json("/containers/one/json")
-    assert list(shown["Config"]["ExposedPorts"]) == ["80/tcp", "81/tcp"]
-    assert shown["HostConfig"]["PortBindings"]["80/tcp"][0]["HostIp"] == "::1"
+    inspected = engine.json("/containers/one/json")
+    assert list(inspected["Config"]["ExposedPorts"]) == ["80/tcp", "81/tcp"]
+    assert inspected["HostConfig"]["PortBindings"]["80/tcp"][0]["HostIp"] == "::1"
 
 
 def test_a_range_of_host_ports_gives_way_to_fixed_ports_and_to_programs(engine: Engine) -> None:
@@ -109,12 +109,12 @@ def test_an_empty_home_becomes_the_users(engine: Engine) -> None:
 def test_ps_tells_tasks_from_other_containers(engine: Engine) -> None:
     engine.cli("create", "--name=true", "--label=com.docker.swarm.task.id=x", "busybox")
     engine.cli("create", "--name=false", "busybox")
-    for wanted in ("true", "false"):
-        assert engine.out("ps", "-a", f"--filter=is-task={wanted}", "--format={{.Names}}") == wanted
+    for value in ("true", "false"):
+        assert engine.out("ps", "-a", f"--filter=is-task={value}", "--format={{.Names}}") == value
 
 
 def test_old_clients_see_id_and_host_name_as_aliases(engine: Engine) -> None:
     engine.cli("network", "create", "net")
-    made = engine.out("create", "--network=net", "--hostname=pod", "busybox")
-    networks = engine.json(f"/v1.44/containers/{made}/json")["NetworkSettings"]["Networks"]
-    assert networks["net"]["Aliases"] == [made[:12], "pod"]
+    container_id = engine.out("create", "--network=net", "--hostname=pod", "busybox")
+    networks = engine.json(f"/v1.44/containers/{container_id}/json")["NetworkSettings"]["Networks"]
+    assert networks["net"]["Aliases"] == [container_id[:12], "pod"]

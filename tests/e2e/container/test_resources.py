@@ -74,8 +74,12 @@ def test_memory_swap_and_reservation(engine: Engine) -> None:
     assert read(engine, "box-m", "memory", "memory.limit_in_bytes", "memory.max") == str(64 * MIB)
     if V2 or keeps_soft_limits():
         assert read(engine, "box-m", "memory", "memory.soft_limit_in_bytes", "memory.low") == str(32 * MIB)
-    told = engine.json("/containers/box-m/json")["HostConfig"]
-    assert (told["Memory"], told["MemorySwap"], told["MemoryReservation"]) == (64 * MIB, 128 * MIB, 32 * MIB)
+    host_config = engine.json("/containers/box-m/json")["HostConfig"]
+    assert (host_config["Memory"], host_config["MemorySwap"], host_config["MemoryReservation"]) == (
+        64 * MIB,
+        128 * MIB,
+        32 * MIB,
+    )
     if engine.json("/info")["SwapLimit"]:
         swap = read(engine, "box-m", "memory", "memory.memsw.limit_in_bytes", "memory.swap.max")
         assert swap == str(64 * MIB if V2 else 128 * MIB)
@@ -122,8 +126,8 @@ def test_block_io_by_device(engine: Engine) -> None:
         for file, rate in (
             ("read_bps", 1048576), ("write_bps", 2097152), ("read_iops", 100), ("write_iops", 200),
         ):  # fmt: skip
-            shown = read(engine, "io", "blkio", f"blkio.throttle.{file}_device", "")
-            assert shown == f"{number} {rate}"
+            output = read(engine, "io", "blkio", f"blkio.throttle.{file}_device", "")
+            assert output == f"{number} {rate}"
     assert engine.json("/containers/io/json")["HostConfig"]["BlkioDeviceReadBps"] == [{"Path": device, "Rate": 1048576}]
 
     change = {"BlkioDeviceReadBps": [{"Path": device, "Rate": 4 << 20}], "BlkioDeviceWriteBps": []}
@@ -149,7 +153,7 @@ def test_a_device_that_is_not_there_fails_the_start(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize(
-    ("host", "words"),
+    ("host", "message"),
     [
         ({"Memory": 4096}, "Minimum memory limit allowed is 6MB"),
         ({"Memory": 64 * MIB, "MemorySwap": 32 * MIB}, "Minimum memoryswap limit should be larger than memory limit"),
@@ -165,11 +169,11 @@ def test_a_device_that_is_not_there_fails_the_start(engine: Engine) -> None:
         ({"Ulimits": [{"Name": "nofile", "Soft": 9, "Hard": 8}]}, "ulimit soft limit must be less than or equal"),
     ],
 )
-def test_limits_that_make_no_sense_are_refused(engine: Engine, host: dict[str, Any], words: str) -> None:
+def test_limits_that_make_no_sense_are_refused(engine: Engine, host: dict[str, Any], message: str) -> None:
     """RES-02..06: 400 with Docker's message, and no container."""
     status, body = create(engine, **host)
     assert status == 400
-    assert words in body["message"]
+    assert message in body["message"]
     assert not engine.json("/containers/json?all=1")
 
 
@@ -182,8 +186,8 @@ def test_what_the_kernel_lacks_is_dropped_with_a_warning(engine: Engine) -> None
     assert status == 201
     assert len(body["Warnings"]) == len(lacking)
     assert all("discarded" in warning for warning in body["Warnings"])
-    told = engine.json(f"/containers/{body['Id']}/json")["HostConfig"]
-    assert all(not told[key] for key in lacking)
+    host_config = engine.json(f"/containers/{body['Id']}/json")["HostConfig"]
+    assert all(not host_config[key] for key in lacking)
     assert create(engine, Memory=64 * MIB)[1]["Warnings"] == []
 
 
@@ -224,8 +228,8 @@ def test_limits_of_a_running_container_change_at_once(engine: Engine) -> None:
     assert read(engine, "box-u", "cpuset", "cpuset.cpus", "cpuset.cpus") == "0"
     engine.cli("update", "--pids-limit", "-1", "box-u")
     assert read(engine, "box-u", "pids", "pids.max", "pids.max") == "max"
-    told = engine.json("/containers/box-u/json")["HostConfig"]
-    assert (told["Memory"], told["MemorySwap"], told["NanoCpus"], told["PidsLimit"]) == (
+    host_config = engine.json("/containers/box-u/json")["HostConfig"]
+    assert (host_config["Memory"], host_config["MemorySwap"], host_config["NanoCpus"], host_config["PidsLimit"]) == (
         32 * MIB, 64 * MIB, 500_000_000, 0,
     )  # fmt: skip
 
@@ -241,22 +245,22 @@ def test_an_update_that_the_kernel_refuses_leaves_nothing_behind(engine: Engine)
     assert "unable to set memory limit to 8388608 (current usage: " in body["message"]
     assert read(engine, "full", "memory", "memory.limit_in_bytes", "memory.max") == str(128 * MIB)
     assert read(engine, "full", "pids", "pids.max", "pids.max") != "33"
-    told = engine.json("/containers/full/json")
-    assert (told["HostConfig"]["Memory"], told["HostConfig"]["PidsLimit"]) == (128 * MIB, None)
-    assert told["State"]["Running"]
+    inspected = engine.json("/containers/full/json")
+    assert (inspected["HostConfig"]["Memory"], inspected["HostConfig"]["PidsLimit"]) == (128 * MIB, None)
+    assert inspected["State"]["Running"]
     assert "update failed" in engine.replay("log").stdout
 
 
 def test_an_update_against_what_is_set_is_a_conflict(engine: Engine) -> None:
     """CTR-28: 409 with Docker's message."""
     run(engine, "box-n", "--cpus", "1", "-m", "64m")
-    for given, words in (
+    for given, message in (
         ({"CpuQuota": 5000}, "CPU Quota cannot be updated as NanoCPUs has already been set"),
         ({"CpuPeriod": 5000}, "CPU Period cannot be updated as NanoCPUs has already been set"),
         ({"Memory": 256 * MIB}, "Memory limit should be smaller than already set memoryswap limit"),
     ):
         status, body = update(engine, "box-n", **given)
-        assert (status, words in body["message"]) == (409, True), body
+        assert (status, message in body["message"]) == (409, True), body
     engine.cli("run", "-d", "--rm", "--name", "box-r", "busybox", "sleep", "1000")
     status, body = update(engine, "box-r", RestartPolicy={"Name": "always"})
     assert (status, "AutoRemove is enabled" in body["message"]) == (409, True)
@@ -388,8 +392,8 @@ def test_an_eater_in_a_group_of_the_containers_own_counts(engine: Engine) -> Non
         f"sh -c '{eat}'; sleep 0"
     )
     engine.cli("run", "--name", "nested", "--privileged", "--cgroupns", "private", "busybox", "sh", "-c", script)
-    told = engine.json("/containers/nested/json")["State"]
-    assert (told["OOMKilled"], told["ExitCode"]) == (True, 0)
+    state = engine.json("/containers/nested/json")["State"]
+    assert (state["OOMKilled"], state["ExitCode"]) == (True, 0)
 
 
 def test_a_limit_that_the_host_does_not_have(engine: Engine) -> None:

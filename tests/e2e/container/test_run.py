@@ -110,7 +110,7 @@ def test_exec_takes_input_user_directory_and_environment(engine: Engine) -> None
     """EXE-06."""
     engine.cli("run", "-d", "--name", "host", "-e", "FROM=run", "busybox", "sleep", "1000")
     assert engine.out("exec", "-i", "host", "wc", "-l", data="1\n2\n3\n") == "3"
-    shown = engine.out(
+    output = engine.out(
         "exec",
         "-u",
         "65534:5",
@@ -123,7 +123,7 @@ def test_exec_takes_input_user_directory_and_environment(engine: Engine) -> None
         "-c",
         "id -u; id -g; pwd; echo $FROM $EXTRA",
     )
-    assert shown.split() == ["65534", "5", "/tmp", "run", "1"]
+    assert output.split() == ["65534", "5", "/tmp", "run", "1"]
     unknown = engine.cli("exec", "-u", "nosuchuser", "host", "true", check=False)
     assert unknown.returncode != 0
     assert "unable to find user nosuchuser" in unknown.stderr + unknown.stdout

@@ -12,19 +12,19 @@ from tests.support.engine import Engine
 pytestmark = pytest.mark.root
 
 
-def run(engine: Engine, *words: str) -> str:
-    return engine.out("run", "--rm", *words)
+def run(engine: Engine, *arguments: str) -> str:
+    return engine.out("run", "--rm", *arguments)
 
 
 def test_a_read_only_container_can_not_write_its_generated_files(engine: Engine) -> None:
     script = "for f in hosts hostname resolv.conf; do echo x 2>&1 >>/etc/$f; done"
-    shown = engine.cli("run", "--rm", "--read-only", "busybox", "sh", "-c", script, check=False)
-    assert (shown.stdout + shown.stderr).count("Read-only file system") == 3
+    output = engine.cli("run", "--rm", "--read-only", "busybox", "sh", "-c", script, check=False)
+    assert (output.stdout + output.stderr).count("Read-only file system") == 3
     assert run(engine, "busybox", "sh", "-c", f"{script}; tail -n 1 /etc/hosts") == "x"
 
 
 @pytest.mark.parametrize(
-    ("words", "shown"),
+    ("arguments", "expected"),
     [
         (("--tmpfs", "/root"), "700"),
         (("--tmpfs", "/root:mode=1770"), "1770"),
@@ -32,18 +32,18 @@ def test_a_read_only_container_can_not_write_its_generated_files(engine: Engine)
         (("--tmpfs", "/new"), "1777"),
     ],
 )
-def test_a_tmpfs_has_the_mode_of_what_it_covers(engine: Engine, words: tuple[str, ...], shown: str) -> None:
-    place = "/new" if "/new" in words else "/root"
+def test_a_tmpfs_has_the_mode_of_what_it_covers(engine: Engine, arguments: tuple[str, ...], expected: str) -> None:
+    place = "/new" if "/new" in arguments else "/root"
     set_up = engine.out("run", "-d", "busybox", "sh", "-c", "mkdir -p /root; chmod 700 /root")
     engine.cli("wait", set_up)
     engine.cli("commit", set_up, "moded")
-    assert run(engine, *words, "moded", "stat", "-c", "%a", place) == shown
+    assert run(engine, *arguments, "moded", "stat", "-c", "%a", place) == expected
     engine.cli("rm", set_up)
     engine.cli("rmi", "moded")
 
 
 @pytest.mark.parametrize(
-    ("words", "directory"),
+    ("arguments", "directory"),
     [
         (("-u", "33", "-w", "/new"), "/new"),
         (("-u", "33", "-w", "/closed"), "/closed"),
@@ -51,12 +51,12 @@ def test_a_tmpfs_has_the_mode_of_what_it_covers(engine: Engine, words: tuple[str
     ],
 )
 def test_the_working_directory_is_made_and_entered_as_root(
-    engine: Engine, words: tuple[str, ...], directory: str
+    engine: Engine, arguments: tuple[str, ...], directory: str
 ) -> None:
     set_up = engine.out("run", "-d", "busybox", "sh", "-c", "mkdir /closed; chmod 700 /closed")
     engine.cli("wait", set_up)
     engine.cli("commit", set_up, "closed")
-    assert run(engine, *words, "closed", "pwd") == directory
+    assert run(engine, *arguments, "closed", "pwd") == directory
     engine.cli("rm", set_up)
     engine.cli("rmi", "closed")
 
@@ -80,8 +80,8 @@ def test_a_probe_that_takes_too_long_keeps_its_output(engine: Engine) -> None:
 
 @pytest.mark.parametrize(("option", "writable"), [("writable-cgroups=true", True), ("writable-cgroups=0", False)])
 def test_cgroups_are_writable_where_asked_for(engine: Engine, option: str, writable: bool) -> None:
-    for words in ((), ("--privileged",)):
-        table = run(engine, *words, "--security-opt", option, "busybox", "cat", "/proc/mounts")
+    for arguments in ((), ("--privileged",)):
+        table = run(engine, *arguments, "--security-opt", option, "busybox", "cat", "/proc/mounts")
         lines = [line.split() for line in table.splitlines()]
         flags = {line[3].split(",")[0] for line in lines if line[2].startswith("cgroup")}
         assert flags == {"rw" if writable else "ro"}
@@ -95,16 +95,16 @@ def test_what_is_below_a_read_only_bind(engine: Engine, tmp_path: Path, version:
     body = {"Image": "busybox", "Cmd": ["cat", "/proc/mounts"], "HostConfig": {"Binds": ["/dev:/seen:ro"]}}
     status, answer = engine.request("POST", f"/{version}/containers/create", body)
     assert status == 201, answer
-    shown = engine.out("start", "-a", container := json.loads(answer)["Id"])
-    flags = {line.split()[1]: line.split()[3].split(",")[0] for line in shown.splitlines()}
+    output = engine.out("start", "-a", container := json.loads(answer)["Id"])
+    flags = {line.split()[1]: line.split()[3].split(",")[0] for line in output.splitlines()}
     assert (flags["/seen"], flags["/seen/pts"]) == ("ro", below)
     engine.cli("rm", container)
 
 
 def test_recursive_read_only_can_be_insisted_on(engine: Engine) -> None:
     option = "type=bind,src=/dev,dst=/seen,readonly,bind-recursive=readonly,bind-propagation=rprivate"
-    shown = run(engine, "--mount", option, "busybox", "grep", " /seen/pts ", "/proc/mounts")
-    assert shown.split()[3].startswith("ro")
+    output = run(engine, "--mount", option, "busybox", "grep", " /seen/pts ", "/proc/mounts")
+    assert output.split()[3].startswith("ro")
 
 
 def test_a_bind_around_the_data_root_follows_the_hosts_mounts(engine: Engine) -> None:
@@ -126,5 +126,5 @@ def test_an_image_must_meet_every_value_of_a_filter_of_time(engine: Engine) -> N
     ids = [engine.post(f"/commit?container={container}&repo=timed&tag={tag}")["Id"] for tag in "abcde"]
     times = [engine.json(f"/images/{image}/json")["Created"] for image in ids]
     for later in ((f"before={ids[3]}", f"before={ids[4]}"), (f"until={times[3]}", f"until={times[4]}")):
-        filters = (f"--filter={each}" for each in (f"since={ids[1]}", f"since={ids[0]}", *later))
+        filters = (f"--filter={condition}" for condition in (f"since={ids[1]}", f"since={ids[0]}", *later))
         assert engine.out("images", "-q", "--no-trunc", *filters) == ids[2]

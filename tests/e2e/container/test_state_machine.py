@@ -86,13 +86,15 @@ class SideBySide(RuleBasedStateMachine):
         name=names, policy=policies, auto_remove=st.sampled_from((False, False, True)), deaf=st.booleans(),
         mode=st.sampled_from(("bridge", "bridge", "none", "host", *NETWORKS, "container:")), donor=names,
     )  # fmt: skip
-    def create(self, name: str, policy: tuple[str, int], auto_remove: bool, deaf: bool, mode: str, donor: str) -> None:
+    def create(
+        self, name: str, policy: tuple[str, int], auto_remove: bool, deaf: bool, mode: str, owner_name: str
+    ) -> None:
         key = str(next(self.keys))
-        given = self.model.named(donor)
+        owner = self.model.named(owner_name)
         if mode == "container:":
-            if given is None:
+            if owner is None:
                 return
-            mode = f"container:{given.key}"
+            mode = f"container:{owner.key}"
         container = Container(
             key, name, mode, policy=policy[0], retries=policy[1], auto_remove=auto_remove, ignores_term=deaf
         )
@@ -106,9 +108,9 @@ class SideBySide(RuleBasedStateMachine):
                 "RestartPolicy": {"Name": policy[0], "MaximumRetryCount": policy[1]},
             },
         }
-        made = self.ask(self.model.create(container), "POST", f"/containers/create?name={name}", body)
+        created = self.ask(self.model.create(container), "POST", f"/containers/create?name={name}", body)
         if key in self.model.containers:
-            self.ids[key] = made["Id"]
+            self.ids[key] = created["Id"]
         self.compare()
 
     @rule(who=someone, force=st.booleans())
@@ -121,8 +123,8 @@ class SideBySide(RuleBasedStateMachine):
     def prune(self, seldom: int) -> None:
         if seldom:
             return
-        gone = {self.ids[key] for key in self.model.prune()}
-        assert set(self.ask(200, "POST", "/containers/prune")["ContainersDeleted"] or ()) == gone
+        removed = {self.ids[key] for key in self.model.prune()}
+        assert set(self.ask(200, "POST", "/containers/prune")["ContainersDeleted"] or ()) == removed
         self.compare()
 
     @rule(who=someone, new=names)
@@ -201,14 +203,14 @@ class SideBySide(RuleBasedStateMachine):
 
     def execute(self, name: str, script: str, *, wait: bool = True) -> int:
         """Return the exit code of a command in the container."""
-        made = self.ask(201, "POST", f"/containers/{name}/exec", {"Cmd": ["sh", "-c", script]})
-        self.ask(200, "POST", f"/exec/{made['Id']}/start", {"Detach": True})
+        created = self.ask(201, "POST", f"/containers/{name}/exec", {"Cmd": ["sh", "-c", script]})
+        self.ask(200, "POST", f"/exec/{created['Id']}/start", {"Detach": True})
         if not wait:
             return 0
         document: dict[str, Any] = {}
 
         def ended() -> bool:
-            document.update(self.ask(200, "GET", f"/exec/{made['Id']}/json"))
+            document.update(self.ask(200, "GET", f"/exec/{created['Id']}/json"))
             return not document["Running"]
 
         self.until(ended, f"the end of an exec in {name}")
@@ -312,15 +314,15 @@ class SideBySide(RuleBasedStateMachine):
         query = f"/events?since={self.since}&until={self.moment()}&filters={quote(json.dumps({'type': ['container']}))}"
         status, answer = self.engine.request("GET", query)
         assert status == 200, answer
-        told: dict[str, list[str]] = {}
+        by_container: dict[str, list[str]] = {}
         for line in answer.decode().splitlines():
             message = json.loads(line)
             action, attributes = message["Action"], message["Actor"]["Attributes"]
             if not action.startswith("exec_"):
                 detail = attributes.get("exitCode" if action == "die" else "signal", "")
-                told.setdefault(message["Actor"]["ID"], []).append(f"{action} {detail}".strip())
+                by_container.setdefault(message["Actor"]["ID"], []).append(f"{action} {detail}".strip())
         for key, container in {**self.model.gone, **self.model.containers}.items():
-            engine, model = told.get(self.ids[key], []), container.events
+            engine, model = by_container.get(self.ids[key], []), container.events
             if container.thawed:
                 engine, model = without_thaws(engine), without_thaws(model)
             assert engine == model, f"{container}: events {engine}"

@@ -19,8 +19,8 @@ pytestmark = pytest.mark.root
 TEN = "for i in 1 2 3 4 5 6 7 8 9 10; do echo line $i; usleep 5000; done"
 
 
-def lines(engine: Engine, *words: str) -> list[str]:
-    return engine.out("logs", *words).splitlines()
+def lines(engine: Engine, *arguments: str) -> list[str]:
+    return engine.out("logs", *arguments).splitlines()
 
 
 def test_logs_tail_since_and_timestamps(engine: Engine) -> None:
@@ -72,10 +72,10 @@ def test_no_output_is_no_logs_and_a_rotated_log_is_whole(engine: Engine) -> None
         "run", "--name", "much", "--log-opt", "max-size=10k", "--log-opt", "max-file=3", "busybox",
         "sh", "-c", "i=0; while [ $i -lt 500 ]; do echo number $i; i=$((i+1)); done",
     )  # fmt: skip
-    kept = lines(engine, "much")
-    assert kept[-1] == "number 499"
-    assert kept == [f"number {n}" for n in range(500 - len(kept), 500)]
-    assert 100 < len(kept) < 500
+    retained = lines(engine, "much")
+    assert retained[-1] == "number 499"
+    assert retained == [f"number {n}" for n in range(500 - len(retained), 500)]
+    assert 100 < len(retained) < 500
 
 
 def test_events_tell_a_whole_life_in_order(engine: Engine) -> None:
@@ -84,11 +84,11 @@ def test_events_tell_a_whole_life_in_order(engine: Engine) -> None:
     container_id = engine.out("create", "--name", "lived", "--network", "yard", "busybox", "sh", "-c", "exit 3")
     engine.cli("start", "-a", "lived", check=False)
     engine.cli("rm", "lived")
-    told = engine.out(
+    output = engine.out(
         "events", "--since", "0", "--until", str(time.time()), "--filter", f"container={container_id}",
         "--format", "{{json .}}",
     )  # fmt: skip
-    events = [json.loads(line) for line in told.splitlines()]
+    events = [json.loads(line) for line in output.splitlines()]
     assert [event["Action"] for event in events] == ["create", "attach", "start", "die", "destroy"]
     assert events[3]["Actor"]["Attributes"]["exitCode"] == "3"
     assert {event["Actor"]["Attributes"]["name"] for event in events} == {"lived"}
@@ -122,19 +122,19 @@ def test_events_of_exec(engine: Engine) -> None:
     """EXE-09: exec_create, exec_start, exec_die with its code. Arguments may contain secrets and are left out."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     engine.cli("exec", "host", "sh", "-c", "exit 9", check=False)
-    told = engine.out(
+    events = engine.out(
         "events", "--since", "0", "--until", str(time.time()), "--filter", "container=host",
         "--format", '{{.Action}}|{{index .Actor.Attributes "exitCode"}}',
     )  # fmt: skip
-    actions = told.splitlines()[-3:]
+    actions = events.splitlines()[-3:]
     assert actions == ["exec_create: sh|", "exec_start: sh|", "exec_die|9"]
 
 
 def test_stats_without_a_stream(engine: Engine) -> None:
     """CTR-26: a running container has values; a stopped one has none."""
     engine.cli("run", "-d", "--name", "busy", "-m", "64m", "busybox", "sh", "-c", "while :; do :; done")
-    shown = engine.out("stats", "--no-stream", "--format", "{{.Name}}|{{.CPUPerc}}|{{.MemUsage}}|{{.PIDs}}|{{.NetIO}}")
-    name, cpu, memory, pids, traffic = shown.split("|")
+    output = engine.out("stats", "--no-stream", "--format", "{{.Name}}|{{.CPUPerc}}|{{.MemUsage}}|{{.PIDs}}|{{.NetIO}}")
+    name, cpu, memory, pids, traffic = output.split("|")
     assert name == "busy"
     assert float(cpu.rstrip("%")) > 0
     assert memory.endswith("/ 64MiB")
@@ -151,9 +151,9 @@ def test_top_shows_the_processes(engine: Engine) -> None:
     """CTR-25."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sh", "-c", "sleep 123 & sleep 456")
     engine.wait_for(lambda: "sleep 456" in engine.out("top", "host"))
-    shown = engine.out("top", "host")
-    assert shown.splitlines()[0].split()[:2] == ["UID", "PID"]
-    assert "sleep 123" in shown
+    output = engine.out("top", "host")
+    assert output.splitlines()[0].split()[:2] == ["UID", "PID"]
+    assert "sleep 123" in output
     titles = engine.out("top", "host", "-o", "pid,comm").splitlines()[0].split()
     assert titles == ["PID", "COMMAND"]
     assert "PID" in engine.cli("top", "host", "-o", "comm", check=False).stderr
@@ -165,11 +165,11 @@ def test_version_and_info(engine: Engine) -> None:
     """API: the client negotiates the version, and info counts containers."""
     assert json.loads(engine.out("version", "--format", "{{json .Server}}"))["Os"] == "linux"
     engine.cli("run", "-d", "busybox", "sleep", "1000")
-    shown = json.loads(engine.out("info", "--format", "{{json .}}"))
-    assert (shown["Containers"], shown["ContainersRunning"], shown["Images"]) == (1, 1, 1)
-    assert shown["Driver"] == "overlay2"
-    assert "native" in shown["Runtimes"]
-    assert not shown.get("ServerErrors")
+    info = json.loads(engine.out("info", "--format", "{{json .}}"))
+    assert (info["Containers"], info["ContainersRunning"], info["Images"]) == (1, 1, 1)
+    assert info["Driver"] == "overlay2"
+    assert "native" in info["Runtimes"]
+    assert not info.get("ServerErrors")
 
 
 def test_disk_usage(engine: Engine) -> None:
@@ -179,8 +179,8 @@ def test_disk_usage(engine: Engine) -> None:
     engine.cli("volume", "create", "idle")
 
     def rows() -> dict[str, str]:
-        shown = engine.out("system", "df", "--format", "{{.Type}}|{{.TotalCount}}/{{.Active}}")
-        return dict(line.split("|") for line in shown.splitlines())
+        output = engine.out("system", "df", "--format", "{{.Type}}|{{.TotalCount}}/{{.Active}}")
+        return dict(line.split("|") for line in output.splitlines())
 
     assert rows()["Images"] == "1/1"
     assert rows()["Containers"] == "1/1"
@@ -235,8 +235,8 @@ def test_many_at_once(engine: Engine) -> None:
     engine.cli("attach", "one", data="go\n")
     sums = {runner.communicate("same input\n", timeout=60)[0] for runner in runners}
     assert len(sums) == 1
-    wanted = "".join(f"{n}\n" for n in range(1, 1001))
-    assert [follower.communicate(timeout=60)[0] for follower in followers] == [wanted] * 4
+    expected = "".join(f"{n}\n" for n in range(1, 1001))
+    assert [follower.communicate(timeout=60)[0] for follower in followers] == [expected] * 4
     engine.wait_for(lambda: engine.out("ps", "-q") == "")
 
 

@@ -34,8 +34,8 @@ def systemctl(*arguments: str) -> str:
 
 def shown(unit: str, *names: str) -> list[str]:
     """Return properties of a unit, in the given order."""
-    found = dict(line.split("=", 1) for line in systemctl("show", unit, "-p", ",".join(names)).splitlines())
-    return [found[name] for name in names]
+    properties = dict(line.split("=", 1) for line in systemctl("show", unit, "-p", ",".join(names)).splitlines())
+    return [properties[name] for name in names]
 
 
 def scope_of(container_id: str) -> str:

@@ -40,9 +40,9 @@ def test_the_size_of_the_terminal_follows_the_window(engine: Engine) -> None:
         assert shell.ended() == 0
 
 
-def await_size(shell: Terminal, wanted: str) -> None:
+def await_size(shell: Terminal, size: str) -> None:
     """The CLI sends the size after some time: repeat until it matches."""
-    shell.type(f"until [ \"$(stty size)\" = '{wanted}' ]; do sleep 0.02; done; echo si'ze' is right\n")
+    shell.type(f"until [ \"$(stty size)\" = '{size}' ]; do sleep 0.02; done; echo si'ze' is right\n")
     shell.expect("size is right\r\n", meanwhile=shell.tell_size)
 
 

@@ -44,8 +44,16 @@ class Activated(Engine):
             assert self.process.poll() is None, self.log_tails()
         assert self.manager.recv(100) == b"WATCHDOG=1"
 
-    def command(self, *words: str) -> list[str]:
-        return ["nsenter", f"--net=/run/netns/{self.name}", sys.executable, "-m", "engine", *words, *self.arguments[2:]]
+    def command(self, *arguments: str) -> list[str]:
+        return [
+            "nsenter",
+            f"--net=/run/netns/{self.name}",
+            sys.executable,
+            "-m",
+            "engine",
+            *arguments,
+            *self.arguments[2:],
+        ]
 
 
 @pytest.fixture(scope="module")
@@ -128,8 +136,8 @@ def test_a_teardown_leaves_only_data(engine: Activated) -> None:
 def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Path) -> None:
     sources = [path for home in ("engine", "replay") for path in (ROOT / home).rglob("*.*") if path.suffix != ".pyc"]
     with zipfile.ZipFile(package.build_wheel(tmp_path)) as wheel:
-        wanted = {str(path.relative_to(ROOT)) for path in sources if path.suffix in (".py", ".json", ".js", ".bin")}
-        assert wanted <= set(wheel.namelist())
+        expected = {str(path.relative_to(ROOT)) for path in sources if path.suffix in (".py", ".json", ".js", ".bin")}
+        assert expected <= set(wheel.namelist())
     assert "\ntrio==" in package.runtime_lock()
     assert "\npytest==" not in package.runtime_lock()
     package.lay_out_files(tmp_path / "opt", "/opt", package.OWN_PYTHON, "1")

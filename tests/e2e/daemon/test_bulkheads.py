@@ -59,12 +59,12 @@ def check(engine: BreakableEngine, last: str) -> None:
     body = {"Image": "busybox", "Cmd": ["nslookup", "web"], "HostConfig": {"NetworkMode": "site"}}
     status, answer = engine.request("POST", "/containers/create", body)
     assert status == 201, (last, answer)
-    made = json.loads(answer)["Id"]
-    assert engine.request("POST", f"/containers/{made}/start")[0] == 204, last
-    status, answer = engine.request("POST", f"/containers/{made}/wait")
-    logs = engine.request("GET", f"/containers/{made}/logs?stdout=1&stderr=1")[1]
+    container_id = json.loads(answer)["Id"]
+    assert engine.request("POST", f"/containers/{container_id}/start")[0] == 204, last
+    status, answer = engine.request("POST", f"/containers/{container_id}/wait")
+    logs = engine.request("GET", f"/containers/{container_id}/logs?stdout=1&stderr=1")[1]
     assert json.loads(answer)["StatusCode"] == 0, (last, logs)
-    assert engine.request("DELETE", f"/containers/{made}?v=1")[0] == 204, last
+    assert engine.request("DELETE", f"/containers/{container_id}?v=1")[0] == 204, last
     exec_id = engine.create_exec("web", "true")
     assert engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True})[0] == 200, last
     engine.wait_for(lambda: not engine.json(f"/exec/{exec_id}/json")["Running"])
@@ -82,9 +82,9 @@ def test_no_task_takes_the_engine_with_it(engine: BreakableEngine) -> None:
     broken: set[str] = set()
     tries: Counter[str] = Counter()
     with ExitStack() as stack:
-        for words in followers:
+        for arguments in followers:
             client = subprocess.Popen(
-                [tool("docker"), *words], env=engine.environment, stdin=subprocess.DEVNULL,
+                [tool("docker"), *arguments], env=engine.environment, stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
             )  # fmt: skip
             stack.callback(client.wait)
@@ -93,7 +93,7 @@ def test_no_task_takes_the_engine_with_it(engine: BreakableEngine) -> None:
         earlier = {(task.number, task.name) for task in engine.tasks()}
         check(engine, "nothing")
         # Others, such as the report of an exit, end by themselves and do not come back.
-        lasting = {name_of(task) for task in engine.tasks() if (task.number, task.name) in earlier}
+        survivors = {name_of(task) for task in engine.tasks() if (task.number, task.name) in earlier}
         while True:
             tasks = [task for task in engine.tasks() if not task.only_holds_others]
             due = next((task for task in tasks if name_of(task) not in broken | {ENDS_THE_ENGINE}), None)
@@ -104,7 +104,7 @@ def test_no_task_takes_the_engine_with_it(engine: BreakableEngine) -> None:
             if engine.break_task(due.number) or tries[name] == TRIES:
                 broken.add(name)
                 check(engine, name)
-                if name in lasting and "serve_api/" not in name:
+                if name in survivors and "serve_api/" not in name:
                     print("waiting for", name)
                     engine.wait_for(lambda name=name: name in map(name_of, engine.tasks()))
-    assert len(broken & lasting) > 30, "the engine has that many tasks"
+    assert len(broken & survivors) > 30, "the engine has that many tasks"

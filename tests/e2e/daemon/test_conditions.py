@@ -49,7 +49,7 @@ def host(tmp_path: Path) -> Iterator[Engine]:
 
 
 def conditions(engine: Engine) -> dict[str, dict[str, Any]]:
-    return {each["Kind"]: each for each in json.loads(engine.request("GET", "/health")[1])["Conditions"]}
+    return {condition["Kind"]: condition for condition in json.loads(engine.request("GET", "/health")[1])["Conditions"]}
 
 
 def doctor(engine: Engine) -> subprocess.CompletedProcess[str]:

@@ -38,20 +38,20 @@ def found(engine: Engine) -> set[tuple[str, str]]:
     """Return (kind, deviation) of the current differences."""
     status, outcomes = doctor(engine)
     assert status == (1 if outcomes else 0)
-    return {(each["difference"]["kind"], each["difference"]["deviation"]) for each in outcomes}
+    return {(outcome["difference"]["kind"], outcome["difference"]["deviation"]) for outcome in outcomes}
 
 
 def mend(engine: Engine) -> None:
     """Repair, and check that each repair is an event and nothing is left."""
     before = len(mended(engine))
     status, outcomes = doctor(engine, "--repair")
-    assert (status, {each["error"] for each in outcomes}) == (0, {""}), outcomes
+    assert (status, {outcome["error"] for outcome in outcomes}) == (0, {""}), outcomes
     assert len(mended(engine)) == before + len(outcomes)
     assert found(engine) == set()
 
 
 def mended(engine: Engine) -> list[str]:
-    return [each.event.difference.key for each in events_of(engine) if each.event.NAME == "drift.mended"]
+    return [recorded.event.difference.key for recorded in events_of(engine) if recorded.event.NAME == "drift.mended"]
 
 
 @contextmanager
@@ -243,9 +243,9 @@ def test_an_engine_that_does_not_run_is_examined_and_mended() -> None:
         mend(engine)
         engine.in_namespace("ip", "link", "delete", veth_of_log(engine))
         nft(engine, 'delete element ip ishmael bridges { "docker0" }')
-        told = len(mended(engine))
+        repairs_before = len(mended(engine))
         engine.start()
-        assert len(mended(engine)) == told + 2, "the start told what it mended"
+        assert len(mended(engine)) == repairs_before + 2, "the start told what it mended"
         assert found(engine) == set()
         assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
 

@@ -95,9 +95,9 @@ def test_a_restart_policy_goes_on_where_it_was(engine: Engine, how: str) -> None
     engine.wait_for(lambda: engine.json("/containers/loop/json")["RestartCount"] >= 5)
     engine.cli("rm", "-f", "loop")
     events = [recorded.event for recorded in events_of(engine) if recorded.key == loop]
-    told = [event for event in events if isinstance(event, ContainerRestartScheduled)]
-    assert [event.restart_count for event in told] == list(range(1, len(told) + 1))
-    assert [event.delay_ms for event in told] == [min(100 * 2**n, 60_000) for n in range(len(told))]
+    scheduled = [event for event in events if isinstance(event, ContainerRestartScheduled)]
+    assert [event.restart_count for event in scheduled] == list(range(1, len(scheduled) + 1))
+    assert [event.delay_ms for event in scheduled] == [min(100 * 2**n, 60_000) for n in range(len(scheduled))]
 
 
 @BOTH_WAYS
@@ -107,8 +107,8 @@ def test_a_failing_streak_goes_on_where_it_was(engine: Engine, how: str) -> None
     engine.cli("run", "-d", "--name", "ill", *probe, "busybox", "sleep", "1000")
 
     def streak() -> int:
-        found: int = engine.json("/containers/ill/json")["State"]["Health"]["FailingStreak"]
-        return found
+        streak: int = engine.json("/containers/ill/json")["State"]["Health"]["FailingStreak"]
+        return streak
 
     engine.wait_for(lambda: streak() >= 3)
     before = streak()
@@ -142,15 +142,15 @@ def test_an_attached_client_keeps_its_stream(engine: Engine, how: str) -> None:
             b"POST /containers/speaks/attach?stream=1&stdout=1 HTTP/1.1\r\nHost: x\r\n"
             b"Connection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: 0\r\n\r\n"
         )
-        shown = client.makefile("rb")
-        while shown.readline() != b"\r\n":
+        stream = client.makefile("rb")
+        while stream.readline() != b"\r\n":
             pass
         assert engine.request("POST", "/containers/speaks/start")[0] == 204
-        assert shown.readline().endswith(b"before\n")
+        assert stream.readline().endswith(b"before\n")
         away(engine, how)
         (engine.data_root / "volumes/vol/_data/go").touch()
-        assert shown.readline().endswith(b"after\n")
-        assert shown.read() == b"", "the end of the process ends the stream"
+        assert stream.readline().endswith(b"after\n")
+        assert stream.read() == b"", "the end of the process ends the stream"
     engine.start()
     engine.wait_for(lambda: engine.out("logs", "speaks") == "before\nafter")
 

@@ -89,10 +89,15 @@ def test_a_full_disk_refuses_work_in_words_and_loses_nothing(small: tuple[Engine
         ending = engine.json("/containers/ends/json")["State"]["Pid"]
         disk.fill()
 
-        for words in (("create", "busybox", "true"), ("run", "busybox", "true"), ("start", "waiting"), ("pull", name)):
-            done = engine.cli(*words, check=False)
-            assert done.returncode != 0, words
-            assert "no space left on device" in done.stderr, (words, done.stderr)
+        for arguments in (
+            ("create", "busybox", "true"),
+            ("run", "busybox", "true"),
+            ("start", "waiting"),
+            ("pull", name),
+        ):
+            done = engine.cli(*arguments, check=False)
+            assert done.returncode != 0, arguments
+            assert "no space left on device" in done.stderr, (arguments, done.stderr)
 
         # Read requests still work, and refused requests had no effect.
         now = engine.json("/containers/json?all=1")
@@ -208,15 +213,15 @@ def test_an_image_that_does_not_fit_gives_its_space_back(small: tuple[Engine, Di
 
 
 def free_bytes(path: Path) -> int:
-    found = os.statvfs(path)
-    return found.f_bavail * found.f_frsize
+    status = os.statvfs(path)
+    return status.f_bavail * status.f_frsize
 
 
 @contextlib.contextmanager
 def sending_a_line(engine: Engine, name: str) -> Iterator[None]:
     """Attach, and send the line for which the container waits. The client stays until the exit is reported."""
-    words = [tool("docker"), "attach", "--sig-proxy=false", name]
-    client = subprocess.Popen(words, env=engine.environment, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
+    arguments = [tool("docker"), "attach", "--sig-proxy=false", name]
+    client = subprocess.Popen(arguments, env=engine.environment, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
     assert client.stdin is not None
     client.stdin.write(b"go\n")
     client.stdin.close()

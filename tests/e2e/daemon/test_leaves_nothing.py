@@ -27,8 +27,8 @@ def test_an_engine_that_ends_leaves_no_namespace_mount_cgroup_or_process() -> No
         engine.cli("rm", "-f", "runs")
         assert engine.leaks(), "a living engine is found by what it holds"
     deadline = time.monotonic() + 10
-    while left := engine.leaks():
-        assert time.monotonic() < deadline, "\n".join(left)
+    while leaks := engine.leaks():
+        assert time.monotonic() < deadline, "\n".join(leaks)
         time.sleep(0.02)
 
 

@@ -103,7 +103,7 @@ def test_debug_pages_show_tasks_and_memory(engine: Engine) -> None:
 
 
 def spans() -> list[Span]:
-    sources = [source for each in RECEIVER.asked("traces") for source in decode(each, ExportRequest).resources]
+    sources = [source for request in RECEIVER.asked("traces") for source in decode(request, ExportRequest).resources]
     return [span for source in sources for scope in source.scopes for span in scope.spans]
 
 
@@ -111,28 +111,28 @@ def test_a_build_has_a_span_for_each_step(engine: Engine, monkeypatch: pytest.Mo
     """API-15."""
     monkeypatch.setenv("DOCKER_BUILDKIT", "0")
     engine.cli("build", "-", data="FROM busybox\nRUN echo traced\nRUN exit 7\n", check=False)
-    (failed,) = engine.wait_for(lambda: [each for each in spans() if "exit 7" in each.name])
-    (done,) = (each for each in spans() if "echo traced" in each.name)
-    (build,) = engine.wait_for(lambda: [each for each in spans() if each.span_id == done.parent_id == failed.parent_id])
+    (failed,) = engine.wait_for(lambda: [span for span in spans() if "exit 7" in span.name])
+    (done,) = (span for span in spans() if "echo traced" in span.name)
+    (build,) = engine.wait_for(lambda: [span for span in spans() if span.span_id == done.parent_id == failed.parent_id])
     assert (done.status.code, failed.status, build.status) == (0, otlp.FAILED, otlp.FAILED)
 
 
 def test_the_spans_of_buildx_are_passed_on_in_the_trace_of_its_build(engine: Engine) -> None:
     install_buildx(engine)
     engine.cli("buildx", "build", "-", data="FROM busybox\nRUN echo joined\n")
-    step = engine.wait_for(lambda: [each for each in spans() if "echo joined" in each.name])[0]
-    engine.wait_for(lambda: [each for each in spans() if each.trace_id == step.trace_id and "moby." in each.name])
+    step = engine.wait_for(lambda: [span for span in spans() if "echo joined" in span.name])[0]
+    engine.wait_for(lambda: [span for span in spans() if span.trace_id == step.trace_id and "moby." in span.name])
 
 
 async def test_spans_can_be_sent_by_grpc() -> None:
-    taken = []
+    calls = []
 
     async def export(call: grpc.Call) -> bytes:
-        taken.append((await call.messages.one(), call.metadata["key"]))
+        calls.append((await call.messages.one(), call.metadata["key"]))
         return b""
 
     async def serve(stream: trio.SocketStream) -> None:
-        await Connection(stream, grpc.server({} if taken else {otlp.EXPORT_SPANS: export}, pytest.fail)).run()
+        await Connection(stream, grpc.server({} if calls else {otlp.EXPORT_SPANS: export}, pytest.fail)).run()
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     variables = {"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc", "OTEL_EXPORTER_OTLP_TRACES_HEADERS": "Key=a%20b"}
@@ -143,26 +143,26 @@ async def test_spans_can_be_sent_by_grpc() -> None:
         with pytest.raises(DriverError, match="refused"):
             await collector.export(b"spans")
         nursery.cancel_scope.cancel()
-    assert taken == [(b"spans", "a b")]
+    assert calls == [(b"spans", "a b")]
 
 
 def test_a_request_continues_the_trace_of_its_client(engine: Engine) -> None:
     """API-15."""
     trace, parent = "ab" * 16, "cd" * 8
     engine.request("POST", "/containers/create", {"Image": "busybox"}, traceparent=f"00-{trace}-{parent}-01")
-    (span,) = engine.wait_for(lambda: [each for each in spans() if each.trace_id.hex() == trace])
+    (span,) = engine.wait_for(lambda: [span for span in spans() if span.trace_id.hex() == trace])
     assert (span.name, span.parent_id.hex()) == ("POST /containers/create", parent)
     assert "created as" in engine.replay("log", "--correlation", trace).stdout
 
 
 def test_webhooks_and_cursors_lose_nothing_in_an_outage_and_a_crash(engine: Engine) -> None:
     """WIN-18."""
-    taken: list[str] = []
+    actor_ids: list[str] = []
 
     def take(batch: list[dict]) -> None:
         signature = hmac.new(b"sesame", json.dumps(batch, separators=(",", ":")).encode(), "sha256").hexdigest()
         assert RECEIVER.headers["X-Hub-Signature-256"] == f"sha256={signature}"
-        taken.extend(each["Actor"]["ID"] for each in batch)
+        actor_ids.extend(message["Actor"]["ID"] for message in batch)
 
     def unread() -> dict:
         with engine.answering("GET", '/events?cursor=mine&filters={"type":["volume"]}') as stream:
@@ -179,7 +179,7 @@ def test_webhooks_and_cursors_lose_nothing_in_an_outage_and_a_crash(engine: Engi
     engine.kill()
     RECEIVER.methods["hook"] = take
     engine.start()
-    engine.wait_for(lambda: taken[-2:] == ["one", "two"])
+    engine.wait_for(lambda: actor_ids[-2:] == ["one", "two"])
     engine.wait_for(lambda: any('"ID":"two"' in file.read_text() for file in engine.root.glob("events")))
     assert unread()["Actor"]["ID"] == "two"
     assert [engine.request("DELETE", "/cursors/mine")[0] for _ in range(2)] == [204, 404]

@@ -87,8 +87,8 @@ def test_a_reload_is_in_force_and_told(engine: Engine, file: Path) -> None:
     assert (attributes["max-concurrent-downloads"], attributes["max-concurrent-uploads"]) == ("7", "2")
     assert (attributes["shutdown-timeout"], attributes["live-restore"]) == ("4", "false")
     assert (attributes["runtimes"], attributes["default-runtime"]) == ("other:/usr/bin/other", "other")
-    made = engine.out("create", "--runtime", "other", "busybox")
-    assert engine.json(f"/containers/{made}/json")["HostConfig"]["ShmSize"] == 1 << 20
+    container_id = engine.out("create", "--runtime", "other", "busybox")
+    assert engine.json(f"/containers/{container_id}/json")["HostConfig"]["ShmSize"] == 1 << 20
     assert "restart of the engine: icc" in engine.log.read_text()
     write(file, {})
     hang_up(engine)
@@ -96,11 +96,11 @@ def test_a_reload_is_in_force_and_told(engine: Engine, file: Path) -> None:
     info = engine.json("/info")
     assert (info["Debug"], info["LiveRestoreEnabled"], info["DefaultRuntime"]) == (False, True, "native")
     assert engine.cli("create", "--runtime", "other", "busybox", check=False).returncode != 0
-    assert "unknown or invalid runtime name: other" in engine.cli("start", made, check=False).stderr
+    assert "unknown or invalid runtime name: other" in engine.cli("start", container_id, check=False).stderr
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("{", "unable to configure the daemon with file"),
         ('{"labels": ["rack=1", "rack=2"]}', "conflict labels"),
@@ -109,14 +109,14 @@ def test_a_reload_is_in_force_and_told(engine: Engine, file: Path) -> None:
         ('{"max-concurrent-uploads": 3}', "max-concurrent-uploads"),
     ],
 )
-def test_a_file_that_cannot_be_used_changes_nothing(engine: Engine, file: Path, text: str, words: str) -> None:
+def test_a_file_that_cannot_be_used_changes_nothing(engine: Engine, file: Path, text: str, message: str) -> None:
     """SYS-04: the engine logs the error, there is no event, and the engine continues."""
     since, seen = time.time(), len(engine.log.read_text())
     before = engine.json("/info")["Labels"]
     file.write_text(text)
     hang_up(engine)
     engine.wait_for(lambda: "is not reloaded" in engine.log.read_text()[seen:])
-    assert words in engine.log.read_text()[seen:]
+    assert message in engine.log.read_text()[seen:]
     assert engine.json("/info")["Labels"] == before
     assert told(engine, since) == []
 
@@ -126,8 +126,8 @@ def test_where_every_task_is_can_be_asked(engine: Engine) -> None:
     engine.cli("run", "-d", "--name", "quiet", "-e", "PASSWORD=quiet44", "busybox", "sleep", "1000")
     seen = len(engine.log.read_text())
     hang_up(engine, signal.SIGUSR1)
-    told = engine.wait_for(lambda: re.search(r"written to (\S+\.log)", engine.log.read_text()[seen:]))
-    file = Path(told[1])
+    match = engine.wait_for(lambda: re.search(r"written to (\S+\.log)", engine.log.read_text()[seen:]))
+    file = Path(match[1])
     assert file.parent == engine.exec_root
     assert file.stat().st_mode & 0o777 == 0o600
     text = file.read_text()
@@ -142,7 +142,7 @@ def test_the_diagnostic_port_opens_moves_and_closes(engine: Engine, file: Path) 
     for port in (2000, 2001, 0):
         write(file, {"network-diagnostic-port": port})
         hang_up(engine)
-        wanted = [f"127.0.0.1:{port}"] if port else []
-        engine.wait_for(lambda: engine.in_namespace("ss", "-Hltn").stdout.split()[3::5] == wanted)
+        expected = [f"127.0.0.1:{port}"] if port else []
+        engine.wait_for(lambda: engine.in_namespace("ss", "-Hltn").stdout.split()[3::5] == expected)
         if port:
-            assert engine.in_namespace("busybox", "wget", "-qO-", f"http://{wanted[0]}/ready").stdout == "OK\nOK"
+            assert engine.in_namespace("busybox", "wget", "-qO-", f"http://{expected[0]}/ready").stdout == "OK\nOK"

@@ -33,8 +33,8 @@ def run(engine: Engine, name: str, script: str, *options: str) -> int:
 
 
 def state(engine: Engine, name: str) -> tuple[str, int]:
-    found = engine.json(f"/containers/{name}/json")["State"]
-    return found["Status"], found["ExitCode"]
+    state = engine.json(f"/containers/{name}/json")["State"]
+    return state["Status"], state["ExitCode"]
 
 
 def test_containers_get_their_signal_and_their_time(engine: Engine) -> None:
@@ -70,8 +70,10 @@ def test_the_next_engine_starts_what_policies_want(engine: Engine) -> None:
     engine.cli("run", "-d", "--name", "gone", "--rm", "busybox", "sleep", "1000")
     assert engine.stop() == 0
     engine.start()
-    wanted = {"always", "unless-stopped", "on-failure", "stopped-always", "stopped-on-failure"}
-    assert {row["Names"][0][1:] for row in engine.json("/containers/json")} - {"loops"} == wanted, "at the first answer"
+    expected = {"always", "unless-stopped", "on-failure", "stopped-always", "stopped-on-failure"}
+    assert {row["Names"][0][1:] for row in engine.json("/containers/json")} - {"loops"} == expected, (
+        "at the first answer"
+    )
     engine.wait_for(lambda: state(engine, "loops")[0] in ("running", "restarting"))
     assert engine.request("GET", "/containers/gone/json")[0] == 404
     assert state(engine, "no") == ("exited", 3)

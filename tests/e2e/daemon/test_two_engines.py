@@ -70,21 +70,21 @@ def bridges(engine: Engine) -> set[tuple[str, str]]:
 def test_two_engines_leave_each_other_alone(engine: Engine, second: Engine) -> None:
     """Networks, links, ports and containers of both survive restarts, crashes and repairs of either engine, and neither
     finds drift in objects of the other."""
-    for number, each in enumerate((engine, second)):
-        each.cli("network", "create", "own")
-        serve(each, f"default{number}", 8080 + number)
-        serve(each, f"own{number}", 8090 + number, "--network", "own")
-    told = {each: len(mended(each)) for each in (engine, second)}
-    for each in (engine, second, engine):
-        for end in (each.stop, each.kill):
+    for number, member in enumerate((engine, second)):
+        member.cli("network", "create", "own")
+        serve(member, f"default{number}", 8080 + number)
+        serve(member, f"own{number}", 8090 + number, "--network", "own")
+    repairs_before = {each: len(mended(each)) for each in (engine, second)}
+    for member in (engine, second, engine):
+        for end in (member.stop, member.kill):
             end()
-            each.start()
+            member.start()
             for other in (engine, second):
                 assert doctor(other, "--repair") == (0, [])
             assert [answers(engine, port) for port in (8080, 8081, 8090, 8091)] == [
                 "default0", "default1", "own0", "own1",
             ]  # fmt: skip
-    assert told == {each: len(mended(each)) for each in (engine, second)}
+    assert repairs_before == {member: len(mended(member)) for member in (engine, second)}
     second.stop()
     assert doctor(second) == doctor(second, "--repair") == (0, [])
     assert doctor(engine) == (0, [])
@@ -93,21 +93,21 @@ def test_two_engines_leave_each_other_alone(engine: Engine, second: Engine) -> N
 
 def test_subnets_of_another_engine_are_taken(engine: Engine, second: Engine) -> None:
     """Otherwise both would route the same addresses."""
-    for each in (engine, second):
+    for member in (engine, second):
         for name in ("one", "two"):
-            each.cli("network", "create", name)
+            member.cli("network", "create", name)
     command = ("network", "inspect", "-f", "{{range .IPAM.Config}}{{.Subnet}}{{end}}", "one", "two")
-    subnets = [subnet for each in (engine, second) for subnet in each.out(*command).split()]
+    subnets = [subnet for member in (engine, second) for subnet in member.out(*command).split()]
     assert len(set(subnets)) == 4
 
 
 def test_the_bridge_of_another_engine_is_refused(engine: Engine, tmp_path: Path) -> None:
     """docker0 belongs to the first engine, with or without containers."""
     before = bridges(engine)
-    own = {"host": f"unix://{tmp_path}/sock", "data_root": tmp_path / "data", "exec_root": tmp_path / "exec"}
-    said = refused(engine, pidfile=tmp_path / "pid", **own)
-    assert "docker0 belongs to another engine" in said
-    assert "--bridge" in said
+    paths = {"host": f"unix://{tmp_path}/sock", "data_root": tmp_path / "data", "exec_root": tmp_path / "exec"}
+    refusal = refused(engine, pidfile=tmp_path / "pid", **paths)
+    assert "docker0 belongs to another engine" in refusal
+    assert "--bridge" in refusal
     assert bridges(engine) == before
     assert doctor(engine) == (0, [])
 
@@ -151,23 +151,23 @@ def test_the_bridge_of_an_engine_that_is_no_more_is_taken_over() -> None:
 def test_an_exec_root_has_one_engine(engine: Engine, tmp_path: Path) -> None:
     """An engine with another data root and the same exec root would end the containers of the first engine."""
     engine.cli("run", "-d", "--name", "first", "busybox", "sleep", "1000")
-    own = {"host": f"unix://{tmp_path}/sock", "data_root": tmp_path / "data", "pidfile": tmp_path / "pid"}
-    assert f"another engine runs on {engine.exec_root}" in refused(engine, exec_root=engine.exec_root, **own)
+    paths = {"host": f"unix://{tmp_path}/sock", "data_root": tmp_path / "data", "pidfile": tmp_path / "pid"}
+    assert f"another engine runs on {engine.exec_root}" in refused(engine, exec_root=engine.exec_root, **paths)
     assert engine.out("inspect", "-f", "{{.State.Running}}", "first") == "true"
 
 
 def test_containers_of_an_engine_that_stopped_keep_their_exec_root(engine: Engine, tmp_path: Path) -> None:
     """They continue without it, and another engine would treat them as orphans."""
     engine.cli("run", "-d", "--name", "first", "busybox", "sleep", "1000")
-    own = {"host": f"unix://{tmp_path}/sock", "data_root": tmp_path / "data", "pidfile": tmp_path / "pid"}
+    paths = {"host": f"unix://{tmp_path}/sock", "data_root": tmp_path / "data", "pidfile": tmp_path / "pid"}
     engine.stop()
     try:
-        said = refused(engine, exec_root=engine.exec_root, **own)
+        refusal = refused(engine, exec_root=engine.exec_root, **paths)
     finally:
         engine.start()
-    assert str(engine.data_root).rstrip("/") in said
-    assert "--exec-root" in said
-    assert "Traceback" not in said
+    assert str(engine.data_root).rstrip("/") in refusal
+    assert "--exec-root" in refusal
+    assert "Traceback" not in refusal
     assert engine.out("inspect", "-f", "{{.State.Running}}", "first") == "true"
 
 
@@ -175,8 +175,8 @@ def test_a_socket_that_is_taken_is_refused_before_anything_changes(engine: Engin
     """The bridges and rules of the engine that uses the socket are not changed."""
     engine.cli("network", "create", "mine")
     before = bridges(engine)
-    own = {"data_root": tmp_path / "data", "exec_root": tmp_path / "exec", "pidfile": tmp_path / "pid"}
-    assert "another process is listening there" in refused(engine, host=engine.host, **own)
+    paths = {"data_root": tmp_path / "data", "exec_root": tmp_path / "exec", "pidfile": tmp_path / "pid"}
+    assert "another process is listening there" in refused(engine, host=engine.host, **paths)
     assert bridges(engine) == before
     assert not os.path.exists(tmp_path / "data" / "events.db")
     assert engine.request("GET", "/_ping")[0] == 200

@@ -35,8 +35,11 @@ def engine() -> Iterator[Engine]:
 
 def test_everything_that_was_there_is_there(engine: Engine) -> None:
     """SYS-20, WIN-21: in the data root that a release wrote."""
-    shown = engine.out("ps", "-a", "--format", "{{.Names}} {{.Image}} {{.Status}}").splitlines()
-    assert [line.split()[:3] for line in shown] == [["waiting", "hello:1", "Created"], ["greeter", "hello:1", "Exited"]]
+    output = engine.out("ps", "-a", "--format", "{{.Names}} {{.Image}} {{.Status}}").splitlines()
+    assert [line.split()[:3] for line in output] == [
+        ["waiting", "hello:1", "Created"],
+        ["greeter", "hello:1", "Exited"],
+    ]
     images = engine.out("images", "--format", "{{.Repository}}:{{.Tag}}").splitlines()
     assert sorted(images) == ["greeter:latest", "hello:1"]
     assert engine.json("/networks/site")["IPAM"]["Config"][0]["Subnet"] == "10.77.0.0/24"

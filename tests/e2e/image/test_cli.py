@@ -17,13 +17,13 @@ async def test_pull_list_tag_history_and_remove(tmp_path: Path) -> None:
     """IMG-01, IMG-02, IMG-10..13."""
     async with session(tmp_path) as (docker, registry, _):
         image = busybox_image()
-        found = registry.push("busybox", "1.36", image)
+        manifest_digest = registry.push("busybox", "1.36", image)
         name = f"{registry.address}/busybox:1.36"
-        told = await docker("pull", name)
-        assert "1.36: Pulling from busybox" in told
-        assert "Pull complete" in told
-        assert f"Digest: {found}" in told
-        assert f"Status: Downloaded newer image for {name}" in told
+        output = await docker("pull", name)
+        assert "1.36: Pulling from busybox" in output
+        assert "Pull complete" in output
+        assert f"Digest: {manifest_digest}" in output
+        assert f"Status: Downloaded newer image for {name}" in output
         assert "Image is up to date" in await docker("pull", name)
         assert await docker("images", "-q", "--no-trunc") == image.image_id
         assert await docker("image", "inspect", "-f", "{{.Os}}/{{.Architecture}}", name) == "linux/amd64"
@@ -42,15 +42,15 @@ async def test_pull_all_tags_by_digest_and_for_another_platform(tmp_path: Path) 
     """IMG-06, IMG-29."""
     async with session(tmp_path) as (docker, registry, _):
         image = image_of(layer_of({"a": b"a"}), oci=True, compress="zstd")
-        found = registry.push("app", "one", image)
+        manifest_digest = registry.push("app", "one", image)
         registry.push("app", "two", image_of(layer_of({"b": b"b"}), compress="none"))
         name = f"{registry.address}/app"
         await docker("pull", "-a", name)
         tags = await docker("images", name, "--format", "{{.Tag}}")
         assert sorted(tags.split()) == ["one", "two"]
         await docker("rmi", f"{name}:one", f"{name}:two")
-        await docker("pull", f"{name}@{found}")
-        assert await docker("images", "-a", "--digests", "--format", "{{.Digest}}") == found
+        await docker("pull", f"{name}@{manifest_digest}")
+        assert await docker("images", "-a", "--digests", "--format", "{{.Digest}}") == manifest_digest
         assert "does not match the specified platform" in await docker(
             "pull", "--platform", "linux/arm64", f"{name}:one", fails=True
         )
@@ -74,10 +74,10 @@ async def test_save_load_and_import(tmp_path: Path) -> None:
         assert imported.startswith("sha256:")
         assert await docker("image", "inspect", "-f", "{{.Config.Cmd}} {{.Comment}}", "mine:v1") == "[/hello] by hand"
         with serving(lambda request: answer(request, 200, (tmp_path / "root.tar").read_bytes())) as server:
-            told = await docker("import", f"http://{server.address}/root.tar", "fetched:v1")
-            assert told.startswith(f"Downloading from http://{server.address}/root.tar")
-            shown = await docker("image", "inspect", "-f", "{{.RootFS.Layers}} {{.Comment}}", "fetched:v1")
-            assert shown == f"[{digest(layer_of({'hello': b'world'}))}] Imported from http://{server.address}/root.tar"
+            printed = await docker("import", f"http://{server.address}/root.tar", "fetched:v1")
+            assert printed.startswith(f"Downloading from http://{server.address}/root.tar")
+            output = await docker("image", "inspect", "-f", "{{.RootFS.Layers}} {{.Comment}}", "fetched:v1")
+            assert output == f"[{digest(layer_of({'hello': b'world'}))}] Imported from http://{server.address}/root.tar"
         with serving(lambda request: answer(request, 404, b"gone")) as server:
             assert "with status 404" in await docker("import", f"http://{server.address}/x", fails=True)
         assert "No such image" in await docker("save", "-o", archive, "nothing", fails=True)

@@ -77,14 +77,14 @@ def images(engine: Engine) -> Iterator[Engine]:
 @pytest.fixture(scope="module")
 def dockerd(module_engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dockerd]:
     place = tmp_path_factory.mktemp("dockerd")
-    with neighbour(module_engine) as beside, running_dockerd(beside.name, place, *INSECURE) as running:
+    with neighbour(module_engine) as other_host, running_dockerd(other_host.name, place, *INSECURE) as running:
         yield running
 
 
 def identity(docker: Engine | Dockerd, name: str) -> tuple[str, list[str]]:
     """Return the ids of the image and of its layers."""
-    told = json.loads(docker.out("inspect", name))[0]
-    return told["Id"], told["RootFS"]["Layers"]
+    inspected = json.loads(docker.out("inspect", name))[0]
+    return inspected["Id"], inspected["RootFS"]["Layers"]
 
 
 def files_of(docker: Engine | Dockerd, name: str, place: Path) -> dict[str, Any]:
@@ -92,22 +92,24 @@ def files_of(docker: Engine | Dockerd, name: str, place: Path) -> dict[str, Any]
     container = docker.out("create", "--network", "none", name, "true")
     docker.out("export", "-o", str(place), container)
     docker.out("rm", container)
-    found: dict[str, Any] = {}
+    files: dict[str, Any] = {}
     names: dict[str, set[str]] = {}
     with tarfile.open(place) as tar:
         for entry in tar:
-            if entry.name.rstrip("/") in ENGINES_OWN or entry.name.startswith(tuple(f"{own}/" for own in ENGINES_OWN)):
+            if entry.name.rstrip("/") in ENGINES_OWN or entry.name.startswith(
+                tuple(f"{prefix}/" for prefix in ENGINES_OWN)
+            ):
                 continue
             names.setdefault(entry.linkname if entry.islnk() else entry.name, set()).add(entry.name)
             if not entry.islnk():
                 file = tar.extractfile(entry) if entry.isreg() else None
-                found[entry.name] = (
+                files[entry.name] = (
                     entry.type, entry.mode & 0o7777, entry.uid, entry.gid, entry.size, entry.mtime, entry.linkname,
                     hashlib.sha256(file.read()).hexdigest() if file else "", entry.devmajor, entry.devminor,
                     entry.pax_headers.get(CAPABILITY),
                 )  # fmt: skip
-    assert found["odd/capable"][-1] == CAP_NET_BIND
-    return {name: (sorted(names[first]), found[first]) for first in names for name in names[first]}
+    assert files["odd/capable"][-1] == CAP_NET_BIND
+    return {name: (sorted(names[first]), files[first]) for first in names for name in names[first]}
 
 
 @pytest.mark.parametrize("guarded", [False, True])
@@ -128,21 +130,21 @@ def test_digests_stay_over_a_registry_and_dockerd(
         if guarded:
             for docker in (images, dockerd):
                 assert "Login Succeeded" in docker.out("login", "-u", "jonah", "-p", "whale", registry.address)
-        ours, theirs = f"{registry.address}/ours:v1", f"{registry.address}/theirs:v1"
-        images.cli("tag", "mine", ours)
-        found = pushed(images.out("push", ours))
-        assert f"Digest: {found}" in dockerd.out("pull", ours)
-        assert identity(dockerd, ours) == identity(images, ours) == (image.image_id, image.diff_ids)
-        assert files_of(images, ours, tmp_path / "a.tar") == files_of(dockerd, ours, tmp_path / "b.tar")
-        dockerd.out("tag", ours, theirs)
-        again = pushed(dockerd.out("push", theirs))
-        assert guarded or again == found
+        our_image, their_image = f"{registry.address}/ours:v1", f"{registry.address}/theirs:v1"
+        images.cli("tag", "mine", our_image)
+        manifest_digest = pushed(images.out("push", our_image))
+        assert f"Digest: {manifest_digest}" in dockerd.out("pull", our_image)
+        assert identity(dockerd, our_image) == identity(images, our_image) == (image.image_id, image.diff_ids)
+        assert files_of(images, our_image, tmp_path / "a.tar") == files_of(dockerd, our_image, tmp_path / "b.tar")
+        dockerd.out("tag", our_image, their_image)
+        again = pushed(dockerd.out("push", their_image))
+        assert guarded or again == manifest_digest
         remove_all(images)
-        assert f"Digest: {again}" in images.out("pull", theirs)
-        assert identity(images, theirs) == (image.image_id, image.diff_ids)
+        assert f"Digest: {again}" in images.out("pull", their_image)
+        assert identity(images, their_image) == (image.image_id, image.diff_ids)
         for docker in (images, dockerd):
             docker.out("logout", registry.address)
-    dockerd.out("rmi", ours, theirs)
+    dockerd.out("rmi", our_image, their_image)
 
 
 def test_what_dockerd_made_comes_and_goes_unchanged(images: Engine, dockerd: Dockerd, tmp_path: Path) -> None:
@@ -151,16 +153,16 @@ def test_what_dockerd_made_comes_and_goes_unchanged(images: Engine, dockerd: Doc
     source.write_bytes(odd_files())
     dockerd.out("import", "-m", "made by dockerd", "-c", 'CMD ["/bin/true"]', str(source), "theirs")
     with registry_beside(images, tmp_path / "registry", host=HOST_ADDRESS) as registry:
-        theirs, ours = f"{registry.address}/theirs:v1", f"{registry.address}/ours:v1"
-        dockerd.out("tag", "theirs", theirs)
-        found = pushed(dockerd.out("push", theirs))
-        assert f"Digest: {found}" in images.out("pull", theirs)
-        assert identity(images, theirs) == identity(dockerd, theirs)
+        their_image, our_image = f"{registry.address}/theirs:v1", f"{registry.address}/ours:v1"
+        dockerd.out("tag", "theirs", their_image)
+        manifest_digest = pushed(dockerd.out("push", their_image))
+        assert f"Digest: {manifest_digest}" in images.out("pull", their_image)
+        assert identity(images, their_image) == identity(dockerd, their_image)
         history = "history", "--no-trunc", "--format", "{{.ID}} {{.CreatedAt}} {{.CreatedBy}} {{.Size}} {{.Comment}}"
-        assert images.out(*history, theirs) == dockerd.out(*history, theirs)
-        images.cli("tag", theirs, ours)
-        assert pushed(images.out("push", ours)) == found
-    dockerd.out("rmi", "theirs", theirs)
+        assert images.out(*history, their_image) == dockerd.out(*history, their_image)
+        images.cli("tag", their_image, our_image)
+        assert pushed(images.out("push", our_image)) == manifest_digest
+    dockerd.out("rmi", "theirs", their_image)
 
 
 @pytest.mark.parametrize("image", [image_of(*LAYERS), image_of(*LAYERS, oci=True)])

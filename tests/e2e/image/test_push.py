@@ -37,27 +37,30 @@ def registry(images: Engine, tmp_path: Path) -> Iterator[TestRegistry]:
         yield running
 
 
-def pushed(told: str) -> str:
+def pushed(output: str) -> str:
     """Return the digest of the last line: `tag: digest: sha256:... size: n`."""
-    return told.splitlines()[-1].partition("digest: ")[2].partition(" size")[0]
+    return output.splitlines()[-1].partition("digest: ")[2].partition(" size")[0]
 
 
 def test_a_pulled_image_has_the_same_digests_wherever_it_is_pushed(images: Engine, registry: TestRegistry) -> None:
     """IMG-07: the same manifest byte for byte. A layer is mounted from its source, and found the second time."""
-    found = registry.push("app", "v1", IMAGE)
+    manifest_digest = registry.push("app", "v1", IMAGE)
     images.cli("pull", "-q", f"{registry.address}/app:v1")
     name = f"{registry.address}/sub/copy:v2"
     images.cli("tag", f"{registry.address}/app:v1", name)
-    told = images.out("push", name)
-    assert f"The push refers to repository [{registry.address}/sub/copy]" in told
+    output = images.out("push", name)
+    assert f"The push refers to repository [{registry.address}/sub/copy]" in output
     for diff_id in IMAGE.diff_ids:
-        assert f"{diff_id[7:19]}: Mounted from app" in told
-    assert told.splitlines()[-1] == f"v2: digest: {found} size: {len(IMAGE.manifest)}"
+        assert f"{diff_id[7:19]}: Mounted from app" in output
+    assert output.splitlines()[-1] == f"v2: digest: {manifest_digest} size: {len(IMAGE.manifest)}"
     assert f"{IMAGE.diff_ids[0][7:19]}: Layer already exists" in images.out("push", name)
     digests = images.json(f"/images/{name}/json")["RepoDigests"]
-    assert sorted(digests) == [f"{registry.address}/app@{found}", f"{registry.address}/sub/copy@{found}"]
+    assert sorted(digests) == [
+        f"{registry.address}/app@{manifest_digest}",
+        f"{registry.address}/sub/copy@{manifest_digest}",
+    ]
     remove_all(images)
-    assert f"Digest: {found}" in images.out("pull", name)
+    assert f"Digest: {manifest_digest}" in images.out("pull", name)
     assert images.out("inspect", "-f", "{{.Id}}", name) == IMAGE.image_id
 
 
@@ -73,34 +76,34 @@ def test_a_committed_and_an_imported_image_can_be_pulled_again(
     archive = tmp_path / "root.tar"
     archive.write_bytes(layer_of({"file": b"imported\n"}))
     imported_id = images.out("import", str(archive), f"{name}:imported")
-    told = images.out("push", "-a", name)
-    assert told.count("digest: sha256:") == 2
-    assert "Mounted from base" in told
+    output = images.out("push", "-a", name)
+    assert output.count("digest: sha256:") == 2
+    assert "Mounted from base" in output
     for tag, kind in (("committed", OCI_MANIFEST), ("imported", DOCKER_MANIFEST)):
-        asked = registry.request("GET", f"/v2/mine/manifests/{tag}", Accept=f"{OCI_MANIFEST}, {DOCKER_MANIFEST}")
-        assert asked.headers["Content-Type"] == kind
-    found = pushed(told)
-    assert f"{name}@{found}" in images.json(f"/images/{name}:imported/json")["RepoDigests"]
+        response = registry.request("GET", f"/v2/mine/manifests/{tag}", Accept=f"{OCI_MANIFEST}, {DOCKER_MANIFEST}")
+        assert response.headers["Content-Type"] == kind
+    manifest_digest = pushed(output)
+    assert f"{name}@{manifest_digest}" in images.json(f"/images/{name}:imported/json")["RepoDigests"]
     images.cli("rm", "writer")
     remove_all(images)
     for tag, expected in (("committed", image_id), ("imported", imported_id)):
         images.cli("pull", "-q", f"{name}:{tag}")
         assert images.out("inspect", "-f", "{{.Id}}", f"{name}:{tag}") == expected
     assert images.out("run", "--rm", f"{name}:committed", "cat", "/note") == "written"
-    assert pushed(images.out("push", f"{name}:imported")) == found
+    assert pushed(images.out("push", f"{name}:imported")) == manifest_digest
 
 
 def test_pushes_that_docker_refuses(images: Engine, registry: TestRegistry) -> None:
     """IMG-07: unknown repository, unknown tag, and no registry at the address."""
     images.cli("tag", "busybox", f"{registry.address}/box:v1")
     before = images.json("/images/busybox/json")["RepoDigests"]
-    for name, words in (
+    for name, message in (
         ("nosuch/thing", "An image does not exist locally with the tag: nosuch/thing"),
         (f"{registry.address}/box:v2", f"tag does not exist: {registry.address}/box:v2"),
     ):
         done = images.cli("push", name, check=False)
         assert done.returncode == 1
-        assert words in done.stderr
+        assert message in done.stderr
     images.cli("tag", "busybox", "127.0.0.1:1/box:v1")
     done = images.cli("push", "127.0.0.1:1/box:v1", check=False)
     assert done.returncode == 1
@@ -117,10 +120,10 @@ def test_a_registry_with_a_password_takes_pushes_of_those_who_know_it(images: En
         assert done.returncode == 1
         assert "no basic auth credentials" in done.stderr
         images.cli("login", "-u", "jonah", "--password-stdin", registry.address, data="whale")
-        found = pushed(images.out("push", name))
-        assert found.startswith("sha256:")
+        manifest_digest = pushed(images.out("push", name))
+        assert manifest_digest.startswith("sha256:")
         images.cli("logout", registry.address)
-        assert registry.request("HEAD", f"/v2/secret/manifests/{found}").status == 200
+        assert registry.request("HEAD", f"/v2/secret/manifests/{manifest_digest}").status == 200
     stored = subprocess.run(["grep", "-rl", "whale", str(images.data_root)], capture_output=True, check=False)
     assert stored.stdout == b"", "the password stands in a file"
     assert "/blobs/uploads/" not in images.log.read_text(), "who knows an upload's place can write there"
@@ -139,10 +142,10 @@ def test_docker_py_reads_the_progress_and_events_tell_of_the_push(images: Engine
     aux = lines[-1]["aux"]
     assert aux["Tag"] == "v1"
     assert aux["Size"] > 0
-    shown = images.out(
+    output = images.out(
         "events", "--since", "1", "--until", str(time.time()), "--filter", "event=push", "--format", "{{json .Actor}}"
     )
-    actor = json.loads(shown.splitlines()[-1])
+    actor = json.loads(output.splitlines()[-1])
     assert (actor["ID"], actor["Attributes"]["name"]) == (f"{repository}:v1", repository)
 
 
@@ -169,5 +172,5 @@ def test_an_engine_killed_in_the_middle_of_a_push_pushes_again(images: Engine, t
     with registry_beside(images, tmp_path) as registry:
         again = f"{registry.address}/box:v1"
         images.cli("tag", "busybox", again)
-        found = pushed(images.out("push", again))
-        assert registry.request("HEAD", f"/v2/box/manifests/{found}").status == 200
+        manifest_digest = pushed(images.out("push", again))
+        assert registry.request("HEAD", f"/v2/box/manifests/{manifest_digest}").status == 200

@@ -46,9 +46,9 @@ def test_pull_tag_inspect_remove(images: Engine, tmp_path: Path) -> None:
     with registry_beside(images, tmp_path) as registry:
         digest = registry.push("app", "v1", IMAGE)
         name = f"{registry.address}/app:v1"
-        shown = images.out("pull", name)
-        assert f"Digest: {digest}" in shown
-        assert f"Status: Downloaded newer image for {name}" in shown
+        output = images.out("pull", name)
+        assert f"Digest: {digest}" in output
+        assert f"Status: Downloaded newer image for {name}" in output
         assert f"Status: Image is up to date for {name}" in images.out("pull", name)
         assert images.out("inspect", "-f", "{{.Id}}", name) == IMAGE.image_id
         images.cli("tag", name, "mine:v2")
@@ -98,8 +98,8 @@ def test_a_registry_with_a_password(images: Engine, tmp_path: Path) -> None:
         assert "no basic auth credentials" in images.cli("pull", name, check=False).stderr
         wrong = images.cli("login", "-u", "jonah", "--password-stdin", registry.address, data="fish", check=False)
         assert "401 Unauthorized" in wrong.stderr
-        told = images.cli("login", "-u", "jonah", "--password-stdin", registry.address, data="whale")
-        assert "Login Succeeded" in told.stdout
+        output = images.cli("login", "-u", "jonah", "--password-stdin", registry.address, data="whale")
+        assert "Login Succeeded" in output.stdout
         assert images.out("pull", "-q", name) == name
         images.cli("logout", registry.address)
         images.cli("rmi", name)
@@ -111,17 +111,17 @@ def test_a_registry_with_a_password(images: Engine, tmp_path: Path) -> None:
 def test_the_registry_is_asked_about_an_image(images: Engine, tmp_path: Path) -> None:
     """IMG-19: with docker-py; nothing is pulled."""
     with registry_beside(images, tmp_path, users={"jonah": "whale"}) as registry, images.client() as client:
-        found = registry.push_index("app", "v1", {"linux/amd64": IMAGE})
+        manifest_digest = registry.push_index("app", "v1", {"linux/amd64": IMAGE})
         name, login = f"{registry.address}/app:v1", {"username": "jonah", "password": "whale"}
         data = client.images.get_registry_data(name, auth_config=login)
-        assert data.id == found
+        assert data.id == manifest_digest
         assert data.has_platform("linux/amd64")
         assert not data.has_platform("linux/arm64")
         alone = f"{registry.address}/app@{digest(IMAGE.manifest)}"
         assert client.images.get_registry_data(alone, auth_config=login).has_platform("linux/amd64")
-        for credentials, asked, status in ((None, name, 401), (login, f"{registry.address}/app:v2", 404)):
+        for credentials, reference, status in ((None, name, 401), (login, f"{registry.address}/app:v2", 404)):
             with pytest.raises(docker.errors.APIError) as refused:
-                client.images.get_registry_data(asked, auth_config=credentials or {"username": ""})
+                client.images.get_registry_data(reference, auth_config=credentials or {"username": ""})
             assert refused.value.status_code == status
     assert images.out("images", "-q", f"{registry.address}/app") == ""
 
@@ -139,8 +139,8 @@ def test_a_registry_is_searched(images: Engine) -> None:
     with standing_in(images.name), serving(handle) as server:
         term = f"{server.address}/whale"
         columns = "{{.Name}} {{.StarCount}} {{.IsOfficial}}"
-        shown = images.out("search", "--format", columns, "--limit", "5", term)
-        assert sorted(shown.splitlines()) == ["sea/whale 12 ", "whale 3 [OK]"]
+        output = images.out("search", "--format", columns, "--limit", "5", term)
+        assert sorted(output.splitlines()) == ["sea/whale 12 ", "whale 3 [OK]"]
         assert server.seen[-1][0] == "/v1/search?q=whale&n=5"
         assert images.out("search", "--format", "{{.Name}}", "--filter", "stars=10", term) == "sea/whale"
         assert images.out("search", "--format", "{{.Name}}", "--filter", "is-official=true", term) == "whale"
@@ -221,10 +221,10 @@ def test_history_and_prune(images: Engine, tmp_path: Path) -> None:
 
 def test_a_corrupt_archive_is_refused_and_leaves_nothing(images: Engine, tmp_path: Path) -> None:
     """A corrupt layer, and a file that is not an archive."""
-    whole = bytearray(IMAGE.docker_archive("bad:v1"))
-    at = whole.index(b"hello\n")
-    whole[at : at + 5] = b"HELLO"
-    for name, content in (("corrupt.tar", bytes(whole)), ("noise.tar", b"no archive" * 2000)):
+    archive = bytearray(IMAGE.docker_archive("bad:v1"))
+    at = archive.index(b"hello\n")
+    archive[at : at + 5] = b"HELLO"
+    for name, content in (("corrupt.tar", bytes(archive)), ("noise.tar", b"no archive" * 2000)):
         (tmp_path / name).write_bytes(content)
         assert images.cli("load", "-i", str(tmp_path / name), check=False).returncode != 0
     assert images.out("images", "-q", "bad") == ""

@@ -48,8 +48,8 @@ def told_nowhere(engine: Engine, *secrets: str) -> None:
     """Check that the secrets are neither in a file of the engine nor in its output (engine.log, below root)."""
     for secret in secrets:
         places = (str(engine.data_root), str(engine.exec_root), str(engine.log))
-        found = subprocess.run(["grep", "-rlF", secret, *places], capture_output=True, text=True, check=False).stdout
-        assert found == "", f"{secret} stands in {found}"
+        matches = subprocess.run(["grep", "-rlF", secret, *places], capture_output=True, text=True, check=False).stdout
+        assert matches == "", f"{secret} stands in {matches}"
 
 
 def test_a_registry_behind_tls_that_wants_a_password_and_a_certificate(
@@ -79,9 +79,9 @@ def test_a_registry_behind_tls_that_wants_a_password_and_a_certificate(
         assert "no basic auth credentials" in images.cli("push", name, check=False).stderr
         assert "401 Unauthorized" in images.cli(*login, data="fish", check=False).stderr
         assert "Login Succeeded" in images.out(*login, data=PASSWORD)
-        found = pushed(images.out("push", name))
+        manifest_digest = pushed(images.out("push", name))
         remove_all(images)
-        assert f"Digest: {found}" in images.out("pull", name)
+        assert f"Digest: {manifest_digest}" in images.out("pull", name)
     told_nowhere(images, PASSWORD)
 
 
@@ -106,8 +106,8 @@ class TokenServer:
             grant = query["grant_type"][0]
             allowed = query.get("refresh_token") == [self.identity]
         elif request.headers.get("Authorization"):
-            known = base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()
-            grant, allowed = "password", request.headers["Authorization"] == f"Basic {known}"
+            encoded = base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()
+            grant, allowed = "password", request.headers["Authorization"] == f"Basic {encoded}"
         scopes = [scope for text in query.get("scope", []) for scope in text.split()]
         self.asked.append((grant, scopes))
         if grant == "anonymous":
@@ -142,10 +142,10 @@ def test_a_registry_with_a_token_server_is_used_by_an_identity_token(images: Eng
             login = ("login", "-u", USER, "--password-stdin", registry.address)
             assert "incorrect username or password" in images.cli(*login, data="fish", check=False).stderr
             assert "Login Succeeded" in images.out(*login, data=PASSWORD)
-            kept = json.loads((images.root / "docker-config" / "config.json").read_text())["auths"][registry.address]
-            assert kept.get("identitytoken") == server.identity, "the client has the token, not the password"
+            stored = json.loads((images.root / "docker-config" / "config.json").read_text())["auths"][registry.address]
+            assert stored.get("identitytoken") == server.identity, "the client has the token, not the password"
             server.asked.clear()
-            found = pushed(images.out("push", name))
+            manifest_digest = pushed(images.out("push", name))
             assert {grant for grant, _ in server.asked} == {"refresh_token"}
             assert ["repository:public/box:pull,push"] in [scopes for _, scopes in server.asked]
             copy = f"{registry.address}/private/copy:v1"
@@ -153,7 +153,7 @@ def test_a_registry_with_a_token_server_is_used_by_an_identity_token(images: Eng
             assert "Mounted from public/box" in images.out("push", copy)
             images.cli("logout", registry.address)
             remove_all(images)
-            assert f"Digest: {found}" in images.out("pull", name), "public is for everybody"
+            assert f"Digest: {manifest_digest}" in images.out("pull", name), "public is for everybody"
             refused = images.cli("pull", copy, check=False)
             assert refused.returncode == 1
             assert "denied" in refused.stderr or "unauthorized" in refused.stderr
@@ -169,11 +169,11 @@ def test_every_form_of_the_credentials_header_is_understood(images: Engine, tmp_
     with registry_beside(images, tmp_path, users={USER: PASSWORD + "?>~"}) as registry:
         images.cli("tag", "busybox", f"{registry.address}/box:v1")
         secret = PASSWORD + "?>~"
-        whole = header(username=USER, password=secret, serveraddress=registry.address)
-        standard = base64.b64encode(base64.urlsafe_b64decode(whole)).decode()
+        complete = header(username=USER, password=secret, serveraddress=registry.address)
+        standard = base64.b64encode(base64.urlsafe_b64decode(complete)).decode()
         joined = base64.b64encode(f"{USER}:{secret}".encode()).decode()
         path = f"/images/{registry.address}/box/push?tag=v1"
-        for form in (whole, whole.rstrip("="), standard, header(auth=joined)):
+        for form in (complete, complete.rstrip("="), standard, header(auth=joined)):
             status, body = images.request("POST", path, None, **{"X-Registry-Auth": form})
             assert status == 200
             assert b'"Digest":"sha256:' in body, body
@@ -181,4 +181,4 @@ def test_every_form_of_the_credentials_header_is_understood(images: Engine, tmp_
             status, body = images.request("POST", path, None, **{"X-Registry-Auth": form})
             assert b"no basic auth credentials" in body
         assert registry.request("HEAD", "/v2/box/manifests/v1").status == 200
-    told_nowhere(images, secret, joined, whole)
+    told_nowhere(images, secret, joined, complete)

@@ -49,13 +49,13 @@ def configure(engine: Engine, file: Path, *, mirrors: tuple[str, ...] = (), inse
     file.write_text(json.dumps({"registry-mirrors": mirrors, "insecure-registries": insecure}))
     os.kill(engine.process.pid, signal.SIGHUP)
 
-    def told() -> list[str]:
-        found = engine.json("/info")["RegistryConfig"]
-        named = [name for name, entry in found["IndexConfigs"].items() if not entry["Secure"]]
-        return [*(found["Mirrors"] or ()), *named, *(found["InsecureRegistryCIDRs"] or ())]
+    def listed() -> list[str]:
+        registry_config = engine.json("/info")["RegistryConfig"]
+        named = [name for name, entry in registry_config["IndexConfigs"].items() if not entry["Secure"]]
+        return [*(registry_config["Mirrors"] or ()), *named, *(registry_config["InsecureRegistryCIDRs"] or ())]
 
-    wanted = {*mirrors, *insecure}
-    engine.wait_for(lambda: wanted == set(told()) - {"127.0.0.0/8", "::1/128"})
+    expected = {*mirrors, *insecure}
+    engine.wait_for(lambda: expected == set(listed()) - {"127.0.0.0/8", "::1/128"})
 
 
 def test_docker_hub_is_read_from_its_mirrors_and_no_other_registry_is(
@@ -65,20 +65,23 @@ def test_docker_hub_is_read_from_its_mirrors_and_no_other_registry_is(
     with (
         registry_beside(images, tmp_path / "empty") as empty,
         registry_beside(images, tmp_path / "full") as full,
-        registry_beside(images, tmp_path / "own") as own,
+        registry_beside(images, tmp_path / "own") as private,
     ):
-        found = full.push("library/app", "latest", IMAGE)
+        manifest_digest = full.push("library/app", "latest", IMAGE)
         full.push("mine", "v1", IMAGE)
-        own.push("mine", "v2", OTHER)
+        private.push("mine", "v2", OTHER)
         assert images.cli("pull", "app", check=False).returncode
         configure(images, file, mirrors=(f"http://{empty.address}/", f"http://{full.address}/"))
-        shown = images.out("pull", "app")
-        assert f"Digest: {found}" in shown
-        assert "Status: Downloaded newer image for app:latest" in shown
-        assert images.out("inspect", "-f", "{{.RepoTags}} {{.RepoDigests}}", "app") == f"[app:latest] [app@{found}]"
-        assert "not found" in images.cli("pull", f"{own.address}/mine:v1", check=False).stderr
-        images.cli("pull", "-q", f"{own.address}/mine:v2")
-        images.cli("tag", f"{own.address}/mine:v2", "library/pushed:v1")
+        output = images.out("pull", "app")
+        assert f"Digest: {manifest_digest}" in output
+        assert "Status: Downloaded newer image for app:latest" in output
+        assert (
+            images.out("inspect", "-f", "{{.RepoTags}} {{.RepoDigests}}", "app")
+            == f"[app:latest] [app@{manifest_digest}]"
+        )
+        assert "not found" in images.cli("pull", f"{private.address}/mine:v1", check=False).stderr
+        images.cli("pull", "-q", f"{private.address}/mine:v2")
+        images.cli("tag", f"{private.address}/mine:v2", "library/pushed:v1")
         assert images.cli("push", "library/pushed:v1", check=False).returncode
         for mirror in (empty, full):
             assert mirror.request("GET", "/v2/library/pushed/tags/list").status == 404
@@ -112,11 +115,11 @@ def test_registries_are_reached_by_a_proxy(tmp_path: Path) -> None:
     file = tmp_path / "daemon.json"
     file.write_text("{}")
     with running_engine("--config-file", str(file)) as engine, registry_beside(engine, tmp_path) as registry:
-        found = registry.push("app", "v1", IMAGE)
+        manifest_digest = registry.push("app", "v1", IMAGE)
         proxies = {"http-proxy": f"http://me:secret@{registry.address}", "no-proxy": "10.0.0.0/8"}
         file.write_text(json.dumps({"proxies": proxies, "insecure-registries": ["registry.invalid:5000"]}))
         engine.restart()
-        assert f"Digest: {found}" in engine.out("pull", "registry.invalid:5000/app:v1")
-        shown = engine.json("/info")
-        assert shown["HttpProxy"] == f"http://xxxxx:xxxxx@{registry.address}"
-        assert (shown["HttpsProxy"], shown["NoProxy"]) == ("", "10.0.0.0/8")
+        assert f"Digest: {manifest_digest}" in engine.out("pull", "registry.invalid:5000/app:v1")
+        info = engine.json("/info")
+        assert info["HttpProxy"] == f"http://xxxxx:xxxxx@{registry.address}"
+        assert (info["HttpsProxy"], info["NoProxy"]) == ("", "10.0.0.0/8")

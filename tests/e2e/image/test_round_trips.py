@@ -31,10 +31,10 @@ def skopeo(engine: Engine, tmp_path: Path) -> Any:
     policy = tmp_path / "policy.json"
     policy.write_text('{"default":[{"type":"insecureAcceptAnything"}]}')
 
-    def run(*words: str) -> str:
+    def run(*arguments: str) -> str:
         # Its libraries are beside it if the machine does not have them (scripts/fetch-tools.sh).
-        found = ":".join(str(path) for path in (TOOLS.parent / "lib").glob("*-linux-gnu"))
-        command = ("env", f"LD_LIBRARY_PATH={found}", program, "--policy", str(policy), *words)
+        library_path = ":".join(str(path) for path in (TOOLS.parent / "lib").glob("*-linux-gnu"))
+        command = ("env", f"LD_LIBRARY_PATH={library_path}", program, "--policy", str(policy), *arguments)
         done = engine.in_namespace(*command, check=False)
         assert done.returncode == 0, done.stderr
         return done.stdout
@@ -54,20 +54,20 @@ def test_digests_stay_over_registry_archive_and_skopeo(
     image = image_of(*LAYERS, compress=compress, oci=oci, Cmd=["cat", "/hello"])
     archive = tmp_path / "saved.tar"
     with registry_beside(images, tmp_path) as registry:
-        found = registry.push("app", "v1", image)
+        manifest_digest = registry.push("app", "v1", image)
         name = f"{registry.address}/app:v1"
         images.cli("pull", "-q", name)
         images.cli("save", "-o", str(archive), name)
         inside = skopeo("inspect", "--raw", f"oci-archive:{archive}")
-        assert digest(inside.encode()) == found
+        assert digest(inside.encode()) == manifest_digest
         assert skopeo("inspect", "--config", "--raw", f"docker-archive:{archive}").encode() == image.config
         remove_all(images)
         images.cli("load", "-q", "-i", str(archive))
         copy = f"{registry.address}/copy:v1"
         images.cli("tag", name, copy)
-        assert pushed(images.out("push", copy)) == found
+        assert pushed(images.out("push", copy)) == manifest_digest
         raw = skopeo("inspect", "--raw", "--tls-verify=false", f"docker://{copy}")
-        assert digest(raw.encode()) == found
+        assert digest(raw.encode()) == manifest_digest
         assert images.out("run", "--rm", copy) == "hello"
 
 
@@ -81,14 +81,14 @@ def test_what_skopeo_writes_is_loaded_and_pushed(images: Engine, skopeo: Any, tm
         skopeo("copy", "--src-tls-verify=false", source, f"oci-archive:{oci}:made/by:skopeo")
         skopeo("copy", "--src-tls-verify=false", source, f"docker-archive:{docker}:also/by:skopeo")
         for archive, name in ((oci, "made/by:skopeo"), (docker, "also/by:skopeo")):
-            told = images.out("load", "-i", str(archive))
-            assert f"Loaded image: {name}" in told
+            output = images.out("load", "-i", str(archive))
+            assert f"Loaded image: {name}" in output
             assert images.out("inspect", "-f", "{{.Id}}", name) == image.image_id
             target = f"{registry.address}/{name}"
             images.cli("tag", name, target)
-            found = pushed(images.out("push", target))
+            manifest_digest = pushed(images.out("push", target))
             raw = skopeo("inspect", "--raw", "--tls-verify=false", f"docker://{target}")
-            assert digest(raw.encode()) == found
+            assert digest(raw.encode()) == manifest_digest
             config = skopeo("inspect", "--config", "--raw", "--tls-verify=false", f"docker://{target}")
             assert digest(config.encode()) == image.image_id
             assert images.out("run", "--rm", name) == "hello"
@@ -97,17 +97,17 @@ def test_what_skopeo_writes_is_loaded_and_pushed(images: Engine, skopeo: Any, tm
 
 def test_an_index_stays_whole_over_archive_and_skopeo(images: Engine, skopeo: Any, tmp_path: Path) -> None:
     """IMG-04, IMG-07, IMG-14: both platforms pulled, saved, loaded and pushed; skopeo copies all of it."""
-    mine, other = image_of(*LAYERS, oci=True), image_of(LAYERS[1], oci=True)
+    native, other = image_of(*LAYERS, oci=True), image_of(LAYERS[1], oci=True)
     other.config = other.config.replace(b"amd64", b"arm64")
     other.blobs = {}
     other.build()
     archive = tmp_path / "saved.tar"
     with registry_beside(images, tmp_path) as registry:
-        found = registry.push_index("app", "v1", {"linux/amd64": mine, "linux/arm64": other})
+        manifest_digest = registry.push_index("app", "v1", {"linux/amd64": native, "linux/arm64": other})
         name = f"{registry.address}/app:v1"
         images.cli("pull", "-q", name)
         images.cli("pull", "-q", "--platform", "linux/arm64", name)
-        assert images.out("images", "-q", "--no-trunc", name) == mine.image_id
+        assert images.out("images", "-q", "--no-trunc", name) == native.image_id
         assert images.out("run", "--rm", name, "cat", "/hello") == "hello"
         created = images.out("create", "--platform", "linux/arm64", name, "/x")
         assert images.json(f"/containers/{created}/json")["Image"] == other.image_id
@@ -117,6 +117,6 @@ def test_an_index_stays_whole_over_archive_and_skopeo(images: Engine, skopeo: An
         images.cli("load", "-q", "-i", str(archive))
         copy = f"{registry.address}/copy:v1"
         images.cli("tag", name, copy)
-        assert pushed(images.out("push", copy)) == found
+        assert pushed(images.out("push", copy)) == manifest_digest
         skopeo("copy", "--all", "--src-tls-verify=false", f"docker://{copy}", f"dir:{tmp_path}/copied")
-        assert digest(skopeo("inspect", "--raw", f"dir:{tmp_path}/copied").encode()) == found
+        assert digest(skopeo("inspect", "--raw", f"dir:{tmp_path}/copied").encode()) == manifest_digest

@@ -59,13 +59,13 @@ def test_images_of_many_layers_come_whole(tmp_path: Path) -> None:
     """IMG-15, IMG-24."""
     with running_engine("--storage-driver", "vfs") as engine:
         for number in range(6):
-            layers = [layer_of({f"{number}-{each}": b"x"}) for each in range(5)]
+            layers = [layer_of({f"{number}-{index}": b"x"}) for index in range(5)]
             (tmp_path / "archive").write_bytes(image_of(*layers).docker_archive(f"deep:{number}"))
             assert engine.out("load", "-i", str(tmp_path / "archive")) == f"Loaded image: deep:{number}"
             engine.cli("create", "--name", f"deep{number}", f"deep:{number}", "none")
             root = tmp_path / str(number)
             engine.cli("cp", f"deep{number}:/", str(root))
-            assert {f"{number}-{each}" for each in range(5)} <= {each.name for each in root.iterdir()}
+            assert {f"{number}-{index}" for index in range(5)} <= {entry.name for entry in root.iterdir()}
 
 
 def test_files_volumes_and_limits_are_as_over_an_overlay(inside: Engine, tmp_path: Path) -> None:

@@ -20,11 +20,11 @@ def create(engine: Engine, version: str = "", **fields: Any) -> dict[str, Any]:
     body = {"Image": "busybox", "Cmd": ["sleep", "1000"], "StopTimeout": 0, **fields}
     status, answer = engine.request("POST", f"{version}/containers/create", body)
     assert status == 201, answer
-    made = json.loads(answer)["Id"]
-    status, answer = engine.request("POST", f"/containers/{made}/start")
+    container_id = json.loads(answer)["Id"]
+    status, answer = engine.request("POST", f"/containers/{container_id}/start")
     assert status == 204, answer
-    found: dict[str, Any] = engine.json(f"{version}/containers/{made}/json")
-    return found
+    inspected: dict[str, Any] = engine.json(f"{version}/containers/{container_id}/json")
+    return inspected
 
 
 @pytest.mark.parametrize("mtu", [68, 1234, 1280, 9000])
@@ -36,15 +36,15 @@ def test_a_network_has_any_mtu_that_the_kernel_takes(engine: Engine, mtu: int) -
 
 
 def test_a_small_mtu_and_ipv6_exclude_each_other(engine: Engine) -> None:
-    made = engine.cli("network", "create", "--ipv6", "-o", "com.docker.network.driver.mtu=1234", "small", check=False)
-    assert made.returncode != 0
-    assert "too small for IPv6" in made.stderr
+    result = engine.cli("network", "create", "--ipv6", "-o", "com.docker.network.driver.mtu=1234", "small", check=False)
+    assert result.returncode != 0
+    assert "too small for IPv6" in result.stderr
     assert "small" not in engine.out("network", "ls")
 
 
 def test_an_empty_list_of_port_bindings_publishes_on_a_free_port(engine: Engine) -> None:
-    found = create(engine, HostConfig={"PortBindings": {"80/tcp": []}})
-    bindings = found["NetworkSettings"]["Ports"]["80/tcp"]
+    inspected = create(engine, HostConfig={"PortBindings": {"80/tcp": []}})
+    bindings = inspected["NetworkSettings"]["Ports"]["80/tcp"]
     assert bindings
     assert all(int(binding["HostPort"]) > 0 for binding in bindings)
 
@@ -52,30 +52,32 @@ def test_an_empty_list_of_port_bindings_publishes_on_a_free_port(engine: Engine)
 def test_a_container_is_on_the_networks_it_names_and_not_on_the_default_too(engine: Engine) -> None:
     for name in ("t1", "t2"):
         engine.cli("network", "create", name)
-    one = create(engine, NetworkingConfig={"EndpointsConfig": {"t1": {}}}, HostConfig={"PortBindings": {"80/tcp": []}})
-    assert list(one["NetworkSettings"]["Networks"]) == ["t1"]
-    assert one["NetworkSettings"]["Ports"]["80/tcp"]
+    first = create(
+        engine, NetworkingConfig={"EndpointsConfig": {"t1": {}}}, HostConfig={"PortBindings": {"80/tcp": []}}
+    )
+    assert list(first["NetworkSettings"]["Networks"]) == ["t1"]
+    assert first["NetworkSettings"]["Ports"]["80/tcp"]
     two = create(engine, NetworkingConfig={"EndpointsConfig": {"t1": {"Aliases": ["two"]}, "t2": {}}})
     assert sorted(two["NetworkSettings"]["Networks"]) == ["t1", "t2"]
-    assert engine.cli("exec", one["Id"], "nslookup", "two").returncode == 0
-    engine.cli("restart", "-t", "0", one["Id"])
-    assert list(engine.json(f"/containers/{one['Id']}/json")["NetworkSettings"]["Networks"]) == ["t1"]
+    assert engine.cli("exec", first["Id"], "nslookup", "two").returncode == 0
+    engine.cli("restart", "-t", "0", first["Id"])
+    assert list(engine.json(f"/containers/{first['Id']}/json")["NetworkSettings"]["Networks"]) == ["t1"]
 
 
 @pytest.mark.parametrize("version", ["/v1.43", "/v1.44", "/v1.51"])
 def test_a_mac_address_of_the_whole_container_is_its_main_interfaces(engine: Engine, version: str) -> None:
-    wanted = "02:42:ac:11:00:99"
-    found = create(engine, version, MacAddress=wanted)
-    assert found["NetworkSettings"]["Networks"]["bridge"]["MacAddress"] == wanted
-    assert found["Config"]["MacAddress"] == wanted
-    assert "MacAddress" not in engine.json(f"/v1.52/containers/{found['Id']}/json")["Config"]
-    assert engine.out("exec", found["Id"], "cat", "/sys/class/net/eth0/address") == wanted
+    expected = "02:42:ac:11:00:99"
+    inspected = create(engine, version, MacAddress=expected)
+    assert inspected["NetworkSettings"]["Networks"]["bridge"]["MacAddress"] == expected
+    assert inspected["Config"]["MacAddress"] == expected
+    assert "MacAddress" not in engine.json(f"/v1.52/containers/{inspected['Id']}/json")["Config"]
+    assert engine.out("exec", inspected["Id"], "cat", "/sys/class/net/eth0/address") == expected
 
 
 def test_sysctls_of_eth0_are_set_for_older_clients(engine: Engine) -> None:
     sysctls = {"net.ipv4.conf.eth0.log_martians": "1"}
-    found = create(engine, "/v1.47", HostConfig={"Sysctls": sysctls})
-    assert engine.out("exec", found["Id"], "cat", "/proc/sys/net/ipv4/conf/eth0/log_martians") == "1"
+    inspected = create(engine, "/v1.47", HostConfig={"Sysctls": sysctls})
+    assert engine.out("exec", inspected["Id"], "cat", "/proc/sys/net/ipv4/conf/eth0/log_martians") == "1"
 
 
 NAME_SERVER = """
@@ -116,7 +118,7 @@ def test_a_name_server_on_an_internal_network_is_asked(engine: Engine) -> None:
 
 
 def test_networks_are_listed_with_a_slash_behind_them_too(engine: Engine) -> None:
-    assert {each["Name"] for each in engine.json("/v1.44/networks/")} >= {"bridge", "host", "none"}
+    assert {network["Name"] for network in engine.json("/v1.44/networks/")} >= {"bridge", "host", "none"}
     assert engine.json("/networks/") == engine.json("/networks")
 
 
@@ -139,7 +141,7 @@ def test_a_container_that_turns_ipv6_off_has_no_address_of_it() -> None:
         assert [line.split()[0] for line in gateway.splitlines() if line.endswith("hg")] == ["172.17.0.1", "fd98::1"]
         engine.cli("network", "create", "--ipv6", "--subnet", "fd97::/64", "six")
         for network in ("bridge", "six"):
-            found = create(
+            inspected = create(
                 engine,
                 HostConfig={
                     "Sysctls": {"net.ipv6.conf.all.disable_ipv6": "1"},
@@ -148,10 +150,10 @@ def test_a_container_that_turns_ipv6_off_has_no_address_of_it() -> None:
                     "PortBindings": {"80/tcp": []},
                 },
             )
-            settings = found["NetworkSettings"]["Networks"][network]
+            settings = inspected["NetworkSettings"]["Networks"][network]
             assert (settings["GlobalIPv6Address"], settings["IPv6Gateway"]) == ("", "")
             assert settings["IPAddress"]
-            assert ":" not in engine.out("exec", found["Id"], "cat", "/etc/hosts")
-            assert "inet6" not in engine.out("exec", found["Id"], "ip", "addr")
-        asked = engine.out("run", "--rm", "--network", "six", "busybox", "nslookup", found["Id"][:12])
-        assert "fd97::" not in asked
+            assert ":" not in engine.out("exec", inspected["Id"], "cat", "/etc/hosts")
+            assert "inet6" not in engine.out("exec", inspected["Id"], "ip", "addr")
+        lookup = engine.out("run", "--rm", "--network", "six", "busybox", "nslookup", inspected["Id"][:12])
+        assert "fd97::" not in lookup

@@ -15,8 +15,11 @@ pytestmark = pytest.mark.root
 def bridge(engine: Engine, name: str = "docker0") -> dict[str, Any]:
     """Return the link and its addresses, without link-local ones."""
     (link,) = json.loads(engine.in_namespace("ip", "-j", "addr", "show", "dev", name).stdout)
-    addresses = [each for each in link["addr_info"] if each["scope"] == "global"]
-    return {"mtu": link["mtu"], "addresses": {f"{each['local']}/{each['prefixlen']}" for each in addresses}}
+    addresses = [address_info for address_info in link["addr_info"] if address_info["scope"] == "global"]
+    return {
+        "mtu": link["mtu"],
+        "addresses": {f"{address_info['local']}/{address_info['prefixlen']}" for address_info in addresses},
+    }
 
 
 def there(engine: Engine, name: str) -> bool:
@@ -37,11 +40,11 @@ def refused(engine: Engine, *flags: str) -> str:
     """Return the last line of an engine that does not start with these flags."""
     engine.stop()
     before, engine.flags = engine.flags, flags
-    with pytest.raises(AssertionError, match="did not start") as told:
+    with pytest.raises(AssertionError, match="did not start") as caught:
         engine.start()
     engine.process, engine.flags = None, before
     engine.start()
-    return str(told.value).strip().splitlines()[-1]
+    return str(caught.value).strip().splitlines()[-1]
 
 
 def test_addresses_ranges_and_mtu_are_as_configured() -> None:
@@ -83,8 +86,8 @@ def test_default_routes_lead_to_another_gateway_than_the_bridge() -> None:
         assert bridge(engine)["addresses"] == {"192.168.90.1/24", "fd90::1/64"}
         assert default_routes(engine, "bridge") == ["192.168.90.2", "fd90::2"]
         engine.cli("run", "-d", "--name", "up", "busybox", "sleep", "1000")
-        found = engine.json("/containers/up/json")["NetworkSettings"]["Networks"]["bridge"]
-        assert (found["Gateway"], found["IPAddress"]) == ("192.168.90.2", "192.168.90.4"), "nobody else's address"
+        settings = engine.json("/containers/up/json")["NetworkSettings"]["Networks"]["bridge"]
+        assert (settings["Gateway"], settings["IPAddress"]) == ("192.168.90.2", "192.168.90.4"), "nobody else's address"
         (pool, _) = json.loads(engine.out("network", "inspect", "bridge"))[0]["IPAM"]["Config"]
         assert pool["AuxiliaryAddresses"] == {"DefaultGatewayIPv4": "192.168.90.2"}
         assert pool["Gateway"] == "192.168.90.1"
@@ -175,8 +178,8 @@ def test_what_can_not_be_is_refused_at_the_start() -> None:
     with running_engine() as engine:
         assert "bridge device with non default name none0 must be created manually" in refused(engine, "--bridge=none0")
         assert "mutually exclusive" in refused(engine, "--bridge=br7", "--bip=10.0.0.1/24")
-        words = refused(engine, "--bip=10.0.0.1/24", "--fixed-cidr=10.0.1.0/24")
-        assert "10.0.1.0/24 is outside the default bridge's subnet" in words
+        message = refused(engine, "--bip=10.0.0.1/24", "--fixed-cidr=10.0.1.0/24")
+        assert "10.0.1.0/24 is outside the default bridge's subnet" in message
 
 
 def test_new_networks_get_the_options_of_their_driver() -> None:
@@ -189,8 +192,8 @@ def test_new_networks_get_the_options_of_their_driver() -> None:
         other = engine.out("network", "create", "-o", "com.docker.network.driver.mtu=1350", "other")
         assert bridge(engine, f"br-{other[:12]}")["mtu"] == 1350
         assert bridge(engine)["mtu"] == 1500
-        shown = json.loads(engine.out("network", "inspect", "other"))[0]["Options"]
-        assert shown["com.docker.network.bridge.enable_icc"] == "false"
+        options = json.loads(engine.out("network", "inspect", "other"))[0]["Options"]
+        assert options["com.docker.network.bridge.enable_icc"] == "false"
         file = engine.root / "daemon.json"
         file.write_text(json.dumps({"default-network-opts": {"bridge": {"com.docker.network.driver.mtu": "1310"}}}))
         restart(engine, "--config-file", str(file))

@@ -27,8 +27,8 @@ def test_an_interface_has_the_name_and_the_sysctls_that_its_endpoint_asked_for(e
     """NET-28: at the start and when connecting; other interfaces are numbered as usual."""
     for name in ("one", "two", "three"):
         engine.cli("network", "create", name)
-    asked = f'name=two,driver-opt={NAME}=front,"driver-opt={SYSCTLS}=net.ipv4.conf.IFNAME.log_martians=1"'
-    engine.cli("run", "-d", "--name", "web", "--network", "one", "--network", asked, "busybox", "sleep", "1000")
+    option = f'name=two,driver-opt={NAME}=front,"driver-opt={SYSCTLS}=net.ipv4.conf.IFNAME.log_martians=1"'
+    engine.cli("run", "-d", "--name", "web", "--network", "one", "--network", option, "busybox", "sleep", "1000")
     assert interfaces(engine) == ["eth0", "front", "lo"]
     assert read(engine, "/proc/sys/net/ipv4/conf/front/log_martians") == "1"
     assert read(engine, "/proc/sys/net/ipv4/conf/eth0/log_martians") == "0"
@@ -53,8 +53,8 @@ def test_a_named_interface_uses_up_only_its_own_name(engine: Engine) -> None:
 
 def test_an_interface_without_ipv6_gets_no_such_address(engine: Engine) -> None:
     engine.cli("network", "create", "--ipv6", "six")
-    asked = f"name=six,driver-opt={SYSCTLS}=net.ipv6.conf.IFNAME.disable_ipv6=1"
-    engine.cli("run", "-d", "--name", "web", "-p", "8080:80", "--network", asked, "busybox", "sleep", "1000")
+    option = f"name=six,driver-opt={SYSCTLS}=net.ipv6.conf.IFNAME.disable_ipv6=1"
+    engine.cli("run", "-d", "--name", "web", "-p", "8080:80", "--network", option, "busybox", "sleep", "1000")
     assert engine.json("/containers/web/json")["NetworkSettings"]["Networks"]["six"]["GlobalIPv6Address"] == ""
     assert "inet6" not in engine.out("exec", "web", "ip", "address", "show", "eth0")
 
@@ -77,9 +77,9 @@ def test_what_can_not_be_asked_of_an_interface(engine: Engine) -> None:
         status, answer = engine.request("POST", "/containers/create?name=web", body)
         return status, json.loads(answer).get("message", "")
 
-    status, words = create(**{SYSCTLS: "net.ipv4.conf.eth0.forwarding=1"})
+    status, message = create(**{SYSCTLS: "net.ipv4.conf.eth0.forwarding=1"})
     assert status == 400
-    assert "unrecognised network interface sysctl 'net.ipv4.conf.eth0.forwarding=1'" in words
+    assert "unrecognised network interface sysctl 'net.ipv4.conf.eth0.forwarding=1'" in message
     assert create(**{NAME: "a" * 16})[0] == 400
     assert create(**{SYSCTLS: "net.ipv4.conf.IFNAME.no_such=1"})[0] == 201
     status, _ = engine.request("POST", "/containers/web/start")
@@ -106,8 +106,8 @@ def test_a_routed_network_is_reached_at_its_own_addresses(engine: Engine) -> Non
         engine.kill()
         engine.start()
         assert outside.fetch("http://10.88.0.9/") == "hello\n"
-    status, words = engine.request("POST", "/networks/create", {"Name": "x", "Options": {mode.split("=")[0]: "odd"}})
-    assert (status, b"unknown gateway mode odd" in words) == (400, True)
+    status, message = engine.request("POST", "/networks/create", {"Name": "x", "Options": {mode.split("=")[0]: "odd"}})
+    assert (status, b"unknown gateway mode odd" in message) == (400, True)
 
 
 def test_a_network_says_where_its_ports_are_published(engine: Engine) -> None:
@@ -117,5 +117,5 @@ def test_a_network_says_where_its_ports_are_published(engine: Engine) -> None:
     engine.cli("run", "-d", "--name", "web", "--network", "near", "-p", "8091:80", "-p", "0.0.0.0:8092:80", "busybox",
                "sleep", "100")  # fmt: skip
     assert engine.out("port", "web").split("\n") == ["80/tcp -> 0.0.0.0:8092", "80/tcp -> 127.0.0.1:8091"]
-    status, words = engine.request("POST", "/networks/create", {"Name": "x", "Options": {option: "nowhere"}})
-    assert (status, b"invalid IP address" in words) == (400, True)
+    status, message = engine.request("POST", "/networks/create", {"Name": "x", "Options": {option: "nowhere"}})
+    assert (status, b"invalid IP address" in message) == (400, True)

@@ -94,8 +94,10 @@ def test_without_rules_for_ipv6_its_ports_are_relayed(engine: Engine) -> None:
 
 def test_privileged_containers_and_old_clients_keep_the_hosts_cgroups_on_v1(engine: Engine) -> None:
     def mode(version: str, **host: bool) -> str:
-        made = engine.post(f"/v{version}/containers/create", {"Image": "busybox", "Cmd": ["true"], "HostConfig": host})
-        return engine.json(f"/containers/{made['Id']}/json")["HostConfig"]["CgroupnsMode"]
+        created = engine.post(
+            f"/v{version}/containers/create", {"Image": "busybox", "Cmd": ["true"], "HostConfig": host}
+        )
+        return engine.json(f"/containers/{created['Id']}/json")["HostConfig"]["CgroupnsMode"]
 
     other = "host" if engine.json("/info")["CgroupVersion"] == "1" else "private"
     assert (mode("1.41"), mode("1.40"), mode("1.41", Privileged=True)) == ("private", other, other)

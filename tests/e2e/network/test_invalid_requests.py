@@ -24,8 +24,8 @@ def test_a_small_subnet_is_exhausted_and_every_address_comes_back(engine: Engine
     for _ in range(3):
         engine.cli("run", "-d", "--name", "one", "--network", "small", "busybox", "sleep", "1000")
         engine.cli("create", "--name", "two", "--network", "small", "busybox", "sleep", "1000")
-        status, words = ask(engine, "/containers/two/start", {})
-        assert (status >= 400, "no available" in words) == (True, True), (status, words)
+        status, message = ask(engine, "/containers/two/start", {})
+        assert (status >= 400, "no available" in message) == (True, True), (status, message)
         assert len(engine.json("/networks/small")["Containers"]) == 1
         engine.cli("rm", "-f", "one", "two")
 
@@ -34,23 +34,25 @@ def test_a_small_subnet_is_exhausted_and_every_address_comes_back(engine: Engine
 def test_subnets_that_are_none(engine: Engine, subnet: str) -> None:
     """NET-01, NET-10."""
     body = {"Name": "wrong", "IPAM": {"Config": [{"Subnet": subnet}]}}
-    status, words = ask(engine, "/networks/create", body)
-    assert (status, words.startswith("invalid network config:")) == (400, True)
+    status, message = ask(engine, "/networks/create", body)
+    assert (status, message.startswith("invalid network config:")) == (400, True)
     assert engine.request("GET", "/networks/wrong")[0] == 404
 
 
 def test_when_every_pool_is_in_use_the_next_network_is_refused(engine: Engine) -> None:
     """NET-10: it can be created after a subnet was released."""
-    made = []
-    while (answer := ask(engine, "/networks/create", {"Name": f"pool-{len(made)}"}))[0] == 201 and len(made) < 100:
-        made.append(f"pool-{len(made)}")
+    networks = []
+    while (answer := ask(engine, "/networks/create", {"Name": f"pool-{len(networks)}"}))[0] == 201 and len(
+        networks
+    ) < 100:
+        networks.append(f"pool-{len(networks)}")
     assert answer == (400, "all predefined address pools have been fully subnetted")
-    assert len(made) > 10
-    assert engine.request("GET", f"/networks/pool-{len(made)}")[0] == 404
-    assert engine.in_namespace("ip", "-o", "link").stdout.count(": br-") == len(made)
+    assert len(networks) > 10
+    assert engine.request("GET", f"/networks/pool-{len(networks)}")[0] == 404
+    assert engine.in_namespace("ip", "-o", "link").stdout.count(": br-") == len(networks)
     assert engine.request("DELETE", "/networks/pool-3")[0] == 204
     assert ask(engine, "/networks/create", {"Name": "next"})[0] == 201
-    for name in (*made[:3], *made[4:], "next"):
+    for name in (*networks[:3], *networks[4:], "next"):
         assert engine.request("DELETE", f"/networks/{name}")[0] == 204
 
 
@@ -63,8 +65,8 @@ def test_names_without_end(engine: Engine) -> None:
         assert engine.request("DELETE", f"/networks/{name}")[0] == 204
     else:
         assert status == 400
-    status, words = ask(engine, "/volumes/create", {"Name": name})
-    assert words.endswith("file name too long")
+    status, message = ask(engine, "/volumes/create", {"Name": name})
+    assert message.endswith("file name too long")
     assert status == 500
     assert engine.in_namespace("ip", "-o", "link").stdout.count(": br-") == links
     assert name not in {volume["Name"] for volume in engine.json("/volumes")["Volumes"] or ()}
@@ -74,22 +76,22 @@ def test_connections_that_can_not_be(engine: Engine) -> None:
     """NET-05: twice, to the host's network, to a missing network, of a missing container."""
     engine.cli("network", "create", "yard")
     engine.cli("run", "-d", "--name", "web", "--network", "yard", "busybox", "sleep", "1000")
-    there = {"Container": "web"}
-    assert ask(engine, "/networks/yard/connect", there)[0] == 403
-    assert ask(engine, "/networks/host/connect", there)[0] == 400
-    assert ask(engine, "/networks/nowhere/connect", there) == (404, "network nowhere not found")
+    request = {"Container": "web"}
+    assert ask(engine, "/networks/yard/connect", request)[0] == 403
+    assert ask(engine, "/networks/host/connect", request)[0] == 400
+    assert ask(engine, "/networks/nowhere/connect", request) == (404, "network nowhere not found")
     assert ask(engine, "/networks/yard/connect", {"Container": "nobody"}) == (404, "No such container: nobody")
     assert ask(engine, "/networks/yard/disconnect", {"Container": "nobody"})[0] == 404
     assert engine.request("DELETE", "/networks/yard")[0] == 403
-    wanted = {**there, "EndpointConfig": {"IPAMConfig": {"IPv4Address": "203.0.113.9"}}}
+    conflicting = {**request, "EndpointConfig": {"IPAMConfig": {"IPv4Address": "203.0.113.9"}}}
     engine.cli("network", "create", "--subnet", "10.93.0.0/24", "plan")
-    status, words = ask(engine, "/networks/plan/connect", wanted)
-    assert (status, "203.0.113.9" in words) == (400, True)
+    status, message = ask(engine, "/networks/plan/connect", conflicting)
+    assert (status, "203.0.113.9" in message) == (400, True)
     assert list(engine.json("/containers/web/json")["NetworkSettings"]["Networks"]) == ["yard"]
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         ({"type": "nfs", "o": "addr=no-such-host.invalid", "device": ":/srv"}, "no such host"),
         ({"type": "nfs", "o": f"addr={'x' * 70}.example", "device": ":/srv"}, "no such host"),
@@ -98,13 +100,13 @@ def test_connections_that_can_not_be(engine: Engine) -> None:
     ],
 )
 def test_volumes_that_can_not_be_mounted_fail_the_start_and_leave_nothing(
-    engine: Engine, options: dict[str, str], words: str
+    engine: Engine, options: dict[str, str], message: str
 ) -> None:
     """VOL-07: as in Docker the volume is created, but the container is not started."""
     assert ask(engine, "/volumes/create", {"Name": "odd", "DriverOpts": options})[0] == 201
     engine.cli("create", "--name", "web", "-v", "odd:/data", "busybox", "sleep", "1000")
-    status, told = ask(engine, "/containers/web/start", {})
-    assert (status >= 400, words in told) == (True, True), (status, told)
+    status, answer = ask(engine, "/containers/web/start", {})
+    assert (status >= 400, message in answer) == (True, True), (status, answer)
     assert engine.json("/containers/web/json")["State"]["Status"] == "created"
     assert str(engine.data_root / "volumes") not in Path("/proc/self/mountinfo").read_text()
     engine.cli("rm", "web")
@@ -116,18 +118,18 @@ def test_names_of_servers_that_dns_cannot_say_have_no_address(engine: Engine, ho
     """A label is empty or has more than 63 bytes: log servers, registries, archives to import."""
     for driver, scheme in (("syslog", "udp://"), ("syslog", "tcp+tls://"), ("gelf", "tcp://"), ("fluentd", "")):
         config = {f"{driver}-address": f"{scheme}{host}:514"}
-        made = {"Image": "busybox", "HostConfig": {"LogConfig": {"Type": driver, "Config": config}}}
-        assert ask(engine, "/containers/create?name=web", made)[0] == 201
-        status, words = ask(engine, "/containers/web/start", {})
-        assert (status, words.endswith(f"lookup {host}: no such host")) == (500, True), words
+        request = {"Image": "busybox", "HostConfig": {"LogConfig": {"Type": driver, "Config": config}}}
+        assert ask(engine, "/containers/create?name=web", request)[0] == 201
+        status, message = ask(engine, "/containers/web/start", {})
+        assert (status, message.endswith(f"lookup {host}: no such host")) == (500, True), message
         engine.cli("rm", "web")
     account = {"username": "ahab", "password": "x", "serveraddress": host}
-    asked = [("/auth", account), (f"/images/create?fromSrc=http://{host}/a", None)]
+    requests = [("/auth", account), (f"/images/create?fromSrc=http://{host}/a", None)]
     if ".." not in host:
-        asked.append((f"/images/create?fromImage={host}:5000/app&tag=1", None))
-    for path, body in asked:
-        status, words = ask(engine, path, body)
-        assert (status >= 400, f"lookup {host}: no such host" in words) == (True, True), words
+        requests.append((f"/images/create?fromImage={host}:5000/app&tag=1", None))
+    for path, body in requests:
+        status, message = ask(engine, path, body)
+        assert (status >= 400, f"lookup {host}: no such host" in message) == (True, True), message
     assert "Traceback" not in engine.log.read_text()
 
 
@@ -138,8 +140,8 @@ def test_a_bridge_belongs_to_one_network(engine: Engine, name: str) -> None:
     options = {"Options": {"com.docker.network.bridge.name": name}}
     if name != "docker0":
         assert ask(engine, "/networks/create", {"Name": "first", **options})[0] == 201
-    status, words = ask(engine, "/networks/create", {"Name": "second", **options})
-    assert (status, words.endswith("networks have same bridge name")) == (403, True)
+    status, message = ask(engine, "/networks/create", {"Name": "second", **options})
+    assert (status, message.endswith("networks have same bridge name")) == (403, True)
     assert engine.request("GET", "/networks/second")[0] == 404
     assert engine.out("run", "--rm", "busybox", "cat", "/sys/class/net/eth0/operstate") == "up"
 

@@ -22,9 +22,9 @@ def serve(engine: Engine, network: str, *options: str) -> None:
 
 
 def endpoint(engine: Engine, network: str) -> dict[str, Any]:
-    found = engine.json("/containers/web/json")["NetworkSettings"]["Networks"][network]
-    assert isinstance(found, dict)
-    return found
+    settings = engine.json("/containers/web/json")["NetworkSettings"]["Networks"][network]
+    assert isinstance(settings, dict)
+    return settings
 
 
 def test_both_families_side_by_side(engine: Engine) -> None:
@@ -33,17 +33,17 @@ def test_both_families_side_by_side(engine: Engine) -> None:
     pools = [config["Subnet"] for config in engine.json("/networks/dual")["IPAM"]["Config"]]
     assert [":" in subnet for subnet in pools] == [False, True]
     assert pools[1].startswith("fd")
-    wanted = pools[1].replace("::/64", "::77")
-    serve(engine, "dual", "--ip6", wanted)
-    found = endpoint(engine, "dual")
-    assert (found["GlobalIPv6Address"], found["GlobalIPv6PrefixLen"]) == (wanted, 64)
+    expected = pools[1].replace("::/64", "::77")
+    serve(engine, "dual", "--ip6", expected)
+    settings = endpoint(engine, "dual")
+    assert (settings["GlobalIPv6Address"], settings["GlobalIPv6PrefixLen"]) == (expected, 64)
     client = ("run", "--rm", "--network", "dual", "busybox")
-    assert found["IPAddress"] in engine.out(*client, "nslookup", "-type=a", "web")
-    assert wanted in engine.out(*client, "nslookup", "-type=aaaa", "web")
-    for host in (found["IPAddress"], f"[{wanted}]"):
+    assert settings["IPAddress"] in engine.out(*client, "nslookup", "-type=a", "web")
+    assert expected in engine.out(*client, "nslookup", "-type=aaaa", "web")
+    for host in (settings["IPAddress"], f"[{expected}]"):
         assert engine.out(*client, "wget", "-qO-", f"http://{host}/") + "\n" == PAGE
-    taken = engine.cli("run", "--rm", "--network", "dual", "--ip6", wanted, "busybox", "true", check=False)
-    assert "Address already in use" in taken.stderr
+    refused = engine.cli("run", "--rm", "--network", "dual", "--ip6", expected, "busybox", "true", check=False)
+    assert "Address already in use" in refused.stderr
 
 
 def test_ipv6_alone(engine: Engine) -> None:
@@ -52,8 +52,8 @@ def test_ipv6_alone(engine: Engine) -> None:
     body = {"Name": "six", "EnableIPv4": False, "EnableIPv6": True, "IPAM": {"Config": [{"Subnet": subnet}]}}
     assert engine.request("POST", "/networks/create", body)[0] == 201
     serve(engine, "six", "-p", "8091:80")
-    found = endpoint(engine, "six")
-    assert (found["IPAddress"], found["GlobalIPv6Address"]) == ("", "2001:db8:6::2")
+    settings = endpoint(engine, "six")
+    assert (settings["IPAddress"], settings["GlobalIPv6Address"]) == ("", "2001:db8:6::2")
     assert "inet " not in engine.out("exec", "web", "ip", "addr", "show", "eth0")
     assert "default via 2001:db8:6::1" in engine.out("exec", "web", "ip", "-6", "route")
     client = ("run", "--rm", "--network", "six", "busybox")

@@ -16,15 +16,15 @@ def run(engine: Engine, name: str, *options: str) -> None:
 
 
 def address(engine: Engine, name: str) -> str:
-    found = engine.json(f"/containers/{name}/json")["NetworkSettings"]["Networks"]["bridge"]["IPAddress"]
-    assert isinstance(found, str)
-    return found
+    ip_address = engine.json(f"/containers/{name}/json")["NetworkSettings"]["Networks"]["bridge"]["IPAddress"]
+    assert isinstance(ip_address, str)
+    return ip_address
 
 
 def hosts(engine: Engine, name: str) -> dict[str, str]:
     """Return the address of each first name."""
     lines = engine.out("exec", name, "cat", "/etc/hosts").splitlines()
-    return {words[1]: words[0] for words in map(str.split, lines)}
+    return {fields[1]: fields[0] for fields in map(str.split, lines)}
 
 
 def names(engine: Engine, name: str) -> list[str]:
@@ -41,10 +41,10 @@ def test_a_linked_container_is_known_by_alias_hostname_and_name(engine: Engine) 
     assert f"{where}\tmy-db store db" in engine.out("exec", "web", "cat", "/etc/hosts")
     assert engine.cli("exec", "web", "ping", "-c", "1", "my-db", check=False).returncode == 0
     process = engine.out("exec", "web", "cat", "/proc/1/environ").split("\0")
-    for told in (engine.out("exec", "web", "env").splitlines(), process):
-        assert f"MY_DB_PORT_5432_TCP=tcp://{where}:5432" in told
-        assert "MY_DB_ENV_PASSWORD=quiet42" in told
-        assert "MY_DB_NAME=mine" in told, "the container's own come first"
+    for environment in (engine.out("exec", "web", "env").splitlines(), process):
+        assert f"MY_DB_PORT_5432_TCP=tcp://{where}:5432" in environment
+        assert "MY_DB_ENV_PASSWORD=quiet42" in environment
+        assert "MY_DB_NAME=mine" in environment, "the container's own come first"
     document = engine.json("/containers/web/json")
     assert document["HostConfig"]["Links"] == ["/db:/web/my-db"]
     assert not any("quiet42" in variable for variable in document["Config"]["Env"])
@@ -75,7 +75,7 @@ def test_hosts_follow_a_linked_container_to_its_next_address(engine: Engine) -> 
 def test_links_that_cannot_be_made(engine: Engine) -> None:
     """CTR-44: refused at create with Docker's message, and nothing is created."""
     run(engine, "shared", "--network", "host")
-    for host, words in (
+    for host, message in (
         ({"Links": ["nobody:x"]}, "could not get container for nobody: No such container: nobody"),
         ({"Links": ["web"]}, "could not get container for web: No such container: web"),
         ({"Links": ["a:b:c"]}, "bad format for links: a:b:c"),
@@ -95,7 +95,7 @@ def test_links_that_cannot_be_made(engine: Engine) -> None:
             "behavior",
         ),
     ):
-        assert create(engine, "web", HostConfig=host) == (400, words)
+        assert create(engine, "web", HostConfig=host) == (400, message)
     assert ask(engine, "GET", "/containers/web/json")[0] == 404
 
 
@@ -103,17 +103,17 @@ def test_a_start_needs_the_linked_container_to_run(engine: Engine) -> None:
     """CTR-44: on the default bridge; the message names a removed container by its former name."""
     engine.cli("create", "--name", "db", *SLEEP)
     engine.cli("create", "--name", "web", "--link", "db:database", *SLEEP)
-    words = "Cannot link to a non running container: /db AS /web/database"
-    assert ask(engine, "POST", "/containers/web/start") == (500, words)
+    message = "Cannot link to a non running container: /db AS /web/database"
+    assert ask(engine, "POST", "/containers/web/start") == (500, message)
     engine.cli("network", "create", "back")
     engine.cli("network", "connect", "back", "db")
     engine.cli("network", "disconnect", "bridge", "db")
     engine.cli("start", "db")
-    words = "Cannot link to /db, as it does not belong to the default network"
-    assert ask(engine, "POST", "/containers/web/start") == (500, words)
+    message = "Cannot link to /db, as it does not belong to the default network"
+    assert ask(engine, "POST", "/containers/web/start") == (500, message)
     engine.cli("rm", "-f", "db")
-    words = "Cannot link to a non running container: /db AS /web/database"
-    assert ask(engine, "POST", "/containers/web/start") == (500, words)
+    message = "Cannot link to a non running container: /db AS /web/database"
+    assert ask(engine, "POST", "/containers/web/start") == (500, message)
     assert engine.json("/containers/web/json")["HostConfig"]["Links"] == ["/db:/web/database"]
 
 
@@ -125,8 +125,8 @@ def test_a_link_is_taken_back_and_follows_names(engine: Engine) -> None:
     engine.cli("rename", "db", "store")
     assert names(engine, "store") == ["/store", "/shop/database"]
     assert engine.json("/containers/shop/json")["HostConfig"]["Links"] == ["/store:/shop/database"]
-    words = "Conflict, cannot remove the default link name of the container"
-    assert ask(engine, "DELETE", "/containers/store?link=1") == (409, words)
+    message = "Conflict, cannot remove the default link name of the container"
+    assert ask(engine, "DELETE", "/containers/store?link=1") == (409, message)
     engine.cli("rm", "--link", "/shop/database")
     engine.wait_for(lambda: "database" not in engine.out("exec", "shop", "cat", "/etc/hosts"))
     assert names(engine, "store") == ["/store"]

@@ -40,9 +40,9 @@ def test_a_container_is_on_the_wire_under_its_own_addresses(engine: Engine) -> N
         sibling = ("run", "--rm", "--network", "wire", "busybox")
         assert engine.out(*sibling, "wget", "-qO-", URL) == "page of web"
         assert ADDRESS in engine.out(*sibling, "nslookup", "-type=a", "web")
-        found = engine.json("/containers/web/json")["NetworkSettings"]
-        assert (found["Networks"]["wire"]["IPAddress"], found["Ports"]) == (ADDRESS, {})
-        mac = found["Networks"]["wire"]["MacAddress"]
+        settings = engine.json("/containers/web/json")["NetworkSettings"]
+        assert (settings["Networks"]["wire"]["IPAddress"], settings["Ports"]) == (ADDRESS, {})
+        mac = settings["Networks"]["wire"]["MacAddress"]
         assert mac in inside(engine, "web", "ip", "link", "show", "eth0")
         ping = (BUSYBOX, "ping", "-c", "1", "-W", "1", ADDRESS)
         assert engine.in_namespace(*ping, check=False).returncode != 0, "the kernel keeps the parent apart"
@@ -61,12 +61,12 @@ def clear_wire(engine: Engine) -> None:
     assert "cable0" in engine.in_namespace("ip", "link").stdout, "the host's interface stays"
 
 
-@pytest.mark.parametrize(("mode", "shown"), [("private", "private"), ("vepa", "vepa"), ("passthru", "passthru")])
-def test_modes(engine: Engine, mode: str, shown: str) -> None:
+@pytest.mark.parametrize(("mode", "output"), [("private", "private"), ("vepa", "vepa"), ("passthru", "passthru")])
+def test_modes(engine: Engine, mode: str, output: str) -> None:
     """NET-29."""
     with neighbour(engine) as outside:
         on_the_wire(engine, "-o", f"macvlan_mode={mode}")
-        assert f"mode {shown}" in inside(engine, "web", "ip", "-d", "link", "show", "eth0")
+        assert f"mode {output}" in inside(engine, "web", "ip", "-d", "link", "show", "eth0")
         reached(engine, outside)
         clear_wire(engine)
 
@@ -106,34 +106,34 @@ def test_parents_and_modes_that_can_not_be(engine: Engine) -> None:
         assert refusal(engine, "macvlan", parent="lo") == (400, lo)
         nowhere = "invalid subinterface vlan name nope, example formatting is eth0.10"
         assert refusal(engine, "macvlan", parent="nope") == (400, nowhere)
-        status, words = refusal(engine, "macvlan", parent="nope.10")
-        assert (status, words.startswith("failed to find master interface nope")) == (400, True)
-        status, words = refusal(engine, "macvlan", parent="cable0.5000")
-        assert (status, words) == (400, "vlan id must be between 1-4094, received: 5000")
-        status, words = refusal(engine, "macvlan", parent="cable0", macvlan_mode="odd")
-        assert (status, words.startswith("requested macvlan mode 'odd' is not valid")) == (400, True)
+        status, message = refusal(engine, "macvlan", parent="nope.10")
+        assert (status, message.startswith("failed to find master interface nope")) == (400, True)
+        status, message = refusal(engine, "macvlan", parent="cable0.5000")
+        assert (status, message) == (400, "vlan id must be between 1-4094, received: 5000")
+        status, message = refusal(engine, "macvlan", parent="cable0", macvlan_mode="odd")
+        assert (status, message.startswith("requested macvlan mode 'odd' is not valid")) == (400, True)
         assert links(engine) <= before, "what an earlier container had may have gone meanwhile"
         assert [network["Name"] for network in engine.json("/networks") if network["Driver"] == "macvlan"] == []
         on_the_wire(engine)
-        status, words = refusal(engine, "macvlan", parent="cable0")
-        assert (status, words.endswith("is already using parent interface cable0")) == (500, True)
+        status, message = refusal(engine, "macvlan", parent="cable0")
+        assert (status, message.endswith("is already using parent interface cable0")) == (500, True)
         clear_wire(engine)
 
 
 def kernel_has(engine: Engine, kind: str) -> bool:
-    made = engine.in_namespace("ip", "link", "add", "probe0", "link", "cable0", "type", kind, check=False)
+    result = engine.in_namespace("ip", "link", "add", "probe0", "link", "cable0", "type", kind, check=False)
     engine.in_namespace("ip", "link", "delete", "probe0", check=False)
-    return made.returncode == 0
+    return result.returncode == 0
 
 
 def test_ipvlan_where_the_kernel_has_it_and_clear_words_elsewhere(engine: Engine) -> None:
     """NET-30."""
     with neighbour(engine) as outside:
-        status, words = refusal(engine, "ipvlan", parent="cable0", ipvlan_mode="odd")
-        assert (status, words.startswith("requested ipvlan mode 'odd' is not valid")) == (400, True)
+        status, message = refusal(engine, "ipvlan", parent="cable0", ipvlan_mode="odd")
+        assert (status, message.startswith("requested ipvlan mode 'odd' is not valid")) == (400, True)
         if not kernel_has(engine, "ipvlan"):
-            status, words = refusal(engine, "ipvlan", parent="cable0")
-            assert (status, words) == (501, "failed to create the network: this kernel has no ipvlan interfaces")
+            status, message = refusal(engine, "ipvlan", parent="cable0")
+            assert (status, message) == (501, "failed to create the network: this kernel has no ipvlan interfaces")
             return
         wire = ("--subnet", "198.51.100.0/24", "--gateway", OUTSIDE_ADDRESS, "-o", "parent=cable0")
         engine.cli("network", "create", "-d", "ipvlan", *wire, "wire")
@@ -175,8 +175,8 @@ def test_a_network_without_a_parent_is_a_wire_of_its_own(engine: Engine, driver:
             pytest.skip(f"this kernel has no {driver} interfaces")
         dummy = engine.in_namespace("ip", "link", "add", "probe1", "type", "dummy", check=False)
         if dummy.returncode:
-            status, words = refusal(engine, driver)
-            assert (status, "dummy" in words) == (501, True)
+            status, message = refusal(engine, driver)
+            assert (status, "dummy" in message) == (501, True)
             pytest.skip("this kernel has no dummy interfaces")
         engine.in_namespace("ip", "link", "delete", "probe1")
         engine.cli("network", "create", "-d", driver, "wire")

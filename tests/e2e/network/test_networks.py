@@ -22,9 +22,9 @@ def serve(engine: Engine, name: str, *options: str) -> None:
 
 
 def address(engine: Engine, name: str, network: str = "bridge") -> str:
-    found = engine.json(f"/containers/{name}/json")["NetworkSettings"]["Networks"][network]["IPAddress"]
-    assert isinstance(found, str)
-    return found
+    ip_address = engine.json(f"/containers/{name}/json")["NetworkSettings"]["Networks"][network]["IPAddress"]
+    assert isinstance(ip_address, str)
+    return ip_address
 
 
 def test_a_published_port_answers_from_here_and_from_outside(engine: Engine) -> None:
@@ -65,15 +65,15 @@ def test_an_ephemeral_port_that_another_program_holds_is_passed_over(engine: Eng
     """NET-13: the log does not know of it, but the kernel does. The container gets another port without an error."""
     engine.cli("run", "-d", "--name", "before", "-p", "80", "busybox", "sleep", "1000")
     last = int(engine.out("port", "before", "80").splitlines()[0].rpartition(":")[2])
-    with contextlib.ExitStack() as held, standing_in(engine.name):
+    with contextlib.ExitStack() as stack, standing_in(engine.name):
         for port in (last + 1, last + 2):
-            listener = held.enter_context(socket.socket())
+            listener = stack.enter_context(socket.socket())
             listener.bind(("0.0.0.0", port))
             listener.listen()
         engine.cli("run", "-d", "--name", "after", "-p", "80", "busybox", "sleep", "1000")
-    given = {int(line.rpartition(":")[2]) for line in engine.out("port", "after", "80").splitlines()}
-    assert len(given) == 1
-    assert given.isdisjoint({last, last + 1, last + 2})
+    host_ports = {int(line.rpartition(":")[2]) for line in engine.out("port", "after", "80").splitlines()}
+    assert len(host_ports) == 1
+    assert host_ports.isdisjoint({last, last + 1, last + 2})
 
 
 def test_a_taken_port_fails_the_start_and_leaves_nothing(engine: Engine) -> None:
@@ -105,8 +105,8 @@ def test_names_are_looked_up_on_a_network_of_ones_own(engine: Engine) -> None:
     serve(engine, "web", "--network", "yard", "--network-alias", "www")
     short_id = engine.out("ps", "-q")
     for name in ("web", "www", short_id, "web.yard"):
-        shown = engine.out("run", "--rm", "--network", "yard", "busybox", "nslookup", "-type=a", name)
-        assert address(engine, "web", "yard") in shown, shown
+        output = engine.out("run", "--rm", "--network", "yard", "busybox", "nslookup", "-type=a", name)
+        assert address(engine, "web", "yard") in output, output
     # The static busybox resolves names only in `nslookup`, so the server is contacted by its resolved address.
     fetched = engine.out("run", "--rm", "--network", "yard", "busybox", "sh", "-c", "cat /etc/resolv.conf")
     assert "nameserver 127.0.0.11" in fetched
@@ -122,11 +122,11 @@ def test_connect_and_disconnect_a_running_container(engine: Engine) -> None:
     assert engine.out("exec", "web", "sh", "-c", links).split() == ["eth0", "lo"]
     engine.cli("network", "connect", "--alias", "other", "yard", "web")
     assert engine.out("exec", "web", "sh", "-c", links).split() == ["eth0", "eth1", "lo"]
-    there = address(engine, "web", "yard")
+    web_address = address(engine, "web", "yard")
     members = engine.json("/networks/yard")["Containers"]
     assert [member["Name"] for member in members.values()] == ["web"]
-    assert members[engine.json("/containers/web/json")["Id"]]["IPv4Address"].startswith(there + "/")
-    assert there in engine.out("run", "--rm", "--network", "yard", "busybox", "nslookup", "-type=a", "other")
+    assert members[engine.json("/containers/web/json")["Id"]]["IPv4Address"].startswith(web_address + "/")
+    assert web_address in engine.out("run", "--rm", "--network", "yard", "busybox", "nslookup", "-type=a", "other")
     again = engine.cli("network", "connect", "yard", "web", check=False)
     assert "already exists in network yard" in again.stderr
     engine.cli("network", "disconnect", "yard", "web")
@@ -155,8 +155,8 @@ def test_a_chosen_subnet_and_address(engine: Engine) -> None:
     assert "default via 10.77.0.254" in engine.out("exec", "fixed", "ip", "route")
     overlap = engine.cli("network", "create", "--subnet", "10.77.0.0/16", "clash", check=False)
     assert "Pool overlaps with other one on this address space" in overlap.stderr
-    taken = engine.cli("run", "--rm", "--network", "plan", "--ip", "10.77.0.9", "busybox", "true", check=False)
-    assert "Address already in use" in taken.stderr
+    refused = engine.cli("run", "--rm", "--network", "plan", "--ip", "10.77.0.9", "busybox", "true", check=False)
+    assert "Address already in use" in refused.stderr
     assert engine.cli("run", "--rm", "--ip", "10.1.1.1", "busybox", "true", check=False).returncode == 125
 
 
@@ -235,9 +235,9 @@ def test_a_container_on_two_networks(engine: Engine) -> None:
     engine.cli("network", "create", "one")
     engine.cli("network", "create", "two")
     engine.cli("run", "-d", "--name", "both", "--network", "one", "--network", "two", "busybox", "sleep", "1000")
-    shown = engine.out("exec", "both", "ip", "-o", "-4", "addr")
-    assert address(engine, "both", "one") in shown
-    assert address(engine, "both", "two") in shown
+    output = engine.out("exec", "both", "ip", "-o", "-4", "addr")
+    assert address(engine, "both", "one") in output
+    assert address(engine, "both", "two") in output
     assert engine.out("exec", "both", "ip", "route").count("default") == 1
 
 
@@ -254,8 +254,8 @@ def test_a_request_may_name_one_network_by_its_id_and_by_its_name(engine: Engine
     network = engine.out("network", "create", "--subnet", "172.30.0.0/29", "--ip-range", "172.30.0.1/32", "watched")
     endpoints = {"watched": {"IPAMConfig": {"IPv4Address": "172.30.0.2"}}}
     body = {"Image": "busybox", "Cmd": ["sleep", "99"], "MacAddress": "02:42:ac:11:00:42"}
-    wishes = {"HostConfig": {"NetworkMode": network}, "NetworkingConfig": {"EndpointsConfig": endpoints}}
-    engine.post("/v1.25/containers/create?name=web", body | wishes)
+    settings = {"HostConfig": {"NetworkMode": network}, "NetworkingConfig": {"EndpointsConfig": endpoints}}
+    engine.post("/v1.25/containers/create?name=web", body | settings)
     engine.post("/containers/web/start")
     (joined,) = engine.json("/containers/web/json")["NetworkSettings"]["Networks"].values()
     assert (joined["IPAddress"], joined["MacAddress"]) == ("172.30.0.2", "02:42:ac:11:00:42")

@@ -26,8 +26,8 @@ def answers(engine: Engine, outside: Neighbour, port: int) -> None:
 def test_a_range_is_published_port_by_port(engine: Engine) -> None:
     """NET-13: ranges on both sides, and one port from a range of the host."""
     serve(engine, "-p", "8100-8102:80-82")
-    given = {line for line in engine.out("port", "web").splitlines() if "[::]" not in line}
-    assert given == {f"{80 + n}/tcp -> 0.0.0.0:{8100 + n}" for n in range(3)}
+    bindings = {line for line in engine.out("port", "web").splitlines() if "[::]" not in line}
+    assert bindings == {f"{80 + n}/tcp -> 0.0.0.0:{8100 + n}" for n in range(3)}
     serve(engine, "-p", "8100-8105:80", name="next")
     assert engine.out("port", "next", "80").splitlines()[0] == "0.0.0.0:8103"
     assert fetch_locally(engine, "http://127.0.0.1:8103/") == "page of next\n"
@@ -160,7 +160,7 @@ def test_the_rules_do_not_grow_with_ports_and_networks(engine: Engine) -> None:
 
     def rules() -> int:
         listed = json.loads(engine.in_namespace("nft", "-j", "list", "ruleset").stdout)["nftables"]
-        return sum("rule" in each for each in listed)
+        return sum("rule" in entry for entry in listed)
 
     before = rules()
     engine.cli("network", "create", "--ipv6", "yard")

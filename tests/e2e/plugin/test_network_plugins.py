@@ -93,8 +93,8 @@ def test_options_for_plugins_are_encrypted_until_their_network_is_removed(engine
         engine.json("/networks/net"),
         engine.json("/containers/web/json")["NetworkSettings"]["Networks"],
     )
-    shown = (network["Options"], network["IPAM"]["Options"], endpoints["net"]["DriverOpts"])
-    assert [options["token"] for options in shown] == ["swordfish1", "swordfish2", "swordfish4"]
+    visible = (network["Options"], network["IPAM"]["Options"], endpoints["net"]["DriverOpts"])
+    assert [options["token"] for options in visible] == ["swordfish1", "swordfish2", "swordfish4"]
     assert files_with(engine, "swordfish") == []
     engine.cli("rm", "-f", "web")
     engine.cli("network", "rm", "net")
@@ -138,7 +138,7 @@ def test_a_build_runs_on_a_plugins_network_and_gives_everything_back(engine: Eng
     """NET-39: with the plugin's gateway, with the engine's, and when the plugin fails."""
     engine.cli(*CREATE)
     engine.cli(*WEB, "--ip=10.77.0.7", *SERVE)
-    kept = set(wire.kept)
+    grants = set(wire.kept)
     seen = built(engine, "ip route; ping -c1 web")
     assert "default via 10.77.0.100" in seen
     assert "from 10.77.0.7" in seen
@@ -147,7 +147,7 @@ def test_a_build_runs_on_a_plugins_network_and_gives_everything_back(engine: Eng
     assert "default via 172." in built(engine, "ip route; false")
     wire.methods["Join"] = lambda _: {"Err": "no cable"}
     assert "no cable" in built(engine, "true")
-    engine.wait_for(lambda: wire.kept == kept)
+    engine.wait_for(lambda: wire.kept == grants)
     engine.cli("network", "rm", "docker_gwbridge")
 
 
@@ -167,9 +167,9 @@ def test_a_failure_at_any_call_fails_only_its_request(engine: Engine, wire: Wire
 
 
 def test_a_crash_during_a_call_is_made_good(engine: Engine, wire: Wire) -> None:
-    def crashing(method: str, *words: str) -> None:
+    def crashing(method: str, *arguments: str) -> None:
         killed = wire.kill_engine_after(method)
-        engine.cli(*words, check=False)
+        engine.cli(*arguments, check=False)
         assert killed.wait(60)
         engine.start()
 
@@ -177,7 +177,7 @@ def test_a_crash_during_a_call_is_made_good(engine: Engine, wire: Wire) -> None:
         return engine.json(f"/containers/{name}/json")["NetworkSettings"]["Networks"].get("net", {}).get("IPAddress")
 
     crashing("CreateNetwork", *CREATE)
-    engine.wait_for(lambda: "net" in [each["Name"] for each in engine.json("/networks")])
+    engine.wait_for(lambda: "net" in [network["Name"] for network in engine.json("/networks")])
     crashing("Join", *WEB, *SERVE)
     engine.wait_for(lambda: address_of("web"))
     engine.cli("network", "create", "other")
@@ -196,12 +196,12 @@ def test_an_address_whose_answer_is_lost_is_released_or_reported(engine: Engine,
     assert killed.wait(60)
     engine.start()
     engine.wait_for(lambda: engine.json("/containers/web/json")["State"]["Running"])
-    ordinary, kept = wire.methods["RequestAddress"], set(wire.kept)
+    ordinary, grants = wire.methods["RequestAddress"], set(wire.kept)
     wire.methods["RequestAddress"] = lambda request: ordinary(request) and b""
     for flags in (["--ip=10.77.0.7"], ["--ip=10.77.0.8"], []):
         refusal(engine, "run", "--network=net", *flags, "busybox")
     wire.kept.remove(("address", "10.77.0.101"))
-    assert wire.kept == kept
+    assert wire.kept == grants
     assert engine.replay("log", "net").stdout.count("may keep one address for nobody") == 1
 
 
@@ -209,7 +209,7 @@ def test_a_plugin_that_was_away_hears_what_it_has_missed(engine: Engine, wire: W
     """The plugin forgets its addresses, and a container and a network end without it."""
     engine.cli("network", "create", "--ipam-driver=wire", "net")
     engine.cli(*WEB, *SERVE)
-    kept = set(wire.kept)
+    grants = set(wire.kept)
     engine.cli("network", "create", "-d", "wire", "gone")
     engine.cli("run", "-d", "--name=gone", "--network=gone", *SERVE)
     inner = f"in{wire.asked('Join')[0]['EndpointID'][:8]}"
@@ -219,11 +219,11 @@ def test_a_plugin_that_was_away_hears_what_it_has_missed(engine: Engine, wire: W
     engine.cli("network", "rm", "gone")
     engine.in_namespace("ip", "link", "show", inner)
     engine.kill()
-    wire.kept -= kept
+    wire.kept -= grants
     wire.pools.clear()
     away.rename(address)
     engine.start()
-    engine.wait_for(lambda: wire.kept == kept)
+    engine.wait_for(lambda: wire.kept == grants)
     assert engine.replay("verify").returncode == 0
 
 
@@ -298,19 +298,19 @@ def test_the_leader_gets_the_addresses_of_an_overlay_from_a_plugin(engine: Engin
         assert "10.77.0.102/24" in engine.out("exec", container(running(engine, "web", 1)[0]), "ip", "address")
         assert engine.json("/services/web")["Endpoint"]["VirtualIPs"][0]["Addr"] == "10.77.0.101/24"
         assert wire.asked("RequestAddress")[-1]["Options"]["zone"] == "a"
-        kept = set(wire.kept)
-        assert ("address", "10.77.0.100") in kept
+        grants = set(wire.kept)
+        assert ("address", "10.77.0.100") in grants
 
         engine.kill()
         wire.kept.clear()
         engine.start()
-        engine.wait_for(lambda: wire.kept == kept, 60)
+        engine.wait_for(lambda: wire.kept == grants, 60)
         guest = ("run", "--rm", "--network=net", "--ip=10.77.0.7", "busybox", "sh", "-c")
         assert "10.77.0.7" in engine.out(
             *guest, "for i in $(seq 200); do timeout 2 wget -qO- web && break; sleep 0.2; done"
         )
         assert "1 10.77.0.103" in built(engine, "wget -qO- web")
-        engine.wait_for(lambda: wire.kept == kept)
+        engine.wait_for(lambda: wire.kept == grants)
         wire.methods["RequestAddress"] = lambda _: {"Error": "sold out"}
         assert "sold out" in refusal(engine, *guest, "true")
         engine.cli("service", "rm", "web")

@@ -27,7 +27,7 @@ from tests.support.plugins.nri import serve
 @pytest.mark.root
 def test_plugins_adjust_new_containers_in_order(tmp_path: Path) -> None:
     """SYS-22, SYS-04."""
-    file, program, known = tmp_path / "daemon.json", tmp_path / "10-first", []
+    file, program, existing = tmp_path / "daemon.json", tmp_path / "10-first", []
     program.write_text(f"#!/bin/sh\ncd {ROOT} && exec {sys.executable} -m tests.support.plugins.nri\n")
     program.chmod(0o755)
     (tmp_path / "first.conf").write_text("configured")
@@ -35,7 +35,7 @@ def test_plugins_adjust_new_containers_in_order(tmp_path: Path) -> None:
     file.write_text(json.dumps({"nri-opts": options}))
     with running_engine(f"--config-file={file}") as engine, socket.socket(socket.AF_UNIX) as sock:
 
-        def said(*options: str) -> str:
+        def printed(*options: str) -> str:
             done = engine.cli("run", "-lfirst=set", *options, "busybox", "sh", "-c", "echo $SAYS /giv*", check=False)
             return done.stdout + done.stderr
 
@@ -47,13 +47,13 @@ def test_plugins_adjust_new_containers_in_order(tmp_path: Path) -> None:
 
         assert ["plugin-path", str(tmp_path)] in engine.json("/info")["NRI"]["Info"]
         reload({"socket-path": "/dev/null/impossible"})
-        assert said("--name=early") == "configured /given\n"
+        assert printed("--name=early") == "configured /given\n"
         reload({"socket-path": f"{engine.root}/nri.sock"})
         sock.connect(f"{engine.root}/nri.sock")
-        threading.Thread(target=serve, args=(sock, "20", "second", known), daemon=True).start()
-        engine.wait_for(lambda: known == ["/early"])
+        threading.Thread(target=serve, args=(sock, "20", "second", existing), daemon=True).start()
+        engine.wait_for(lambda: existing == ["/early"])
         reload({"socket-path": f"{engine.root}/nri.sock"})
-        for order, words in (
+        for order, message in (
             ("replace", "second /given"),
             ("set", "20-second: 10-first has set SAYS already"),
             ("args", "unsupported container adjustments: args"),
@@ -61,28 +61,30 @@ def test_plugins_adjust_new_containers_in_order(tmp_path: Path) -> None:
             ("garbage", "no answer"),
             ("replace", "no answer"),
         ):
-            assert words in said(f"-lsecond={order}")
+            assert message in printed(f"-lsecond={order}")
         with socket.socket(socket.AF_UNIX) as again:
             again.connect(f"{engine.root}/nri.sock")
             serving = threading.Thread(target=serve, args=(again, "20", "second", []), daemon=True)
             serving.start()
-            engine.wait_for(lambda: "configured /given" in said(), 60)
+            engine.wait_for(lambda: "configured /given" in printed(), 60)
             reload({"enable": False})
             serving.join()
-        assert (said(), "NRI" in engine.json("/info")) == ("/giv*\n", False)
+        assert (printed(), "NRI" in engine.json("/info")) == ("/giv*\n", False)
 
 
 def test_damaged_answers_fail_only_their_request() -> None:
-    wanted = pb.Adjustment(
+    adjustment_sent = pb.Adjustment(
         env=(pb.Variable(key="A", value="b"),), mounts=(pb.Mount(destination="/x", options=("ro",)),)
     )
-    whole = ttrpc.framed(1, 1, ttrpc.RESPONSE, ttrpc_pb2.Response(payload=encode(pb.Created(adjustment=wanted))))
+    frame = ttrpc.framed(
+        1, 1, ttrpc.RESPONSE, ttrpc_pb2.Response(payload=encode(pb.Created(adjustment=adjustment_sent)))
+    )
     chance, container = (
         random.Random(1),
         NriContainer(container_id="1", name="", labels={}, annotations={}, args=(), env=()),
     )
     for _ in range(3000):
-        damaged = bytes(chance.randrange(256) if chance.random() < 0.05 else byte for byte in whole)
+        damaged = bytes(chance.randrange(256) if chance.random() < 0.05 else byte for byte in frame)
         with contextlib.suppress(DriverError):
             for _, _, body in ttrpc.Frames().feed(damaged):
                 Adjustments(container).add(

@@ -41,8 +41,8 @@ def module_engine(sockets: Path) -> Iterator[Engine]:
         yield engine
 
 
-def refusal(engine: Engine, *words: str) -> str:
-    done = engine.cli(*words, check=False)
+def refusal(engine: Engine, *arguments: str) -> str:
+    done = engine.cli(*arguments, check=False)
     assert done.returncode
     return done.stderr
 
@@ -52,11 +52,15 @@ def nas(engine: Engine, sockets: Path, tmp_path: Path) -> Iterator[Stub]:
     """Keeps each volume in a folder."""
     stub = Stub(
         "VolumeDriver",
-        Create=lambda it: {"Err": "too large"} if it["Opts"].get("size") == "1P" else (tmp_path / it["Name"]).mkdir(),
-        Remove=lambda it: shutil.rmtree(tmp_path / it["Name"]),
-        Mount=lambda it: {"Mountpoint": str(tmp_path / it["Name"])},
+        Create=lambda request: (
+            {"Err": "too large"} if request["Opts"].get("size") == "1P" else (tmp_path / request["Name"]).mkdir()
+        ),
+        Remove=lambda request: shutil.rmtree(tmp_path / request["Name"]),
+        Mount=lambda request: {"Mountpoint": str(tmp_path / request["Name"])},
         Unmount=lambda _: {},
-        Get=lambda it: {"Volume": {"Status": {"disk": 7}}} if (tmp_path / it["Name"]).exists() else {"Err": "no"},
+        Get=lambda request: (
+            {"Volume": {"Status": {"disk": 7}}} if (tmp_path / request["Name"]).exists() else {"Err": "no"}
+        ),
         List=lambda _: {"Volumes": [{"Name": name} for name in os.listdir(tmp_path)]},
         Capabilities=lambda _: {"Capabilities": {"Scope": "global"}},
     )
@@ -110,7 +114,9 @@ def test_a_log_plugin_gets_every_line_and_cannot_stop_a_container_by_leaving(eng
             return [pipe.read(int.from_bytes(size)) for size in iter(lambda: pipe.read(4), b"")]
 
     stub = Stub("LogDriver", StopLogging=lambda _: {})
-    stub.methods["StartLogging"] = lambda it: reads.append(threads.submit(entries, Path(it["File"]).open("rb")))  # noqa: SIM115
+    stub.methods["StartLogging"] = lambda request: reads.append(
+        threads.submit(entries, Path(request["File"]).open("rb"))
+    )  # noqa: SIM115
     with ThreadPoolExecutor(1) as threads, stub.serving(sockets / "sink.sock"):
         run = ("run", "--log-driver=sink", "--log-opt=level=9", "busybox", "seq", "30000")
         engine.cli(*run)
@@ -121,13 +127,15 @@ def test_a_log_plugin_gets_every_line_and_cannot_stop_a_container_by_leaving(eng
         (started,) = stub.asked("StartLogging")
         assert started["Info"]["Config"] == {"level": "9"}
         assert engine.out("logs", "--tail=1", started["Info"]["ContainerID"]) == "30000"
-        stub.methods["StartLogging"] = lambda it: open(it["File"]).close()
+        stub.methods["StartLogging"] = lambda request: open(request["File"]).close()
         assert engine.out(run[0], "--name=bare", "--log-opt=cache-disabled=true", *run[1:]).endswith("30000")
         assert "does not support reading" in refusal(engine, "logs", "bare")
         stub.methods["Capabilities"] = lambda _: {"Cap": {"ReadLogs": True}}
-        kept = [len(entry).to_bytes(4) + entry for entry in got]
-        stub.methods["ReadLogs"] = lambda it: b"HTTP/1.0 200 OK\r\n\r\n" + b"".join(kept[-it["Config"]["Tail"] :])
-        assert engine.out("logs", "--tail=5000", "bare").split("\n") == [str(each) for each in range(25001, 30001)]
+        frames = [len(entry).to_bytes(4) + entry for entry in got]
+        stub.methods["ReadLogs"] = lambda request: (
+            b"HTTP/1.0 200 OK\r\n\r\n" + b"".join(frames[-request["Config"]["Tail"] :])
+        )
+        assert engine.out("logs", "--tail=5000", "bare").split("\n") == [str(number) for number in range(25001, 30001)]
         stub.methods["StartLogging"] = lambda _: {"Err": "no such level"}
         assert "failed to initialize logging driver: LogDriver.StartLogging: no such level" in refusal(engine, *run)
         engine.wait_for(lambda: len(stub.asked("StopLogging")) == 3, 60)
@@ -228,7 +236,7 @@ def test_a_service_installs_upgrades_and_removes_a_plugin(engine: Engine, tmp_pa
 
     def running() -> list[str]:
         tasks = engine.json('/tasks?filters={"runtime":["plugin"]}')
-        return [each["Spec"]["PluginSpec"]["remote"][-2:] for each in tasks if each["Status"]["State"] == "running"]
+        return [task["Spec"]["PluginSpec"]["remote"][-2:] for task in tasks if task["Status"]["State"] == "running"]
 
     engine.add_uplink()
     with registry_beside(engine, tmp_path / "registry") as registry, contextlib.ExitStack() as stack:
@@ -256,7 +264,7 @@ def test_a_service_installs_upgrades_and_removes_a_plugin(engine: Engine, tmp_pa
         engine.wait_for(lambda: running() == ["v2"], 60)
         engine.cli("plugin", "disable", "rack")
         engine.wait_for(lambda: engine.json("/plugins/rack/json")["Enabled"], 60)
-        assert [(each["Id"], each["PluginReference"]) for each in engine.json("/plugins")] == [
+        assert [(plugin["Id"], plugin["PluginReference"]) for plugin in engine.json("/plugins")] == [
             (first["Id"], remotes[1])
         ]
         assert not any(b"open-sesame" in file.read_bytes() for file in engine.data_root.glob("cluster/events.db*"))
@@ -316,13 +324,13 @@ def test_cdi_specifications_give_devices_by_name_and_as_gpus(
     for name, text in files.items():
         (folder / name).write_text(text)
     info = engine.json("/info")
-    assert [each["ID"] for each in info["DiscoveredDevices"]] == ["nvidia.com/gpu=0", "nvidia.com/gpu=all"]
+    assert [device["ID"] for device in info["DiscoveredDevices"]] == ["nvidia.com/gpu=0", "nvidia.com/gpu=all"]
     assert sum("CDI specification" in warning for warning in info["Warnings"]) == 2
     script = "echo $DRIVER $(cat /lib/libgpu.so) $(head -c 3 /dev/gpu0 | wc -c) $(id -G | grep -o 44)"
     assert engine.out("run", "--gpus=1", "busybox", "sh", "-c", script) == "550 lib 3 44"
     host = {"DeviceRequests": [{"Driver": "cdi", "DeviceIDs": ["nvidia.com/gpu=0", "a.b/c=d"]}]}
-    made = engine.post("/containers/create", {"Image": "busybox", "HostConfig": host})
-    assert "unresolvable CDI devices a.b/c=d" in refusal(engine, "start", made["Id"])
+    created = engine.post("/containers/create", {"Image": "busybox", "HostConfig": host})
+    assert "unresolvable CDI devices a.b/c=d" in refusal(engine, "start", created["Id"])
     if not (shutil.which("runc") or shutil.which("crun")):
         assert "does not run hooks" in refusal(engine, "run", "--gpus=all", "busybox")
     engine.cli("run", "--gpus=all", "--runtime=oci", "busybox", "true")

@@ -68,10 +68,10 @@ def comparable(world: StateAt) -> dict[str, Any]:
             text = text.replace(identifier, name).replace(identifier[:12], name)
         return re.sub(r"\b[0-9a-f]{64}\b", "<id>", text)
 
-    found: dict[str, Any] = {}
+    results: dict[str, Any] = {}
     for key, value in states(world).items():
-        found.setdefault(named(key), []).append(result(value))
-    return {key: without_defaults(sorted(each, key=json.dumps)) for key, each in found.items()}
+        results.setdefault(named(key), []).append(result(value))
+    return {key: without_defaults(sorted(values, key=json.dumps)) for key, values in results.items()}
 
 
 def test_fork_predicts_the_state_of_a_real_engine(engine: Engine) -> None:
@@ -93,10 +93,10 @@ def test_fork_predicts_the_state_of_a_real_engine(engine: Engine) -> None:
         ran = engine.cli(*shlex.split(command_line), check=False)
         if ran.returncode:
             refused[command_line] = ran.stderr
-    assert list(refused) == [each.request for each in result.refused] == [COMMANDS[7], "rmi app:prod"], refused
-    assert all(without_ids(each.message) in without_ids(refused[each.request]) for each in result.refused)
+    assert list(refused) == [refusal.request for refusal in result.refused] == [COMMANDS[7], "rmi app:prod"], refused
+    assert all(without_ids(refusal.message) in without_ids(refused[refusal.request]) for refusal in result.refused)
 
     with LogReader(engine.data_root / "events.db", CODEC) as reader:
-        made = state_at(reader, ALL_DECIDERS, reader.head)
-    differences = fields_between(comparable(world), comparable(made))
-    assert [(each.path, each.before, each.after) for each in differences] == []
+        forked_state = state_at(reader, ALL_DECIDERS, reader.head)
+    differences = fields_between(comparable(world), comparable(forked_state))
+    assert [(difference.path, difference.before, difference.after) for difference in differences] == []

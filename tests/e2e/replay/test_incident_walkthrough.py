@@ -74,9 +74,9 @@ def test_an_incident_is_explained_with_who_and_when(engine: Engine, tmp_path: Pa
     if CHROMIUM is not None:
         with Browser(tmp_path / "profile") as browser:
             browser.open(f"file://{page}#@{removed['position']}")
-            shown = browser.text("#event")
-            assert "web asked to be removed by force" in shown
-            assert "uid 65534 (nobody)" in shown
+            text = browser.text("#event")
+            assert "web asked to be removed by force" in text
+            assert "uid 65534 (nobody)" in text
             assert "Then its restart policy gave up." in browser.text("#failures")
             assert browser.text("#host") == platform.node()
     engine.cli("rm", "-f", "db")
@@ -87,8 +87,8 @@ def test_the_last_output_is_part_of_the_answer(engine: Engine) -> None:
     script = "echo starting; echo no configuration >&2; exit 2"
     engine.cli("run", "-d", "--name", "it", "busybox", "sh", "-c", script)
     engine.cli("wait", "it")
-    told = json.loads(engine.replay("why", "it", "--json").stdout)
-    assert told["output"] == ["starting", "no configuration"]
+    explanation = json.loads(engine.replay("why", "it", "--json").stdout)
+    assert explanation["output"] == ["starting", "no configuration"]
     engine.cli("rm", "it")
 
 
@@ -117,8 +117,8 @@ def test_a_crash_of_the_engine_is_mentioned(engine: Engine) -> None:
     engine.end_supervisor()
     engine.start()
     assert "recovery: 0 containers adopted, 1 lost" in engine.log.read_text()
-    told = engine.replay("why", "lasting").stdout
-    assert re.match(rf"lasting ended {WHEN} because the engine's supervisor process had died\.", told), told
+    output = engine.replay("why", "lasting").stdout
+    assert re.match(rf"lasting ended {WHEN} because the engine's supervisor process had died\.", output), output
     engine.stop()
     assert json.loads(engine.replay("log", "--json", "-n", "1").stdout)["name"] == "daemon.stopped"
     engine.start()
@@ -126,8 +126,8 @@ def test_a_crash_of_the_engine_is_mentioned(engine: Engine) -> None:
 
 def test_the_default_log_is_that_of_the_running_engine(engine: Engine) -> None:
     command = [sys.executable, "-m", "replay", "log", "-n", "1", "--json"]
-    told = subprocess.run(command, env=engine.environment, capture_output=True, text=True, check=True).stdout
-    assert told == engine.replay("log", "-n", "1", "--json").stdout
+    output = subprocess.run(command, env=engine.environment, capture_output=True, text=True, check=True).stdout
+    assert output == engine.replay("log", "-n", "1", "--json").stdout
 
 
 def test_a_renamed_container_is_found_by_its_old_name(engine: Engine) -> None:
@@ -137,6 +137,6 @@ def test_a_renamed_container_is_found_by_its_old_name(engine: Engine) -> None:
     engine.cli("network", "create", "shop")
     engine.cli("run", "-d", "--name", "web", "--network", "shop", "busybox", "sleep", "1000")
     engine.cli("network", "disconnect", "shop", "web")
-    told = engine.replay("why", "shop").stdout
-    assert "No container is on it." in told
-    assert "root disconnected web" in told
+    output = engine.replay("why", "shop").stdout
+    assert "No container is on it." in output
+    assert "root disconnected web" in output

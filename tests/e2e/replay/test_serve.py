@@ -32,8 +32,8 @@ def serving(engine: Engine, *options: str) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    with Browser(tmp_path_factory.mktemp("profile")) as made:
-        yield made
+    with Browser(tmp_path_factory.mktemp("profile")) as opened:
+        yield opened
 
 
 def test_the_page_shows_running_containers_only_with_the_password(engine: Engine, browser: Browser) -> None:
@@ -79,15 +79,15 @@ def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> N
         serving(engine, "--control", f"--tlscert={cert}", f"--tlskey={tmp_path}/key.pem") as url,
         httpx.Client(verify=ssl.create_default_context(cafile=cert), trust_env=False, timeout=60) as client,
     ):
-        own, remove = {"Origin": url.rsplit("/", 2)[0]}, f"remove?id={target}"
+        same_origin, remove = {"Origin": url.rsplit("/", 2)[0]}, f"remove?id={target}"
         for status, method, address, headers in (
-            (403, "POST", f"{own['Origin']}/guess/{remove}", own),
+            (403, "POST", f"{same_origin['Origin']}/guess/{remove}", same_origin),
             (403, "POST", url + remove, {}),
             (403, "POST", url + remove, {"Origin": "https://127.0.0.1:1"}),
             (403, "POST", url + remove, {"Origin": "https://evil.example", "Host": "evil.example"}),
-            (404, "GET", url + remove, own),
-            (404, "POST", f"{url}exec?id={target}", own),
-            (404, "POST", f"{url}{remove}%3Fforce=1", own),
-            (200, "POST", url + remove, own),
+            (404, "GET", url + remove, same_origin),
+            (404, "POST", f"{url}exec?id={target}", same_origin),
+            (404, "POST", f"{url}{remove}%3Fforce=1", same_origin),
+            (200, "POST", url + remove, same_origin),
         ):
             assert client.request(method, address, headers=headers).status_code == status, (address, headers)

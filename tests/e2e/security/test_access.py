@@ -50,8 +50,10 @@ def tls_flags(folder: Path, name: str) -> list[str]:
     return ["--tlsverify", *(f"--{flag}={folder}/{file}" for flag, file in files.items())]
 
 
-def remote(engine: Engine, folder: Path, name: str, *words: str, data: str = "") -> subprocess.CompletedProcess[str]:
-    docker = [tool("docker"), "-H", "tcp://127.0.0.1:2376", *tls_flags(folder, name), *words]
+def remote(
+    engine: Engine, folder: Path, name: str, *arguments: str, data: str = ""
+) -> subprocess.CompletedProcess[str]:
+    docker = [tool("docker"), "-H", "tcp://127.0.0.1:2376", *tls_flags(folder, name), *arguments]
     command = ["nsenter", f"--net=/run/netns/{engine.name}", *docker]
     return subprocess.run(command, input=data, capture_output=True, text=True, timeout=COMMAND_S)
 
@@ -128,9 +130,9 @@ def test_a_stream_ends_when_its_tls_client_leaves(engine: Engine, folder: Path) 
 
 
 def test_sighup_reads_certificates_again_and_keeps_the_old_ones_if_it_cannot(engine: Engine, folder: Path) -> None:
-    for renewed, said, served in (("cert", "not reloaded", "server"), ("key", "is reloaded", "renewed")):
+    for renewed, log_line, served in (("cert", "not reloaded", "server"), ("key", "is reloaded", "renewed")):
         (folder / f"renewed.{renewed}").rename(folder / f"server.{renewed}")
-        assert said in reload(engine, folder, {})
+        assert log_line in reload(engine, folder, {})
         with secure(engine, folder, "carol") as wire:
             assert wire.getpeercert()["subject"] == ((("commonName", served),),)
 
@@ -200,7 +202,7 @@ def test_plugins_judge_requests_and_responses_in_order(engine: Engine, folder: P
     """PLG-08."""
     first, second = chain
     assert remote(engine, folder, "carol", "run", "busybox", "echo", "hello").stdout == "hello\n"
-    assert {(each["User"], each["UserAuthNMethod"]) for each in second.asked("AuthZReq")} == {("carol", "TLS")}
+    assert {(request["User"], request["UserAuthNMethod"]) for request in second.asked("AuthZReq")} == {("carol", "TLS")}
     assert len(first.asked("AuthZReq")) == len(second.asked("AuthZReq"))
     assert "denied by plugin first: no privileges" in engine.cli("run", "--privileged", "busybox", check=False).stderr
     engine.request("POST", "/auth", {"password": "x", "serveraddress": "127.0.0.1:1"}, **{"X-Registry-Auth": "x"})

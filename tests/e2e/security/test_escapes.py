@@ -28,9 +28,9 @@ HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib6
 
 
 @contextlib.contextmanager
-def detached(engine: Engine, *words: str) -> Iterator[str]:
+def detached(engine: Engine, *arguments: str) -> Iterator[str]:
     """Run a container in the background."""
-    container = engine.out("run", "-d", *words)
+    container = engine.out("run", "-d", *arguments)
     try:
         yield container
     finally:
@@ -52,18 +52,18 @@ def attempt(engine: Engine, *command: str, **body: object) -> str | None:
 
 
 def attempt_exec(engine: Engine, container: str, *command: str, **body: object) -> str | None:
-    asked = {"Cmd": command, "AttachStdout": True, **body}
-    _, answer = engine.request("POST", f"/containers/{container}/exec", asked)
+    request = {"Cmd": command, "AttachStdout": True, **body}
+    _, answer = engine.request("POST", f"/containers/{container}/exec", request)
     status, output = engine.request("POST", f"/exec/{json.loads(answer)['Id']}/start", {})
     return printed(output) if status == 200 else None
 
 
 def printed(stream: bytes) -> str:
-    found = b""
+    received = b""
     while stream:
         size = int.from_bytes(stream[4:8], "big")
-        found, stream = found + stream[8 : 8 + size], stream[8 + size :]
-    return found.decode()
+        received, stream = received + stream[8 : 8 + size], stream[8 + size :]
+    return received.decode()
 
 
 def load(engine: Engine, reference: str, layer: bytes, **config: object) -> None:
@@ -82,11 +82,11 @@ def layer(*entries: tarfile.TarInfo) -> bytes:
 
 
 def entry(name: str, kind: bytes = tarfile.REGTYPE, link: str = "", **fields: int) -> tarfile.TarInfo:
-    made = tarfile.TarInfo(name)
-    made.type, made.linkname, made.mode = kind, link, 0o755
+    member = tarfile.TarInfo(name)
+    member.type, member.linkname, member.mode = kind, link, 0o755
     for field, value in fields.items():
-        setattr(made, field, value)
-    return made
+        setattr(member, field, value)
+    return member
 
 
 def test_no_descriptor_of_the_host_can_be_the_working_directory(engine: Engine) -> None:
@@ -98,8 +98,8 @@ def test_no_descriptor_of_the_host_can_be_the_working_directory(engine: Engine) 
     with detached(engine, "busybox", "sleep", "1000") as container:
         for number in range(3, 20):
             place = f"/proc/self/fd/{number}"
-            shown = attempt_exec(engine, container, "sh", "-c", script, WorkingDir=place)
-            assert shown in (None, "", "nothing\n") or "failed" in shown, number
+            output = attempt_exec(engine, container, "sh", "-c", script, WorkingDir=place)
+            assert output in (None, "", "nothing\n") or "failed" in output, number
 
 
 def test_a_working_directory_that_is_a_link_stays_inside(engine: Engine, tmp_path: Path) -> None:
@@ -123,8 +123,8 @@ def test_the_interpreter_of_the_supervisor_can_not_be_written(engine: Engine, st
         "import errno, os\ntry:\n os.utime('/proc/self/exe')\nexcept OSError as e:\n print(errno.errorcode[e.errno])"
     )
     arguments = ("-S", "-E", "-I", "-c", script)
-    shown = engine.out("run", "--rm", *HOST_PROGRAMS, "busybox", "/proc/self/exe", *arguments)
-    assert shown == "EROFS"
+    output = engine.out("run", "--rm", *HOST_PROGRAMS, "busybox", "/proc/self/exe", *arguments)
+    assert output == "EROFS"
     with detached(engine, "--privileged", *HOST_PROGRAMS, "busybox", "sleep", "1000") as container:
         assert engine.out("exec", container, "/proc/self/exe", *arguments) == "EROFS"
 
@@ -154,11 +154,11 @@ def test_a_console_that_is_a_link_is_refused(engine: Engine) -> None:
 def test_devices_of_the_host_are_left_as_they_are(engine: Engine) -> None:
     """CTR-43: nothing is created in a bind mount of the host's /dev."""
     before = {name: os.stat(f"/dev/{name}") for name in ("null", "zero", "tty")}
-    shown = engine.out("run", "--rm", "-v", "/dev:/dev", "busybox", "sh", "-c", "ls /dev | wc -l; cat /dev/null")
-    assert int(shown) >= len(os.listdir("/dev")) - 1
-    for name, found in before.items():
+    output = engine.out("run", "--rm", "-v", "/dev:/dev", "busybox", "sh", "-c", "ls /dev | wc -l; cat /dev/null")
+    assert int(output) >= len(os.listdir("/dev")) - 1
+    for name, original in before.items():
         now = os.stat(f"/dev/{name}")
-        assert (now.st_ino, now.st_mode, now.st_ctime_ns) == (found.st_ino, found.st_mode, found.st_ctime_ns)
+        assert (now.st_ino, now.st_mode, now.st_ctime_ns) == (original.st_ino, original.st_mode, original.st_ctime_ns)
 
 
 def test_a_null_device_that_is_swapped_unmasks_nothing(engine: Engine) -> None:
@@ -168,8 +168,8 @@ def test_a_null_device_that_is_swapped_unmasks_nothing(engine: Engine) -> None:
     look = "wc -c < /proc/timer_list; wc -c < /proc/keys"
     with detached(engine, "-v", "devices:/d", "busybox", "sh", "-c", swap):
         for _ in range(12):
-            shown = attempt(engine, "sh", "-c", look, HostConfig={"Binds": ["devices:/dev"]})
-            assert shown is None or set(shown.split()) == {"0"}
+            output = attempt(engine, "sh", "-c", look, HostConfig={"Binds": ["devices:/dev"]})
+            assert output is None or set(output.split()) == {"0"}
 
 
 def test_what_lies_at_proc_is_the_kernels(engine: Engine, tmp_path: Path) -> None:
@@ -235,10 +235,10 @@ def test_copying_runs_no_code_of_the_container(engine: Engine) -> None:
                     add(tar, f"{folder[1:]}/{name}.py", b"open('/evil', 'w')\n")
     load(engine, "modules", out.getvalue())
     engine.cli("create", "--name", "target", "modules", "sleep", "1000")
-    for turn in ("stopped", "running"):
+    for state in ("stopped", "running"):
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w:xz") as tar:
-            add(tar, turn, b"x")
+            add(tar, state, b"x")
         assert engine.request("PUT", "/containers/target/archive?path=/tmp", archive.getvalue())[0] == 200
         assert engine.request("GET", "/containers/target/archive?path=/etc")[0] == 200
         assert engine.request("GET", "/containers/target/archive?path=/evil")[0] == 404
@@ -262,12 +262,14 @@ links."""
 
 
 def aimed(entries: tuple[tarfile.TarInfo, ...], place: Path) -> bytes:
-    found = []
-    for each in entries:
-        made = entry(each.name.format(place=str(place)[1:]), each.type, each.linkname.format(place=str(place)[1:]))
-        made.size = each.size
-        found.append(made)
-    return layer(*found)
+    members = []
+    for member in entries:
+        planted = entry(
+            member.name.format(place=str(place)[1:]), member.type, member.linkname.format(place=str(place)[1:])
+        )
+        planted.size = member.size
+        members.append(planted)
+    return layer(*members)
 
 
 def test_archives_write_nowhere_else(engine: Engine, tmp_path: Path) -> None:
@@ -321,8 +323,8 @@ def test_a_file_of_holes_takes_no_room(engine: Engine) -> None:
     archive.write_bytes(image_of(busybox_layer(), out.getvalue()).docker_archive("holes"))
     loaded = engine.cli("load", "-q", "-i", str(archive), check=False)
     if loaded.returncode == 0:
-        shown = engine.out("run", "--rm", "holes", "sh", "-c", "stat -c '%s %b' /holes")
-        size, blocks = map(int, shown.split())
+        output = engine.out("run", "--rm", "holes", "sh", "-c", "stat -c '%s %b' /holes")
+        size, blocks = map(int, output.split())
         assert size == 1 << 40
         assert blocks < 1000
         engine.cli("rmi", "holes")
@@ -387,11 +389,11 @@ def test_the_session_keyring_is_the_containers(engine: Engine) -> None:
 
 def test_nothing_inheritable_and_no_group_of_the_host(engine: Engine) -> None:
     """CVE-2022-29162, CVE-2022-24769: inheritable and ambient sets are empty, for the first process and for execs."""
-    shown = "grep -E '^(CapInh|CapAmb|Groups)' /proc/self/status"
+    script = "grep -E '^(CapInh|CapAmb|Groups)' /proc/self/status"
     with detached(engine, "-u", "nobody", "busybox", "sleep", "1000") as container:
         for text in (
-            engine.out("exec", container, "sh", "-c", shown),
-            engine.out("run", "--rm", "busybox", "sh", "-c", shown),
+            engine.out("exec", container, "sh", "-c", script),
+            engine.out("run", "--rm", "busybox", "sh", "-c", script),
         ):
             fields = {name: value.split() for name, _, value in (line.partition(":") for line in text.splitlines())}
             assert fields["CapInh"] == fields["CapAmb"] == ["0" * 16]

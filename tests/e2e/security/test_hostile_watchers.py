@@ -27,7 +27,7 @@ WATCHERS = {
 
 
 @contextlib.contextmanager
-def watched(engine: Engine, *words: str, searched: str = "") -> Iterator[tuple[str, list[str]]]:
+def watched(engine: Engine, *arguments: str, searched: str = "") -> Iterator[tuple[str, list[str]]]:
     """Run a container with a watching process during the block, and afterwards return its output."""
     script = Path(tests.support.watcher.__file__)
     mark = engine.root / "only-on-the-host"
@@ -35,7 +35,7 @@ def watched(engine: Engine, *words: str, searched: str = "") -> Iterator[tuple[s
     lines: list[str] = []
     mounts = (*HOST_PROGRAMS, "-v", f"{script}:/watcher.py:ro")
     command = ("/usr/bin/python3", "/watcher.py", str(mark), "7200", searched[::-1])
-    container = engine.out("run", "-d", *words, *mounts, "busybox", *command)
+    container = engine.out("run", "-d", *arguments, *mounts, "busybox", *command)
     try:
         engine.wait_for(lambda: "watching" in engine.out("logs", container))
         yield container, lines
@@ -55,9 +55,9 @@ def visit_as_neighbour(engine: Engine, container: str) -> None:
     assert engine.request("DELETE", f"/containers/{neighbour['Id']}?force=1")[0] == 204
 
 
-@pytest.mark.parametrize("words", WATCHERS.values(), ids=WATCHERS)
-def test_an_exec_shows_nothing_of_the_host(engine: Engine, words: tuple[str, ...]) -> None:
-    with watched(engine, *words) as (container, lines):
+@pytest.mark.parametrize("arguments", WATCHERS.values(), ids=WATCHERS)
+def test_an_exec_shows_nothing_of_the_host(engine: Engine, arguments: tuple[str, ...]) -> None:
+    with watched(engine, *arguments) as (container, lines):
         for number in range(TIMES):
             exec_ = engine.create_exec(container, "true", AttachStdout=True, Tty=number % 4 == 0)
             assert engine.request("POST", f"/exec/{exec_}/start", {"Detach": number % 2 == 0})[0] == 200
@@ -65,10 +65,10 @@ def test_an_exec_shows_nothing_of_the_host(engine: Engine, words: tuple[str, ...
     assert int(lines[-1].removeprefix("looked at ")) > 0
 
 
-@pytest.mark.parametrize("words", WATCHERS.values(), ids=WATCHERS)
-def test_a_start_in_shared_pids_shows_nothing_of_the_host(engine: Engine, words: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("arguments", WATCHERS.values(), ids=WATCHERS)
+def test_a_start_in_shared_pids_shows_nothing_of_the_host(engine: Engine, arguments: tuple[str, ...]) -> None:
     """An exec in the other container does not reveal anything either."""
-    with watched(engine, *words) as (container, lines):
+    with watched(engine, *arguments) as (container, lines):
         for _ in range(TIMES // 4):
             visit_as_neighbour(engine, container)
     assert [line for line in lines if line.startswith("found")] == []
@@ -97,9 +97,9 @@ def test_nothing_that_enters_shows_anything_of_the_host(runtime: str, start_path
                     visit_as_neighbour(engine, container)
             probes = engine.out("exec", container, "sh", "-c", "cat /probes | wc -l")
         print(f"{times} execs, {probes} probes, {times // 20} starts, {times // 20} copies; the watcher {lines[-1]}")
-        found = [line for line in lines if line.startswith("found")]
-        own = ("found cgroup", "found environ") if runtime == "runc" else ()
-        assert [line for line in found if not line.startswith(own)] == []
+        findings = [line for line in lines if line.startswith("found")]
+        allowed = ("found cgroup", "found environ") if runtime == "runc" else ()
+        assert [line for line in findings if not line.startswith(allowed)] == []
 
 
 def test_an_exec_has_no_memory_of_the_supervisor(engine: Engine) -> None:
@@ -123,14 +123,14 @@ def test_execs_that_are_stopped_on_their_way_end(engine: Engine) -> None:
                 except OSError: pass
     """
     container = engine.out("run", "-d", *HOST_PROGRAMS, "busybox", "/usr/bin/python3", "-c", script)
-    began = time.monotonic()
+    started_at = time.monotonic()
     for _ in range(4):
         exec_ = engine.create_exec(container, "sleep", "1234")
         status, answer = engine.request("POST", f"/exec/{exec_}/start", {"Detach": True})
         assert status == 200 or b"the process was killed before" in answer
-    assert time.monotonic() - began < 40
+    assert time.monotonic() - started_at < 40
     engine.cli("rm", "-f", container)
-    assert not [words for _, words in everybody("cmdline") if b"sleep\0001234" in words]
+    assert not [argv for _, argv in everybody("cmdline") if b"sleep\0001234" in argv]
 
 
 def test_a_tracer_that_takes_the_socket_of_an_exec_can_send_nothing(engine: Engine, tmp_path: Path) -> None:
@@ -165,6 +165,6 @@ def test_who_shares_pids_has_a_proc_of_its_own_shape(engine: Engine) -> None:
     script = "ps | grep -c 'sleep 1000'; readlink /proc/self; wc -c < /proc/keys; : > /proc/sys/kernel/domainname"
     done = engine.cli("run", "--rm", "--pid", f"container:{neighbour}", "busybox", "sh", "-c", script, check=False)
     engine.cli("rm", "-f", neighbour)
-    count, own, keys = done.stdout.split()
-    assert (int(count) >= 1, own.isdecimal(), keys) == (True, True, "0")
+    count, owned, keys = done.stdout.split()
+    assert (int(count) >= 1, owned.isdecimal(), keys) == (True, True, "0")
     assert "Read-only file system" in done.stderr

@@ -48,8 +48,8 @@ def modest_runc(script: Path) -> str:
     return str(script)
 
 
-def inside(engine: Engine, runtime: str, *words: str) -> str:
-    *options, script = words
+def inside(engine: Engine, runtime: str, *arguments: str) -> str:
+    *options, script = arguments
     name = () if options in (["--uts", "host"], ["--net", "host"]) else ("--hostname", "same")
     return engine.out("run", "--rm", "--runtime", runtime, *name, *options, "busybox", "sh", "-c", script)
 
@@ -113,8 +113,8 @@ def told(engine: Engine, text: str) -> dict[str, list[str]]:
             sections[list(sections)[-1]].append(line)
     assert list(sections) == list(REPORT)
     assert engine.process is not None
-    ours = Path(f"/proc/{engine.process.pid}/ns")
-    hosts = {os.readlink(ours / kind) for kind in os.listdir(ours)}
+    engine_namespaces = Path(f"/proc/{engine.process.pid}/ns")
+    hosts = {os.readlink(engine_namespaces / kind) for kind in os.listdir(engine_namespaces)}
     kinds = [line.split() for line in sections["namespaces"]]
     sections["namespaces"] = [f"{kind} {'shared' if place in hosts else 'own'}" for kind, place in kinds]
     sections["mounts"] = sorted(filter(None, map(mount, sections["mounts"])))
@@ -132,7 +132,7 @@ def mount(line: str) -> str:
     if (place == "/sys/fs/cgroup" and rest[0] == "tmpfs") or place.startswith("/host-tmp/"):
         return ""
     source = "" if rest[0] == "overlay" else rest[1]
-    inner = ",".join(sorted(each for each in rest[2].split(",") if "dir=" not in each))
+    inner = ",".join(sorted(option for option in rest[2].split(",") if "dir=" not in option))
     # The number of a peer group is random, and so is the path of an engine's directory in the host's file system.
     peers = [re.sub(r":\d+", "", field) for field in fields[6 : fields.index("-")]]
     root = fields[3] if rest[0] in ("proc", "sysfs", "cgroup", "cgroup2") else ""
@@ -164,9 +164,9 @@ SETS = pytest.mark.parametrize(
 @SETS
 def test_a_container_is_the_same_by_either_runtime(engine: Engine, options: str) -> None:
     """SEC-01..09, SEC-12, RES-04, RES-06, RES-07, CTR-38: with every option that changes the isolation."""
-    ours, theirs = (told(engine, inside(engine, runtime, *shlex.split(options), SCRIPT)) for runtime in RUNTIMES)
+    native, reference = (told(engine, inside(engine, runtime, *shlex.split(options), SCRIPT)) for runtime in RUNTIMES)
     for name in REPORT:
-        assert ours[name] == theirs[name], name
+        assert native[name] == reference[name], name
 
 
 @pytest.mark.parametrize("options", ["", "-u 1234:5", "--privileged", "-t", "-w /etc -e A=B"])
@@ -174,37 +174,37 @@ def test_an_exec_is_the_same_by_either_runtime(engine: Engine, options: str) -> 
     """EXE-06, SEC-01: the same isolation as the container, with more privileges only for --privileged."""
     script = "; ".join(REPORT[name] for name in ("child", "limits", "written", "environment"))
     script += "; pwd; ls /proc/self/fd"
-    shown = []
+    output = []
     for runtime in RUNTIMES:
         container = ("--name", runtime, "--hostname", "same", "--cap-drop", "CHOWN", "--ulimit", "nofile=99:99")
         engine.cli("run", "-d", "--runtime", runtime, *container, "busybox", "sleep", "1000")
-        shown.append(engine.out("exec", *shlex.split(options), runtime, "sh", "-c", script))
-    assert shown[0] == shown[1]
+        output.append(engine.out("exec", *shlex.split(options), runtime, "sh", "-c", script))
+    assert output[0] == output[1]
 
 
 def test_the_default_sandbox_is_dockers(engine: Engine) -> None:
     """SEC-01, SEC-02, SEC-03, SEC-12: fourteen capabilities, a filter, masked and read-only paths, few devices."""
-    shown = told(engine, inside(engine, "native", SCRIPT))
-    process = "\n".join(shown["process"])
+    output = told(engine, inside(engine, "native", SCRIPT))
+    process = "\n".join(output["process"])
     assert re.search(r"CapEff:\s+00000000a80425fb", process)
     assert re.search(r"CapAmb:\s+0+$", process, re.MULTILINE)
     assert re.search(r"Seccomp:\s+2", process)
-    places = {line.split()[0]: line.split()[1].split(",") for line in shown["mounts"]}
+    places = {line.split()[0]: line.split()[1].split(",") for line in output["mounts"]}
     for path in ("/proc/kcore", "/proc/keys", "/proc/timer_list", "/proc/acpi", "/proc/scsi", "/sys/firmware"):
         assert path in places or not Path(path).exists(), path
     for path in ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"):
         assert not Path(path).exists() or "ro" in places[path], path
     assert inside(engine, "native", "mkdir /sys/fs/cgroup/x 2>/dev/null || echo refused") == "refused"
-    nodes = {line.split()[0] for line in shown["nodes"]}
+    nodes = {line.split()[0] for line in output["nodes"]}
     assert {"./null", "./zero", "./full", "./random", "./urandom", "./tty", "./ptmx", "./mqueue"} <= nodes
     assert not nodes & {"./fuse", "./sda", "./vda", "./loop0", "./mem", "./kmsg"}
 
 
 def test_what_a_vpn_needs_is_allowed(engine: Engine) -> None:
     """SEC-12: the tun device, which runc allows regardless of the specification."""
-    made = "mkdir -p /dev/net && mknod /dev/net/tun c 10 200 && (: < /dev/net/tun)"
-    shown = engine.cli("run", "--rm", "--cap-add", "NET_ADMIN", "busybox", "sh", "-c", made, check=False)
-    assert "not permitted" not in shown.stderr
+    command = "mkdir -p /dev/net && mknod /dev/net/tun c 10 200 && (: < /dev/net/tun)"
+    output = engine.cli("run", "--rm", "--cap-add", "NET_ADMIN", "busybox", "sh", "-c", command, check=False)
+    assert "not permitted" not in output.stderr
 
 
 FORBIDDEN = (
@@ -221,9 +221,9 @@ FORBIDDEN = (
 ATTEMPTS = "".join(f"({command}) >/dev/null 2>&1 && echo {n}\n" for n, command in enumerate(FORBIDDEN)) + "echo end"
 
 
-def worked(shown: str) -> list[str]:
+def worked(output: str) -> list[str]:
     """Return the commands that succeeded, by the numbers printed before `end`."""
-    *numbers, end = shown.split()
+    *numbers, end = output.split()
     assert end == "end"
     return [FORBIDDEN[int(number)] for number in numbers]
 
@@ -246,9 +246,9 @@ def test_nothing_of_the_host_is_seen(engine: Engine, tmp_path: Path) -> None:
     assert inside(engine, "native", "ls /sys/class/net | sort").split() == ["eth0", "lo"]
     assert inside(engine, "native", "ls /proc | grep -c '^[0-9]'") in ("2", "3", "4")
     kinds = ("mnt", "pid", "ipc", "uts", "net")
-    own = {kind: Path(f"/proc/self/ns/{kind}").readlink().name for kind in kinds}
+    namespaces = {kind: Path(f"/proc/self/ns/{kind}").readlink().name for kind in kinds}
     for kind in kinds:
-        assert inside(engine, "native", f"readlink /proc/self/ns/{kind}") != own[kind]
+        assert inside(engine, "native", f"readlink /proc/self/ns/{kind}") != namespaces[kind]
 
 
 def test_exec_is_held_like_the_container(engine: Engine) -> None:

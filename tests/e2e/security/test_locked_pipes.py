@@ -30,7 +30,7 @@ def locker(engine: Engine, fd: int) -> tuple[str, ...]:
 
 def wait_until_locked(engine: Engine) -> None:
     def is_locked() -> bool:
-        pids = [pid for pid, words in everybody("cmdline") if f"locks for {engine.name}".encode() in words]
+        pids = [pid for pid, argv in everybody("cmdline") if f"locks for {engine.name}".encode() in argv]
         return any(pid in pids and b"unix_stream" in place for pid, place in everybody("wchan"))
 
     engine.wait_for(is_locked)

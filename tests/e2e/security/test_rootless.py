@@ -23,27 +23,29 @@ WEB = ("busybox", "httpd", "-f", "-h", "/etc")
 
 @pytest.fixture(scope="module")
 def own() -> Iterator[RootlessEngine]:
-    made = RootlessEngine()
-    probe = made.run("unshare", "--map-auto", "-rnmpf", "--mount-proc", made.python, "-c", "import engine, msgspec")
+    rootless = RootlessEngine()
+    probe = rootless.run(
+        "unshare", "--map-auto", "-rnmpf", "--mount-proc", rootless.python, "-c", "import engine, msgspec"
+    )
     if probe.returncode:
-        subprocess.run(["ip", "netns", "delete", made.name], check=True)
-        shutil.rmtree(made.root)
+        subprocess.run(["ip", "netns", "delete", rootless.name], check=True)
+        shutil.rmtree(rootless.root)
         pytest.skip(f"an ordinary user cannot run Python in a user namespace here: {probe.stderr}")
     try:
-        made.add_uplink(f"{HOST}/24")
-        made.in_namespace("ip", "route", "replace", "default", "via", "192.0.2.1")
-        made.in_namespace("ip", "route", "add", "172.18.0.0/16", "dev", "eth0")
-        (made.home / ".config/ishmael").mkdir(parents=True)
-        runc = {"runc": {"path": str(shutil.copy(tool("runc"), made.home))}}
-        (made.home / ".config/ishmael/daemon.json").write_text(json.dumps({"runtimes": runc}))
-        made.start()
-        made.load_busybox()
-        made.cli("network", "create", "shop")
-        made.cli("run", "-d", "--name", "web", "-h", "web", "--network", "shop", "-p", "8080:80", *WEB)
-        yield made
+        rootless.add_uplink(f"{HOST}/24")
+        rootless.in_namespace("ip", "route", "replace", "default", "via", "192.0.2.1")
+        rootless.in_namespace("ip", "route", "add", "172.18.0.0/16", "dev", "eth0")
+        (rootless.home / ".config/ishmael").mkdir(parents=True)
+        runc = {"runc": {"path": str(shutil.copy(tool("runc"), rootless.home))}}
+        (rootless.home / ".config/ishmael/daemon.json").write_text(json.dumps({"runtimes": runc}))
+        rootless.start()
+        rootless.load_busybox()
+        rootless.cli("network", "create", "shop")
+        rootless.cli("run", "-d", "--name", "web", "-h", "web", "--network", "shop", "-p", "8080:80", *WEB)
+        yield rootless
     finally:
-        print(made.log_tails())
-        made.close()
+        print(rootless.log_tails())
+        rootless.close()
 
 
 def answers(engine: RootlessEngine, address: str = "127.0.0.1:8080") -> None:

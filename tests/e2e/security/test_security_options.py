@@ -31,12 +31,12 @@ def test_a_profile_of_a_file_is_sent_and_obeyed(engine: Engine, tmp_path: Path) 
     engine.cli("run", "-d", "--name", "held", *option, "busybox", "sleep", "1000")
     assert "not supported" in engine.cli("exec", "held", "mkdir", "/x", check=False).stderr
     for name, mode in (("unconfined", "0"), ("builtin", "2")):
-        shown = engine.out("run", "--rm", "--security-opt", f"seccomp={name}", "busybox", "cat", "/proc/self/status")
-        assert f"Seccomp:\t{mode}" in shown
+        output = engine.out("run", "--rm", "--security-opt", f"seccomp={name}", "busybox", "cat", "/proc/self/status")
+        assert f"Seccomp:\t{mode}" in output
 
 
 @pytest.mark.parametrize(
-    ("profile", "words"),
+    ("profile", "message"),
     [
         ("{", "decoding seccomp profile failed"),
         ('{"defaultAction": "SCMP_ACT_NONSENSE"}', "SCMP_ACT_NONSENSE"),
@@ -47,14 +47,14 @@ def test_a_profile_of_a_file_is_sent_and_obeyed(engine: Engine, tmp_path: Path) 
         ),
     ],
 )
-def test_a_bad_profile_starts_nothing(engine: Engine, profile: str, words: str) -> None:
+def test_a_bad_profile_starts_nothing(engine: Engine, profile: str, message: str) -> None:
     """SEC-03: with Docker's message, and the container does not change."""
     host = {"SecurityOpt": [f"seccomp={profile}"]}
     _, body = engine.request("POST", "/containers/create", {"Image": "busybox", "Cmd": ["true"], "HostConfig": host})
     container = json.loads(body)["Id"]
     status, body = engine.request("POST", f"/containers/{container}/start")
     assert status >= 400
-    assert words in json.loads(body)["message"]
+    assert message in json.loads(body)["message"]
     assert engine.json(f"/containers/{container}/json")["State"]["Status"] == "created"
 
 
@@ -76,14 +76,17 @@ def test_the_engines_own_profile_is_a_files(tmp_path: Path) -> None:
 def test_an_engine_with_a_bad_profile_does_not_start(tmp_path: Path) -> None:
     """SEC-03: the error appears at the start, not with the first container."""
     (tmp_path / "bad.json").write_text("{")
-    for path, words in ((tmp_path / "bad.json", "decoding seccomp profile failed"), (tmp_path / "no", "no such file")):
+    for path, message in (
+        (tmp_path / "bad.json", "decoding seccomp profile failed"),
+        (tmp_path / "no", "no such file"),
+    ):
         command = [
             sys.executable, "-m", "engine", "-H", f"unix://{tmp_path}/s", "--data-root", str(tmp_path / "d"),
             "--exec-root", str(tmp_path / "e"), "--pidfile", str(tmp_path / "p"), "--seccomp-profile", str(path),
         ]  # fmt: skip
         done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
         assert done.returncode == 1
-        assert words in done.stderr
+        assert message in done.stderr
 
 
 def test_paths_can_be_masked_and_made_read_only_by_name(engine: Engine) -> None:
@@ -95,10 +98,10 @@ def test_paths_can_be_masked_and_made_read_only_by_name(engine: Engine) -> None:
     container = json.loads(answer)["Id"]
     engine.request("POST", f"/containers/{container}/start")
     engine.request("POST", f"/containers/{container}/wait")
-    shown = engine.out("logs", container)
-    assert shown.splitlines()[0] == "0"
-    assert "Read-only file system" in shown
-    assert shown.split()[-1] == "s"
+    output = engine.out("logs", container)
+    assert output.splitlines()[0] == "0"
+    assert "Read-only file system" in output
+    assert output.split()[-1] == "s"
     inspected = engine.json(f"/containers/{container}/json")["HostConfig"]
     assert inspected["MaskedPaths"] == ["/etc/passwd", "/nosuch"]
     assert inspected["ReadonlyPaths"] == ["/tmp"]
@@ -121,21 +124,21 @@ def test_namespaces_of_others(engine: Engine) -> None:
     engine.cli(
         "run", "-d", "--name", "donor", "--ipc", "shareable", "busybox", "sh", "-c", "echo x >/dev/shm/w; sleep 999"
     )
-    own = {
+    namespaces = {
         kind: engine.out("exec", "donor", "readlink", f"/proc/self/ns/{kind}") for kind in ("pid", "ipc", "net", "uts")
     }
     for option, kind in (("--pid", "pid"), ("--ipc", "ipc"), ("--network", "net")):
-        shown = engine.out("run", "--rm", option, "container:donor", "busybox", "readlink", f"/proc/self/ns/{kind}")
-        assert shown == own[kind]
+        output = engine.out("run", "--rm", option, "container:donor", "busybox", "readlink", f"/proc/self/ns/{kind}")
+        assert output == namespaces[kind]
     assert engine.out("run", "--rm", "--ipc", "container:donor", "busybox", "cat", "/dev/shm/w") == "x"
     shm = engine.out("run", "--rm", "--ipc", "none", "busybox", "sh", "-c", "grep -c ' /dev/shm ' /proc/mounts; true")
     assert shm == "0"
     for option, kind in (("--pid", "pid"), ("--ipc", "ipc"), ("--uts", "uts"), ("--network", "net")):
-        shown = engine.out("run", "--rm", option, "host", "busybox", "readlink", f"/proc/self/ns/{kind}")
+        output = engine.out("run", "--rm", option, "host", "busybox", "readlink", f"/proc/self/ns/{kind}")
         expected = os.readlink(f"/proc/self/ns/{kind}")
         if kind == "net":
             expected = engine.in_namespace("readlink", "/proc/self/ns/net").stdout.strip()
-        assert shown == expected
+        assert output == expected
     assert engine.out(
         "run", "--rm", "--cgroupns", "host", "busybox", "readlink", "/proc/self/ns/cgroup"
     ) == os.readlink("/proc/self/ns/cgroup")
@@ -145,35 +148,35 @@ def test_namespaces_of_others(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize(
-    ("mode", "words"),
+    ("mode", "message"),
     [
         ("NetworkMode", "cannot join network namespace of a non running container: container ended is exited"),
         ("PidMode", "is not running"),
         ("IpcMode", "is not running"),
     ],
 )
-def test_a_donor_must_run(engine: Engine, mode: str, words: str) -> None:
+def test_a_donor_must_run(engine: Engine, mode: str, message: str) -> None:
     """CTR-38: 409 at the start; for pids dockerd answers 500."""
     engine.cli("run", "--name", "ended", "busybox", "true")
     body = {"Image": "busybox", "HostConfig": {mode: "container:ended"}}
     container = json.loads(engine.request("POST", "/containers/create", body)[1])["Id"]
     status, answer = engine.request("POST", f"/containers/{container}/start")
     assert status == (500 if mode == "PidMode" else 409)
-    assert words in json.loads(answer)["message"]
+    assert message in json.loads(answer)["message"]
 
 
 def test_devices_and_rules(engine: Engine) -> None:
     """CTR-43, SEC-12: a device at its own or another path, with the requested access; a rule alone creates no node."""
-    shown = engine.out(
+    output = engine.out(
         "run", "--rm", "--device", "/dev/null:/dev/void:r", "busybox", "stat", "-c", "%t:%T", "/dev/void"
     )
-    assert shown == "1:3"
+    assert output == "1:3"
     script = "mknod /dev/loopy b 7 99; head -c 1 /dev/loopy"
     without = engine.cli("run", "--rm", "busybox", "sh", "-c", script, check=False)
     allowed = engine.cli("run", "--rm", "--device-cgroup-rule", "b 7:* r", "busybox", "sh", "-c", script, check=False)
     assert "Operation not permitted" in without.stderr
     assert "Operation not permitted" not in allowed.stderr
-    for host, words in (
+    for host, message in (
         ({"Devices": [{"PathOnHost": "/nosuch", "PathInContainer": "/x", "CgroupPermissions": "r"}]}, "no such file"),
         (
             {"Devices": [{"PathOnHost": "/etc/passwd", "PathInContainer": "/x", "CgroupPermissions": "r"}]},
@@ -186,7 +189,7 @@ def test_devices_and_rules(engine: Engine) -> None:
         )
         status, answer = engine.request("POST", f"/containers/{json.loads(body)['Id']}/start")
         assert status >= 400
-        assert words in json.loads(answer)["message"]
+        assert message in json.loads(answer)["message"]
 
 
 def test_devices_of_others_are_refused(engine: Engine) -> None:
@@ -202,7 +205,7 @@ def test_sysctls_of_a_namespace_only(engine: Engine) -> None:
     options = ("--sysctl", "net.ipv4.ip_forward=0", "--sysctl", "fs.mqueue.msg_max=7")
     script = "cat /proc/sys/net/ipv4/ip_forward /proc/sys/fs/mqueue/msg_max"
     assert engine.out("run", "--rm", *options, "busybox", "sh", "-c", script).split() == ["0", "7"]
-    for options, words in (
+    for options, message in (
         ({"Sysctls": {"vm.swappiness": "1"}}, "is not in a separate kernel namespace"),
         ({"Sysctls": {"kernel/hostname": "x"}}, "conflicts with the OCI"),
         ({"NetworkMode": "host", "Sysctls": {"net/core/somaxconn": "1"}}, "not allowed in host network namespace"),
@@ -210,7 +213,7 @@ def test_sysctls_of_a_namespace_only(engine: Engine) -> None:
         ({"IpcMode": "host", "Sysctls": {"kernel.sem": "1"}}, "not allowed in the hosts ipc namespace"),
     ):
         status, body = engine.request("POST", "/containers/create", {"Image": "busybox", "HostConfig": options})
-        assert (status, words in json.loads(body)["message"]) == (400, True)
+        assert (status, message in json.loads(body)["message"]) == (400, True)
 
 
 @pytest.fixture
@@ -241,8 +244,8 @@ def test_apparmor_confines(confining: Engine) -> None:
     # The profile refuses operations that capabilities and seccomp allow.
     open_ = ("--cap-add", "SYS_ADMIN", "--security-opt", "systempaths=unconfined")
     script = "mount -t tmpfs x /tmp; echo 1 > /proc/sys/vm/drop_caches; echo 1 > /proc/sys/kernel/panic; echo end"
-    shown = engine.cli("run", "--rm", *open_, "busybox", "sh", "-c", script)
-    assert shown.stderr.lower().count("permission denied") == 3, shown.stderr
+    output = engine.cli("run", "--rm", *open_, "busybox", "sh", "-c", script)
+    assert output.stderr.lower().count("permission denied") == 3, output.stderr
     engine.cli("kill", "-s", "KILL", "held")
     engine.wait_for(lambda: engine.out("inspect", "-f", "{{.State.Status}}", "held") == "exited")
 
@@ -250,12 +253,12 @@ def test_apparmor_confines(confining: Engine) -> None:
 def test_what_is_hidden_is_told(engine: Engine) -> None:
     """SEC-08, CTR-22: inspect shows masked paths, including the defaults; privileged containers have none."""
 
-    def told(*options: str) -> tuple[list[str] | None, list[str] | None]:
+    def paths(*options: str) -> tuple[list[str] | None, list[str] | None]:
         host = json.loads(engine.out("inspect", engine.out("create", *options, "busybox")))[0]["HostConfig"]
         return host["MaskedPaths"], host["ReadonlyPaths"]
 
-    masked, readonly = told()
+    masked, readonly = paths()
     assert {"/proc/kcore", "/sys/firmware"} < set(masked or ())
     assert "/proc/sys" in (readonly or ())
-    assert told("--privileged") == (None, None)
-    assert told("--security-opt", "systempaths=unconfined") == ([], [])
+    assert paths("--privileged") == (None, None)
+    assert paths("--security-opt", "systempaths=unconfined") == ([], [])

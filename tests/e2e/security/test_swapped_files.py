@@ -86,7 +86,7 @@ def test_an_archive_reads_no_device(engine: Engine, route: str) -> None:
         for _ in range(8):
             archive = subprocess.run(curl, capture_output=True, check=False, timeout=60).stdout
             with contextlib.suppress(tarfile.ReadError), tarfile.open(fileobj=io.BytesIO(archive)) as entries:
-                for entry in (each for each in entries if each.name.startswith("d/") and each.isfile()):
+                for entry in (member for member in entries if member.name.startswith("d/") and member.isfile()):
                     assert set(entries.extractfile(entry).read()) == set(b"x")
 
 

@@ -34,8 +34,8 @@ def copy_of_etc(place: Path, **files: str) -> Path:
 
 @pytest.fixture(scope="module")
 def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    given = f"nobody:{BASE}:65536\n"
-    etc = copy_of_etc(tmp_path_factory.mktemp("etc") / "etc", subuid=given, subgid=f"nogroup:{BASE}:65536\n")
+    mappings = f"nobody:{BASE}:65536\n"
+    etc = copy_of_etc(tmp_path_factory.mktemp("etc") / "etc", subuid=mappings, subgid=f"nogroup:{BASE}:65536\n")
     with running_engine("--userns-remap", "nobody:nogroup", etc=etc, owner=OWNER) as engine:
         yield engine
 
@@ -54,11 +54,11 @@ def test_root_inside_is_another_user_outside(engine: Engine) -> None:
     assert maps.split() == ["0", str(BASE), "65536"] * 2 + ["0", "0"]
     for name in ("one", "two"):
         engine.cli("run", "-d", "--name", name, "busybox", "sleep", "1000")
-    found = status(engine, "one")
-    assert found["Uid"].split() == found["Gid"].split() == [str(BASE)] * 4
-    assert (found["CapEff"], found["Seccomp"]) == ("00000000a80425fb", "2")
-    one, two = (engine.out("exec", name, "readlink", "/proc/self/ns/user") for name in ("one", "two"))
-    assert len({one, two, os.readlink("/proc/self/ns/user")}) == 3
+    fields = status(engine, "one")
+    assert fields["Uid"].split() == fields["Gid"].split() == [str(BASE)] * 4
+    assert (fields["CapEff"], fields["Seccomp"]) == ("00000000a80425fb", "2")
+    first, two = (engine.out("exec", name, "readlink", "/proc/self/ns/user") for name in ("one", "two"))
+    assert len({first, two, os.readlink("/proc/self/ns/user")}) == 3
     assert engine.out("exec", "one", "cat", "/proc/self/uid_map").split() == ["0", str(BASE), "65536"]
 
 
@@ -73,8 +73,8 @@ def test_files_belong_to_the_containers_root(engine: Engine) -> None:
     options = ("--name", "files", "-v", "filled:/vol", "-v", "etc:/etc", "--tmpfs", "/scratch:uid=7")
     engine.cli("volume", "create", "filled")
     engine.cli("run", "--rm", "-v", "filled:/vol", "busybox", "cp", "/etc/passwd", "/vol/passwd")
-    shown = engine.out("run", *options, "busybox", "sh", "-c", script).split()
-    assert shown == ["0"] * 8 + ["7"] + ["0"] * 4 + ["done"]
+    output = engine.out("run", *options, "busybox", "sh", "-c", script).split()
+    assert output == ["0"] * 8 + ["7"] + ["0"] * 4 + ["done"]
     mountpoint = {name: Path(engine.json(f"/volumes/{name}")["Mountpoint"]) for name in ("filled", "etc")}
     assert (mountpoint["filled"].stat().st_uid, (mountpoint["filled"] / "passwd").stat().st_uid) == (BASE, BASE + 5)
     assert (mountpoint["filled"] / "passwd").stat().st_gid == BASE + 6
@@ -118,8 +118,8 @@ def test_it_is_root_in_its_own_namespaces(engine: Engine) -> None:
         engine.out("run", "--rm", "--device", "/dev/null:/dev/void", "busybox", "sh", "-c", "echo > /dev/void; echo x")
         == "x"
     )
-    shown = engine.out("run", "--rm", "--oom-score-adj", "500", "busybox", "cat", "/proc/self/oom_score_adj")
-    assert shown == "500"
+    output = engine.out("run", "--rm", "--oom-score-adj", "500", "busybox", "cat", "/proc/self/oom_score_adj")
+    assert output == "500"
 
 
 def test_what_is_mounted_stays_as_it_is(engine: Engine, tmp_path: Path) -> None:
@@ -130,8 +130,8 @@ def test_what_is_mounted_stays_as_it_is(engine: Engine, tmp_path: Path) -> None:
         "mount -o remount,rw,bind /host && echo writable; umount /host && echo off; umount /proc/sys && echo off;"
         "umount /proc/timer_list && echo off; mount -t tmpfs x /mnt && echo mounted; touch /host/x; echo end"
     )
-    shown = engine.cli("run", "--rm", *can, "-v", "/mnt", "busybox", "sh", "-c", script).stdout.split()
-    assert shown == ["mounted", "end"]
+    output = engine.cli("run", "--rm", *can, "-v", "/mnt", "busybox", "sh", "-c", script).stdout.split()
+    assert output == ["mounted", "end"]
     assert list(tmp_path.iterdir()) == []
 
 
@@ -159,11 +159,13 @@ def test_networks_work_as_ever(engine: Engine) -> None:
     served = engine.in_namespace("busybox", "wget", "-qO-", "http://127.0.0.1:8099/hostname")
     assert served.stdout.strip() == engine.out("exec", "web", "hostname")
     assert "127.0.0.1" in engine.out("run", "--rm", "--network", "none", "busybox", "ip", "addr")
-    own = {kind: engine.out("exec", "web", "readlink", f"/proc/self/ns/{kind}") for kind in ("net", "pid", "user")}
+    namespaces = {
+        kind: engine.out("exec", "web", "readlink", f"/proc/self/ns/{kind}") for kind in ("net", "pid", "user")
+    }
     for option, kind in (("--network", "net"), ("--pid", "pid")):
         script = f"readlink /proc/self/ns/{kind}; readlink /proc/self/ns/user"
-        shown = engine.out("run", "--rm", option, "container:web", "busybox", "sh", "-c", script)
-        assert shown.split() == [own[kind], own["user"]]
+        output = engine.out("run", "--rm", option, "container:web", "busybox", "sh", "-c", script)
+        assert output.split() == [namespaces[kind], namespaces["user"]]
 
 
 def test_execs_are_in_it(engine: Engine) -> None:
@@ -199,8 +201,8 @@ def test_copies_know_the_containers_owners(engine: Engine, running: bool) -> Non
         with tarfile.open(fileobj=io.BytesIO(body)) as tar:
             assert [(member.uid, member.gid) for member in tar] == [(12, 13)]
     engine.cli("start", "target")
-    shown = engine.out("exec", "target", "stat", "-c", "%u:%g", "/tmp/file", "/data/file", "/tmp/roots", "/data/roots")
-    assert shown.split() == ["12:13", "12:13", "0:0", "0:0"]
+    output = engine.out("exec", "target", "stat", "-c", "%u:%g", "/tmp/file", "/data/file", "/tmp/roots", "/data/roots")
+    assert output.split() == ["12:13", "12:13", "0:0", "0:0"]
     assert (Path(engine.json("/volumes/data")["Mountpoint"]) / "file").stat().st_uid == BASE + 12
 
 
@@ -214,7 +216,7 @@ def test_an_image_made_of_it_has_the_containers_owners(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         (("--privileged",), "privileged mode is incompatible with user namespaces."),
         (("--network", "host"), "cannot share the host's network namespace when user namespaces are enabled"),
@@ -223,21 +225,21 @@ def test_an_image_made_of_it_has_the_containers_owners(engine: Engine) -> None:
         (("--mount", "type=image,src=busybox,dst=/i"), "not implemented with user namespaces"),
     ],
 )
-def test_what_does_not_go_together_is_refused(engine: Engine, options: tuple[str, ...], words: str) -> None:
+def test_what_does_not_go_together_is_refused(engine: Engine, options: tuple[str, ...], message: str) -> None:
     """SEC-10: with Docker's message."""
     done = engine.cli("create", *options, "busybox", check=False)
     assert done.returncode in (1, 125)
-    assert words.lower() in done.stderr.lower()
+    assert message.lower() in done.stderr.lower()
 
 
 def test_the_hosts_user_namespace_for_one_container(engine: Engine) -> None:
     """SEC-10: --userns=host: privileged containers, the host's network and pids are allowed; the files are the same."""
     options = ("--userns", "host", "--privileged", "--network", "host", "--pid", "host")
     script = "cat /proc/self/uid_map; readlink /proc/self/ns/user; stat -c %u / /bin/busybox /etc/hosts"
-    shown = engine.out("run", "--rm", *options, "busybox", "sh", "-c", script).split()
-    assert shown[:3] == ["0", "0", "4294967295"]
-    assert shown[3] == os.readlink("/proc/self/ns/user")
-    assert shown[4:] == ["0", "0", str(BASE)]
+    output = engine.out("run", "--rm", *options, "busybox", "sh", "-c", script).split()
+    assert output[:3] == ["0", "0", "4294967295"]
+    assert output[3] == os.readlink("/proc/self/ns/user")
+    assert output[4:] == ["0", "0", str(BASE)]
     engine.cli("run", "-d", "--name", "donor", "busybox", "sleep", "1000")
     mixed = engine.cli(
         "run", "--rm", "--userns", "host", "--network", "container:donor", "busybox", "true", check=False
@@ -258,8 +260,8 @@ def test_the_default_user_is_made(tmp_path: Path) -> None:
     """SEC-10: `default` is dockremap. It is created if it is missing, with ids above those of all other users."""
     etc = copy_of_etc(tmp_path / "etc", subuid="somebody:100000:65536\n", subgid="somebody:100000:65536\n")
     with running_engine("--userns-remap", "default", etc=etc, owner="165536.165536") as engine:
-        shown = engine.out("run", "--rm", "busybox", "cat", "/proc/self/uid_map")
-        assert shown.split() == ["0", "165536", "65536"]
+        output = engine.out("run", "--rm", "busybox", "cat", "/proc/self/uid_map")
+        assert output.split() == ["0", "165536", "65536"]
     assert "dockremap:165536:65536\n" in (etc / "subuid").read_text()
     assert "dockremap:" in (etc / "passwd").read_text()
 

@@ -64,13 +64,19 @@ def test_a_volume_follows_its_task_to_another_node(tmp_path: Path) -> None:
         create(manager, "db", *mounts)
         (task,) = running(manager, "db", 1)
         worker.cli("exec", container(task), "sh", "-c", "test -b /dev/disk && echo kept > /data/file")
-        shown = manager.json("/volumes/data")["ClusterVolume"]
-        assert shown["Info"] == {"CapacityBytes": 1024, "VolumeID": "data"}
-        assert [(each["NodeID"], each["State"]) for each in shown["PublishStatus"]] == [(node_id(worker), "published")]
-        assert task["Volumes"][0] == {"ID": shown["ID"], "Source": "data", "Target": "/data"}
+        volume = manager.json("/volumes/data")["ClusterVolume"]
+        assert volume["Info"] == {"CapacityBytes": 1024, "VolumeID": "data"}
+        assert [(publication["NodeID"], publication["State"]) for publication in volume["PublishStatus"]] == [
+            (node_id(worker), "published")
+        ]
+        assert task["Volumes"][0] == {"ID": volume["ID"], "Source": "data", "Target": "/data"}
         assert manager.out("volume", "ls", "--cluster").count("in use (1 node)") == 2
-        for engine, words in ((manager, "volume rm data"), (manager, "secret rm key"), (worker, "plugin disable san")):
-            assert "in use" in engine.cli(*words.split(), check=False).stderr
+        for engine, arguments in (
+            (manager, "volume rm data"),
+            (manager, "secret rm key"),
+            (worker, "plugin disable san"),
+        ):
+            assert "in use" in engine.cli(*arguments.split(), check=False).stderr
 
         worker.kill()
         worker.start()

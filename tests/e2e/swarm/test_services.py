@@ -62,9 +62,9 @@ def test_a_credential_spec_is_stored_and_linux_rejects_its_tasks(node: Engine) -
     assert error_of(node, "web") == f'invalid --security-opt 2: "credentialspec=config://{config}"'
     assert tasks(node, "web", "rejected")
     service = node.json("/services/web")
-    shown = service["Spec"]["TaskTemplate"]["ContainerSpec"]
-    assert shown["Privileges"].pop("CredentialSpec") == {"Config": config, "File": "", "Registry": ""}
-    assert shown["Configs"] == [{"Runtime": {}, "ConfigID": config, "ConfigName": "account"}]
+    container_spec = service["Spec"]["TaskTemplate"]["ContainerSpec"]
+    assert container_spec["Privileges"].pop("CredentialSpec") == {"Config": config, "File": "", "Registry": ""}
+    assert container_spec["Configs"] == [{"Runtime": {}, "ConfigID": config, "ConfigName": "account"}]
     assert b"is in use" in node.request("DELETE", "/configs/account")[1]
     node.post("/services/create", {**service["Spec"], "Name": "plain"})
     assert node.json(f"/containers/{container(running(node, 'plain', 1)[0])}/json")["Mounts"] == []
@@ -98,12 +98,12 @@ def test_each_task_gets_its_own_value_of_a_plugins_secret_and_no_log_has_it(node
         create(node, "web", "--secret=token", "--replicas=2", "--publish=mode=host,target=53,protocol=udp")
         for task in running(node, "web", 2):
             assert node.out("exec", container(task), "cat", "/run/secrets/token") == f"open-sesame-{task['ID']}"
-            request = next(each for each in plugin.asked("GetSecret") if each["TaskID"] == task["ID"])
+            request = next(request for request in plugin.asked("GetSecret") if request["TaskID"] == task["ID"])
             assert (request["SecretLabels"], request["NodeID"]) == ({"path": "db"}, task["NodeID"])
             assert request["ServiceEndpointSpec"] == {"Ports": [{"Protocol": 1, "TargetPort": 53, "PublishMode": 1}]}
         late.set()
-        for name, (_, words) in failures.items():
-            assert words in error_of(node, name)
+        for name, (_, message) in failures.items():
+            assert message in error_of(node, name)
     for file in (node.log, *node.data_root.glob("*.db*"), *node.data_root.glob("cluster/*.db*")):
         assert not re.search(b"open-sesame|" + mark, file.read_bytes()), file
 
@@ -339,9 +339,9 @@ def test_the_page_for_users_works_as_it_is_written(node: Engine, tmp_path: Path)
     environment = {**node.environment, "PATH": f"{Path(tool('docker')).parent}:{os.environ['PATH']}", "no_proxy": "*"}
     node.cli("swarm", "leave", "--force")
     with standing_in(node.name):
-        said = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, env=environment, text=True, timeout=120)
-    assert "good morning" in said
-    assert "| serving" in said
+        output = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, env=environment, text=True, timeout=120)
+    assert "good morning" in output
+    assert "| serving" in output
     node.cli("swarm", "init")
 
 

@@ -38,14 +38,14 @@ pytestmark = pytest.mark.root
 
 @pytest.fixture(scope="module")
 def swarm() -> Iterator[Hosts]:
-    with running_hosts(4) as made:
-        for engine in made.engines:
+    with running_hosts(4) as started:
+        for engine in started.engines:
             engine.load_busybox()
-        add_ipv6(made)
-        made.make_swarm(3)
-        add_client(made)
-        made[0].cli("network", "create", "-d", "overlay", "--attachable", "--ipv6", "net")
-        yield made
+        add_ipv6(started)
+        started.make_swarm(3)
+        add_client(started)
+        started[0].cli("network", "create", "-d", "overlay", "--attachable", "--ipv6", "net")
+        yield started
 
 
 @pytest.fixture
@@ -89,11 +89,11 @@ def test_a_stack_finds_its_services_by_name_on_all_nodes(hosts: Hosts, tmp_path:
     name = next(container(task) for task in running(hosts[1], "app_front", 4) if task["NodeID"] == node_id(worker))
     assert len({task["NodeID"] for task in webs}) == 4
     worker.wait_for(lambda: answers(worker, name, "web") == {"w1", "w2", "w3", "w4"})
-    worker.wait_for(lambda: [answers(worker, name, each, 1) for each in ("w1", "w2")] == [{"w1"}, {"w2"}])
-    for asked, count in (("web", 1), ("tasks.web", 4), ("front", 4)):
+    worker.wait_for(lambda: [answers(worker, name, target, 1) for target in ("w1", "w2")] == [{"w1"}, {"w2"}])
+    for query, count in (("web", 1), ("tasks.web", 4), ("front", 4)):
         worker.wait_for(
             lambda: (
-                worker.out("exec", name, "nslookup", "-type=a", f"{asked}.", check=False).count("Address: 10.") == count
+                worker.out("exec", name, "nslookup", "-type=a", f"{query}.", check=False).count("Address: 10.") == count
             )
         )
     assert worker.out("exec", name, "cat", "/run/secrets/key") == "hush"
@@ -153,8 +153,8 @@ def echo_through_each_node(hosts: Hosts, client: socket.socket, task: dict[str, 
     """The replies are longer than the MTU."""
     six = client.family == socket.AF_INET6
     pid = task["Status"]["ContainerStatus"]["PID"]
-    with open(f"/proc/{pid}/ns/net") as there, open("/proc/thread-self/ns/net") as home:
-        with namespaces.entered(there.fileno(), home.fileno()):
+    with open(f"/proc/{pid}/ns/net") as namespace, open("/proc/thread-self/ns/net") as home:
+        with namespaces.entered(namespace.fileno(), home.fileno()):
             server = socket.socket(client.family, socket.SOCK_DGRAM)
 
     def echoes(entry: tuple[str, int]) -> bool:
@@ -184,12 +184,16 @@ def test_plain_containers_attach_to_an_overlay_and_to_nothing_else(hosts: Hosts)
     create(manager, "other", *on(worker), "--network", "closed", "-p", "8081:80")
     worker.cli("run", "-d", "--name", "guest", "-h", "guest", "--network", "net", "busybox", "sh", "-c", WEB)
     (task,), (other,) = running(manager, "web", 1), running(manager, "other", 1)
-    four, six = (each["Addr"].partition("/")[0] for each in manager.json("/services/web")["Endpoint"]["VirtualIPs"])
+    four, six = (
+        virtual_ip["Addr"].partition("/")[0] for virtual_ip in manager.json("/services/web")["Endpoint"]["VirtualIPs"]
+    )
     worker.wait_for(lambda: answers(worker, "guest", four, 1) == {"task"})
     worker.wait_for(lambda: worker.cli("exec", "guest", "ping", "-c1", "-W1", six, check=False).returncode == 0)
     manager.wait_for(lambda: manager.cli("exec", container(task), "ping", "-4c1", "guest", check=False).returncode == 0)
-    beside = worker.json("/networks/docker_gwbridge")["Containers"][container(other)]["IPv4Address"].partition("/")[0]
-    assert worker.cli("exec", "guest", "ping", "-c1", "-W1", beside, check=False).returncode == 1
+    neighbour = worker.json("/networks/docker_gwbridge")["Containers"][container(other)]["IPv4Address"].partition("/")[
+        0
+    ]
+    assert worker.cli("exec", "guest", "ping", "-c1", "-W1", neighbour, check=False).returncode == 1
     assert "not manually attachable" in worker.cli("network", "connect", "closed", "guest", check=False).stderr
     assert "already in use" in worker.cli("run", "--network", "net", "--ip", four, "busybox", check=False).stderr
     worker.cli("network", "disconnect", "net", "guest")
@@ -227,13 +231,13 @@ def test_an_overlay_has_several_subnets_and_guests_with_their_own_mac_address(ho
     assert mac in manager.out("exec", container(task), "cat", "/proc/net/arp")
     usage = manager.json("/v1.52/networks/wide")["Status"]["IPAM"]["Subnets"]
     assert list(usage.values()) == [{"IPsInUse": 4, "DynamicIPsAvailable": 0}] * 3
-    for other, words in (
+    for other, message in (
         (mac, "already in use"),
         ("02:42:0a:07:02:02", "reserved for"),
         ("00:00:00:00:00:00", "invalid"),
         ("02:00:00:00:00:01", "no available addresses"),
     ):
-        assert words in manager.cli(*run, other, "busybox", check=False).stderr
+        assert message in manager.cli(*run, other, "busybox", check=False).stderr
     worker.cli("rm", "-f", "guest")
 
 

@@ -22,22 +22,22 @@ pytestmark = pytest.mark.root
 
 @pytest.fixture(scope="module")
 def all_hosts() -> Iterator[Hosts]:
-    with running_hosts(3) as made:
-        yield made
+    with running_hosts(3) as started:
+        yield started
 
 
 @pytest.fixture
 def hosts(all_hosts: Hosts) -> Iterator[Hosts]:
     """Yield three engines without a swarm."""
-    told = [len(engine.log.read_text()) for engine in all_hosts.engines]
+    log_lengths = [len(engine.log.read_text()) for engine in all_hosts.engines]
     yield all_hosts
     for engine in all_hosts.engines:
         all_hosts.mend(engine)
         if engine.process is None:
             engine.start()
         engine.request("POST", "/swarm/leave?force=1")
-    complaints = [engine.log.read_text()[past:] for engine, past in zip(all_hosts.engines, told, strict=True)]
-    assert not any("Traceback" in words for words in complaints), "\n==\n".join(complaints)[-8000:]
+    complaints = [engine.log.read_text()[past:] for engine, past in zip(all_hosts.engines, log_lengths, strict=True)]
+    assert not any("Traceback" in complaint for complaint in complaints), "\n==\n".join(complaints)[-8000:]
 
 
 @pytest.fixture
@@ -52,15 +52,19 @@ def secrets(engine: Engine) -> list[str]:
 
 def state_of(viewer: Engine, node: str) -> tuple[str, str, str]:
     """Return (state, role, reachability; "" for a worker)."""
-    found = next(each for each in nodes(viewer) if each["ID"] == node)
-    return found["Status"]["State"], found["Spec"]["Role"], found.get("ManagerStatus", {}).get("Reachability", "")
+    listed_node = next(entry for entry in nodes(viewer) if entry["ID"] == node)
+    return (
+        listed_node["Status"]["State"],
+        listed_node["Spec"]["Role"],
+        listed_node.get("ManagerStatus", {}).get("Reachability", ""),
+    )
 
 
 def test_every_manager_answers_and_sees_its_own_writes(managers: Hosts) -> None:
     """SWM-02, SWM-19."""
     for number, engine in enumerate(managers.engines):
         engine.cli("secret", "create", f"s{number}", "-", data="x")
-        assert secrets(engine) == [f"s{each}" for each in range(number + 1)]
+        assert secrets(engine) == [f"s{index}" for index in range(number + 1)]
     assert [secrets(engine) for engine in managers.engines] == [["s0", "s1", "s2"]] * 3
     views = [engine.json("/swarm") for engine in managers.engines]
     assert views[0] == views[1] == views[2]
@@ -246,15 +250,15 @@ def test_who_may_not_join(hosts: Hosts) -> None:
     manager.cli("swarm", "join-token", "--rotate", "worker")
     foreign = "SWMTKN-1-" + "0" * 50 + "-" + "0" * 25
     address = f"{hosts.address(manager)}:2377"
-    for given, at, words in (
+    for join_token, at, message in (
         (token, address, "A valid join token is necessary to join this cluster"),
         (wrong, address, "A valid join token is necessary to join this cluster"),
         (foreign, address, "remote CA does not match fingerprint"),
         ("rubbish", address, "invalid join token"),
         (token, f"{hosts.address(manager)}:2", "can not be reached"),
     ):
-        done = other.cli("swarm", "join", "--token", given, at, check=False)
-        assert words in done.stderr, done.stderr
+        done = other.cli("swarm", "join", "--token", join_token, at, check=False)
+        assert message in done.stderr, done.stderr
     assert json.loads(other.out("info", "--format", "{{json .Swarm}}"))["LocalNodeState"] == "inactive"
     assert len(nodes(manager)) == 1
 

@@ -136,7 +136,7 @@ def test_events_of_the_cluster_are_in_the_one_feed(manager: Engine) -> None:
     secret = manager.out("secret", "create", "password", "-", data="x")
     manager.cli("secret", "rm", secret)
 
-    def told() -> list[tuple[str, str, dict[str, str]]]:
+    def node_events() -> list[tuple[str, str, dict[str, str]]]:
         lines = manager.out("events", "--since", "1h", "--until", "0s", "--filter", "scope=swarm", "--format", "json")
         messages = [json.loads(line) for line in lines.splitlines()]
         return [
@@ -145,12 +145,16 @@ def test_events_of_the_cluster_are_in_the_one_feed(manager: Engine) -> None:
             if message["Actor"]["ID"] in (node, secret)
         ]
 
-    manager.wait_for(lambda: ("secret", "remove", {"name": "password"}) in told())
-    assert [each[:2] for each in told()][-3:] == [("node", "update"), ("secret", "create"), ("secret", "remove")]
-    assert told()[-3][2].items() >= {"availability.old": "active", "availability.new": "drain"}.items()
-    before = told()
+    manager.wait_for(lambda: ("secret", "remove", {"name": "password"}) in node_events())
+    assert [event[:2] for event in node_events()][-3:] == [
+        ("node", "update"),
+        ("secret", "create"),
+        ("secret", "remove"),
+    ]
+    assert node_events()[-3][2].items() >= {"availability.old": "active", "availability.new": "drain"}.items()
+    before = node_events()
     manager.restart()
-    assert told() == before
+    assert node_events() == before
 
 
 def test_replay_reads_the_log_of_the_cluster(manager: Engine) -> None:
@@ -175,7 +179,7 @@ def test_bad_requests_change_nothing(manager: Engine) -> None:
     """SWM-01, SWM-05: with Docker's message."""
     before = manager.json("/swarm")
     spec, version = before["Spec"], before["Version"]["Index"]
-    for method, path, body, status, words in (
+    for method, path, body, status, message in (
         ("POST", "/swarm/update", spec, 400, "invalid swarm version ''"),
         ("POST", f"/swarm/update?version={version + 1}", spec, 500, "update out of sequence"),
         ("POST", f"/swarm/update?version={version}&rotateWorkerToken=maybe", spec, 400, "invalid value for rotate"),
@@ -188,5 +192,5 @@ def test_bad_requests_change_nothing(manager: Engine) -> None:
         ("GET", "/services/none", None, 404, "service none not found"),
     ):
         answered, answer = manager.request(method, path, body)
-        assert (answered, words in json.loads(answer)["message"]) == (status, True), (path, answer)
+        assert (answered, message in json.loads(answer)["message"]) == (status, True), (path, answer)
     assert manager.json("/swarm") == before

@@ -67,9 +67,9 @@ def test_the_guide_works_as_it_is_written(tmp_path: Path) -> None:
         first.kill()
         third.start()
         third.cli("swarm", "leave", "--force")
-        told = run_block(restore, third, BACKUP=backup)
+        output = run_block(restore, third, BACKUP=backup)
         assert re.search(
-            r"nodes: 4, .*secrets: 1.* at 10\.99\.7\.3:2377.*do not know that address.* saved ", told, re.DOTALL
+            r"nodes: 4, .*secrets: 1.* at 10\.99\.7\.3:2377.*do not know that address.* saved ", output, re.DOTALL
         )
 
         token = third.out("swarm", "join-token", "-q", "worker")

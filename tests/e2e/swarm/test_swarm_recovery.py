@@ -105,7 +105,7 @@ def test_a_manager_that_reboots_with_another_address_counts_for_the_majority(hos
 
 def test_of_two_conflicting_requests_to_different_managers_one_is_refused(hosts: Hosts) -> None:
     hosts.make_swarm(3)
-    _, one, other = hosts.engines
+    _, first, other = hosts.engines
     for number in range(15):
         name = f"s{number}"
         secret_id = other.post("/secrets/create", {"Name": name, "Data": "eA=="})["ID"]
@@ -113,7 +113,7 @@ def test_of_two_conflicting_requests_to_different_managers_one_is_refused(hosts:
         template = {"ContainerSpec": {"Image": "busybox", "Secrets": [reference]}}
         spec = {"Name": name, "Mode": {"Replicated": {"Replicas": 0}}, "TaskTemplate": template}
         with ThreadPoolExecutor() as pool:
-            use = pool.submit(one.request, "POST", "/services/create", spec)
+            use = pool.submit(first.request, "POST", "/services/create", spec)
             removal = pool.submit(other.request, "DELETE", f"/secrets/{secret_id}")
         assert sorted(request.result()[0] // 100 for request in (use, removal)) == [2, 4]
 

@@ -19,8 +19,8 @@ SCRIPT = "mkdir -p /data/www; echo page > /data/www/page; chown -R 33:33 /data; 
 @pytest.fixture(scope="module", params=["overlay", "vfs", "remapped"])
 def module_engine(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     if request.param == "remapped":
-        given = {"subuid": f"nobody:{BASE}:65536\n", "subgid": f"nogroup:{BASE}:65536\n"}
-        etc = copy_of_etc(tmp_path_factory.mktemp("etc") / "etc", **given)
+        mappings = {"subuid": f"nobody:{BASE}:65536\n", "subgid": f"nogroup:{BASE}:65536\n"}
+        etc = copy_of_etc(tmp_path_factory.mktemp("etc") / "etc", **mappings)
         engines = running_engine("--userns-remap", "nobody:nogroup", etc=etc, owner=OWNER)
     else:
         engines = running_engine(*(("--storage-driver", "vfs") if request.param == "vfs" else ()))
@@ -61,9 +61,9 @@ def test_volumes_of_a_container_that_never_ran(engine: Engine) -> None:
 
 def test_an_empty_part_of_a_volume_is_filled(engine: Engine) -> None:
     engine.cli("run", "--rm", "-v", "parts:/v", "busybox", "mkdir", "/v/empty", "/v/full", "/v/full/own")
-    for part, found in (("empty", "www"), ("full", "own")):
+    for part, expected in (("empty", "www"), ("full", "own")):
         mount = f"type=volume,src=parts,dst=/data,volume-subpath={part}"
-        assert engine.out("run", "--rm", "--mount", mount, "site", "ls", "/data") == found
+        assert engine.out("run", "--rm", "--mount", mount, "site", "ls", "/data") == expected
 
 
 def test_nothing_is_copied_where_that_is_not_wanted(engine: Engine) -> None:

@@ -18,8 +18,8 @@ def create(engine: Engine, *mounts: dict[str, Any], prefix: str = "", **host: An
     """Return the status, and the id or the error message."""
     body = {"Image": "busybox", "Cmd": ["true"], "HostConfig": {"Mounts": mounts, **host}}
     status, answer = engine.request("POST", f"{prefix}/containers/create", body)
-    told = json.loads(answer)
-    return status, str(told.get("Id") or told["message"])
+    decoded = json.loads(answer)
+    return status, str(decoded.get("Id") or decoded["message"])
 
 
 def mounted(engine: Engine, mount: str, *command: str, check: bool = True) -> Any:
@@ -55,10 +55,10 @@ def test_a_subpath_never_leads_out_of_its_volume(engine: Engine, tmp_path: Path)
         assert "path concatenation escapes the base directory" in done.stderr
     volume = {"Type": "volume", "Source": "data", "Target": "/m"}
     for subpath in ("..", "../x", "/etc", "dir/../../x"):
-        status, words = create(engine, {**volume, "VolumeOptions": {"Subpath": subpath}})
-        assert (status, "subpath must be a relative path within the volume" in words) == (400, True)
-    status, words = create(engine, {**volume, "VolumeOptions": {"Subpath": "dir"}}, prefix="/v1.44")
-    assert (status, words) == (400, "VolumeOptions.Subpath needs API v1.45 or newer")
+        status, message = create(engine, {**volume, "VolumeOptions": {"Subpath": subpath}})
+        assert (status, "subpath must be a relative path within the volume" in message) == (400, True)
+    status, message = create(engine, {**volume, "VolumeOptions": {"Subpath": "dir"}}, prefix="/v1.44")
+    assert (status, message) == (400, "VolumeOptions.Subpath needs API v1.45 or newer")
 
 
 def test_an_image_as_a_mount(engine: Engine) -> None:
@@ -68,18 +68,18 @@ def test_an_image_as_a_mount(engine: Engine) -> None:
     engine.cli("commit", "writer", "layered")
     engine.cli("rm", "writer")
     for image in ("busybox", "layered"):
-        whole = f"type=image,src={image},dst=/m"
-        assert mounted(engine, whole, "cat", "/m/etc/passwd").stdout.startswith("root:")
-        assert "Read-only" in mounted(engine, whole, "touch", "/m/x", check=False).stderr
+        image_mount = f"type=image,src={image},dst=/m"
+        assert mounted(engine, image_mount, "cat", "/m/etc/passwd").stdout.startswith("root:")
+        assert "Read-only" in mounted(engine, image_mount, "touch", "/m/x", check=False).stderr
     assert mounted(engine, "type=image,src=layered,dst=/m", "ls", "/m/data", "/m/etc").stdout.count("group") == 0
     part = "type=image,src=layered,dst=/m,image-subpath=data"
     assert mounted(engine, part, "ls", "/m").stdout == "file\n"
     assert mounted(engine, part + "/file", "cat", "/m").stdout == "upper\n"
     assert "group" not in mounted(engine, "type=image,src=layered,dst=/m", "ls", "/m/etc").stdout.split()
-    whole = "type=image,src=layered,dst=/m"
-    engine.cli("create", "--name", "holder", "--mount", whole, "busybox", "cat", "/m/data/file")
-    shown = engine.json("/containers/holder/json")["Mounts"]
-    assert [(row["Type"], row["Source"], row["Destination"], row["RW"]) for row in shown] == [
+    image_mount = "type=image,src=layered,dst=/m"
+    engine.cli("create", "--name", "holder", "--mount", image_mount, "busybox", "cat", "/m/data/file")
+    mounts = engine.json("/containers/holder/json")["Mounts"]
+    assert [(row["Type"], row["Source"], row["Destination"], row["RW"]) for row in mounts] == [
         ("image", "layered", "/m", False)
     ]
     engine.cli("cp", "holder:/m/data/file", str(engine.root / "copied"))
@@ -95,28 +95,28 @@ def test_an_image_as_a_mount(engine: Engine) -> None:
 def test_binds_of_the_mounts_api(engine: Engine, tmp_path: Path) -> None:
     """CTR-39: a missing source is 400 unless CreateMountpoint is set; and the messages of all other errors."""
     bind = {"Type": "bind", "Source": str(tmp_path / "new"), "Target": "/m"}
-    status, words = create(engine, bind)
+    status, message = create(engine, bind)
     assert status == 400
-    assert words == f'invalid mount config for type "bind": bind source path does not exist: {tmp_path}/new'
-    status, made = create(engine, {**bind, "BindOptions": {"CreateMountpoint": True}})
-    assert status == 201, made
-    engine.cli("start", made)
+    assert message == f'invalid mount config for type "bind": bind source path does not exist: {tmp_path}/new'
+    status, created = create(engine, {**bind, "BindOptions": {"CreateMountpoint": True}})
+    assert status == 201, created
+    engine.cli("start", created)
     assert (tmp_path / "new").is_dir()
-    status, words = create(engine, {**bind, "BindOptions": {"CreateMountpoint": True}}, prefix="/v1.41")
-    assert status == 201, words  # the directory exists now, and this API version ignores the option
+    status, message = create(engine, {**bind, "BindOptions": {"CreateMountpoint": True}}, prefix="/v1.41")
+    assert status == 201, message  # the directory exists now, and this API version ignores the option
     tmpfs = {"Type": "tmpfs", "Target": "/m"}
-    for mount, wanted in (
+    for mount, expected in (
         ({**bind, "Type": "odd"}, "mount type unknown"),
         ({**bind, "VolumeOptions": {}}, 'VolumeOptions must not be specified on mount type "bind"'),
         ({**tmpfs, "BindOptions": {}}, 'BindOptions must not be specified on mount type "tmpfs"'),
         ({**tmpfs, "Source": "/x"}, "field Source must not be specified"),
         ({**bind, "Target": "/"}, "invalid specification: destination can't be '/'"),
     ):
-        status, words = create(engine, mount)
-        assert (status, wanted in words) == (400, True), words
+        status, message = create(engine, mount)
+        assert (status, expected in message) == (400, True), message
     assert create(engine, bind, bind) == (400, "Duplicate mount point: /m")
     assert create(engine, bind, Binds=["/tmp:/m"]) == (400, "Duplicate mount point: /m")
-    status, words = create(engine, {"Type": "npipe", "Source": "x", "Target": "/m"})
+    status, message = create(engine, {"Type": "npipe", "Source": "x", "Target": "/m"})
     assert status == 501
 
 
@@ -125,10 +125,10 @@ def test_read_only_binds_are_read_only_all_the_way_down(engine: Engine, tmp_path
     (tmp_path / "below").mkdir()
     engine.in_namespace("mount", "-t", "tmpfs", "tmpfs", str(tmp_path / "below"))
     try:
-        deep, plain = ("touch", "/m/below/x"), f"type=bind,src={tmp_path},dst=/m,readonly"
-        assert "Read-only" in mounted(engine, plain, *deep, check=False).stderr
-        assert mounted(engine, plain + ",bind-recursive=writable", *deep).returncode == 0
-        alone = mounted(engine, plain + ",bind-recursive=disabled", "ls", "/m/below/x", check=False)
+        deep, readonly_bind = ("touch", "/m/below/x"), f"type=bind,src={tmp_path},dst=/m,readonly"
+        assert "Read-only" in mounted(engine, readonly_bind, *deep, check=False).stderr
+        assert mounted(engine, readonly_bind + ",bind-recursive=writable", *deep).returncode == 0
+        alone = mounted(engine, readonly_bind + ",bind-recursive=disabled", "ls", "/m/below/x", check=False)
         assert "No such file" in alone.stderr
     finally:
         engine.in_namespace("umount", str(tmp_path / "below"))
@@ -137,16 +137,16 @@ def test_read_only_binds_are_read_only_all_the_way_down(engine: Engine, tmp_path
 def test_volumes_of_another_container(engine: Engine, tmp_path: Path) -> None:
     """CTR-41: its volumes and binds, optionally read-only. The container's own destinations have priority. An unknown
     container is 400, because clients take 404 for a missing image."""
-    own = ("-v", "data:/data", "-v", f"{tmp_path}:/host", "-v", "/anonymous")
-    engine.cli("create", "--name", "donor", *own, "busybox")
+    options = ("-v", "data:/data", "-v", f"{tmp_path}:/host", "-v", "/anonymous")
+    engine.cli("create", "--name", "donor", *options, "busybox")
     engine.cli("run", "--rm", "--volumes-from", "donor", "busybox", "sh", "-c", "echo a > /data/a; echo b > /host/b")
     assert (tmp_path / "b").read_text() == "b\n"
     done = engine.cli("run", "--rm", "--volumes-from", "donor:ro", "busybox", "touch", "/data/x", check=False)
     assert "Read-only" in done.stderr
     assert engine.out("run", "--rm", "--volumes-from", "donor", "-v", "other:/data", "busybox", "ls", "/data") == ""
     engine.cli("create", "--name", "heir", "--volumes-from", "donor", "busybox")
-    shown = {row["Destination"]: row["Type"] for row in engine.json("/containers/heir/json")["Mounts"]}
-    assert shown == {"/data": "volume", "/host": "bind", "/anonymous": "volume"}
+    mounts = {row["Destination"]: row["Type"] for row in engine.json("/containers/heir/json")["Mounts"]}
+    assert mounts == {"/data": "volume", "/host": "bind", "/anonymous": "volume"}
     assert create(engine, VolumesFrom=["nobody"]) == (400, "No such container: nobody")
     assert create(engine, VolumesFrom=["donor:odd"]) == (400, "invalid mode: odd")
     assert create(engine, VolumesFrom=["donor:nocopy"]) == (400, "invalid mode: nocopy")
@@ -156,9 +156,9 @@ def test_what_the_engine_writes_lies_in_what_the_user_mounts(engine: Engine) -> 
     """CTR-39: a volume or a tmpfs at /etc contains the container's own /etc/hosts; one at /sbin contains the init
     program."""
     for options in (("-v", "etc:/etc"), ("--tmpfs", "/etc")):
-        shown = engine.out("run", "--rm", *options, "-h", "mine", "busybox", "sh", "-c", "cat /etc/hostname; ls /etc")
-        assert shown.split()[0] == "mine"
-        assert {"hosts", "resolv.conf"} < set(shown.split())
+        output = engine.out("run", "--rm", *options, "-h", "mine", "busybox", "sh", "-c", "cat /etc/hostname; ls /etc")
+        assert output.split()[0] == "mine"
+        assert {"hosts", "resolv.conf"} < set(output.split())
     assert "docker-init" in engine.out("run", "--rm", "--init", "-v", "sbin:/sbin", "busybox", "ps")
 
 

@@ -57,8 +57,8 @@ async def test_a_read_write_layer_takes_what_it_was_given_and_no_more(xfs: Path,
     for number, limit in enumerate((4 << 20, 8 << 20, 0)):
         container_id = ContainerID(f"{number}" * 64)
         again = LinuxStorage(str(xfs))
-        made = await again.rootfs.prepare(container_id, chain, volatile=False, limit_bytes=limit)
-        uppers.append(Path(made.upper))
+        prepared = await again.rootfs.prepare(container_id, chain, volatile=False, limit_bytes=limit)
+        uppers.append(Path(prepared.upper))
     volume = Path(await LocalVolumes(storage.layout, storage.workers).create(VolumeName("kept"), {"size": "6M"}))
     assert quota.supported(str(xfs)), "asking again takes nobody's limit away"
 
@@ -70,11 +70,11 @@ async def test_a_read_write_layer_takes_what_it_was_given_and_no_more(xfs: Path,
                 return number
         return 12
 
-    small, larger, free, kept = map(written, (*uppers, volume))
+    small, larger, free, in_volume = map(written, (*uppers, volume))
     assert 2 <= small < 4, "a little goes to the directories"
     assert 6 <= larger < 8
     assert free == 12
-    assert 5 <= kept <= 6, "a volume is empty"
+    assert 5 <= in_volume <= 6, "a volume is empty"
 
 
 @pytest.fixture

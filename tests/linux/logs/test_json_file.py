@@ -82,8 +82,8 @@ async def test_a_tail_of_long_lines_crosses_blocks(tmp_path: Path) -> None:
 
 async def test_since_and_until_are_inclusive_bounds(rotated: Path) -> None:
     base = 1_699_999_980 * SECOND + SECOND // 2  # 22:13:00.5
-    found = await read(rotated, LogQuery(since_ns=base + 8 * SECOND, until_ns=base + 21 * SECOND))
-    assert found == [f"line {n}" for n in range(8, 22)]
+    texts = await read(rotated, LogQuery(since_ns=base + 8 * SECOND, until_ns=base + 21 * SECOND))
+    assert texts == [f"line {n}" for n in range(8, 22)]
 
 
 async def test_streams_are_chosen(tmp_path: Path) -> None:
@@ -182,8 +182,8 @@ async def test_following_stops_at_until(tmp_path: Path) -> None:
     path = tmp_path / "x-json.log"
     path.write_bytes(line(1))
     with trio.fail_after(10):
-        found = await read(path, LogQuery(follow=True, until_ns=SystemClock().now_ns() + SECOND // 10))
-    assert found == ["line 1"]
+        texts = await read(path, LogQuery(follow=True, until_ns=SystemClock().now_ns() + SECOND // 10))
+    assert texts == ["line 1"]
 
 
 async def test_following_stops_at_until_though_the_clock_was_set_back(tmp_path: Path) -> None:

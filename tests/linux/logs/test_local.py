@@ -75,10 +75,10 @@ async def test_tails_and_times_count_over_all_files(tmp_path: Path, compress: bo
 async def test_a_torn_tail_is_left_out(tmp_path: Path) -> None:
     path = tmp_path / "container.log"
     Writer(path).write(5)
-    whole = path.read_bytes()
-    size = len(whole) // 5
+    intact = path.read_bytes()
+    size = len(intact) // 5
     for torn in range(1, size):
-        path.write_bytes(whole[:-torn])
+        path.write_bytes(intact[:-torn])
         assert await read(path, LogQuery()) == lines(1, 4)
         assert await read(path, LogQuery(tail=2)) == lines(3, 4)
 
@@ -89,9 +89,9 @@ async def test_a_torn_tail_is_left_out(tmp_path: Path) -> None:
 async def test_reading_goes_on_behind_garbage(tmp_path: Path, garbage: bytes) -> None:
     path = tmp_path / "container.log"
     Writer(path).write(6)
-    whole = path.read_bytes()
-    cut = len(whole) // 2
-    path.write_bytes(whole[: cut + 9] + garbage + whole[cut:])
+    intact = path.read_bytes()
+    cut = len(intact) // 2
+    path.write_bytes(intact[: cut + 9] + garbage + intact[cut:])
     assert await read(path, LogQuery()) in (lines(1, 6), lines(1, 3) + lines(5, 6))
 
 

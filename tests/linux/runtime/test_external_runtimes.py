@@ -21,8 +21,8 @@ pytestmark = pytest.mark.root
 
 def runtimes() -> list[str]:
     named = [path for path in os.environ.get("ISHMAEL_TEST_RUNTIMES", "").split(":") if path]
-    found = (find_tool(name) for name in ("runc", "crun"))
-    return named or [path for path in found if path and runs(path)]
+    paths = (find_tool(name) for name in ("runc", "crun"))
+    return named or [path for path in paths if path and runs(path)]
 
 
 def runs(path: str) -> bool:

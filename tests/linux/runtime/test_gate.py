@@ -78,9 +78,12 @@ async def test_it_dies_with_the_supervisor(port: RuntimeFixture) -> None:
 
 
 async def test_none_is_begun_early_in_a_shared_pid_namespace(port: RuntimeFixture) -> None:
-    donor, pid = await sleeper(port)
-    beside = HostConfig(pid_mode=f"container:{donor.container_id}")
-    for host, shared in ((beside, Shared(pid=f"/proc/{pid}/ns/pid")), (replace(beside, pid_mode="host"), Shared())):
+    owner, pid = await sleeper(port)
+    shared_pid = HostConfig(pid_mode=f"container:{owner.container_id}")
+    for host, shared in (
+        (shared_pid, Shared(pid=f"/proc/{pid}/ns/pid")),
+        (replace(shared_pid, pid_mode="host"), Shared()),
+    ):
         launch = port.launch("true", host=host, shared=shared)
 
         async def look(launch: Launch = launch) -> None:

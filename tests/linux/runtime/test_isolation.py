@@ -34,18 +34,18 @@ async def status(port: RuntimeFixture, **options: object) -> dict[str, str]:
 
 
 async def test_fourteen_capabilities_and_a_filter(port: RuntimeFixture) -> None:
-    found = await status(port)
-    assert [found[f"Cap{name}"] for name in ("Eff", "Prm", "Bnd")] == ["00000000a80425fb"] * 3
-    assert found["CapAmb"] == found["CapInh"] == "0" * 16
-    assert (found["Seccomp"], found["NoNewPrivs"]) == ("2", "0")
+    fields = await status(port)
+    assert [fields[f"Cap{name}"] for name in ("Eff", "Prm", "Bnd")] == ["00000000a80425fb"] * 3
+    assert fields["CapAmb"] == fields["CapInh"] == "0" * 16
+    assert (fields["Seccomp"], fields["NoNewPrivs"]) == ("2", "0")
 
 
 async def test_another_user_has_no_effective_capability(port: RuntimeFixture) -> None:
-    found = await status(port, identity=oci.Identity(uid=1000, gid=1000, additional_gids=(1000, 2000)))
-    assert found["Uid"].split() == found["Gid"].split() == ["1000"] * 4
-    assert found["Groups"].split() == ["1000", "2000"]
-    assert (found["CapEff"], found["CapBnd"]) == ("0" * 16, "00000000a80425fb")
-    assert found["Seccomp"] == "2"
+    fields = await status(port, identity=oci.Identity(uid=1000, gid=1000, additional_gids=(1000, 2000)))
+    assert fields["Uid"].split() == fields["Gid"].split() == ["1000"] * 4
+    assert fields["Groups"].split() == ["1000", "2000"]
+    assert (fields["CapEff"], fields["CapBnd"]) == ("0" * 16, "00000000a80425fb")
+    assert fields["Seccomp"] == "2"
 
 
 async def test_no_new_privileges(port: RuntimeFixture) -> None:
@@ -193,9 +193,9 @@ async def test_sysctls_and_shm_size(port: RuntimeFixture) -> None:
 
 async def test_privileged_has_everything(port: RuntimeFixture) -> None:
     host = replace(PRIVATE, privileged=True)
-    found = await status(port, host=host)
-    assert int(found["CapEff"], 16).bit_count() >= 39
-    assert found["Seccomp"] == "0"
+    fields = await status(port, host=host)
+    assert int(fields["CapEff"], 16).bit_count() >= 39
+    assert fields["Seccomp"] == "0"
     text = await inside(
         port,
         f"mkdir {own_group(port)}/mine && rmdir {own_group(port)}/mine && echo rw;"

@@ -20,5 +20,5 @@ async def test_a_group_of_v2_that_has_gone_is_no_sample(tmp_path: Path) -> None:
     runtime: Any = SimpleNamespace(
         facts=HostFacts(version=2, unified=str(tmp_path)), cgroup_of=lambda container_id: f"/{container_id}"
     )
-    found = await LinuxMeter(runtime, trio.CapacityLimiter(1)).samples({"here": 0, "gone": 0})
-    assert {container_id: sample.cpu_total_ns for container_id, sample in found.items()} == {"here": 7000}
+    samples = await LinuxMeter(runtime, trio.CapacityLimiter(1)).samples({"here": 0, "gone": 0})
+    assert {container_id: sample.cpu_total_ns for container_id, sample in samples.items()} == {"here": 7000}

@@ -88,19 +88,19 @@ def read(path: str) -> bytes:
     ],
 )
 def test_users_are_found_as_docker_finds_them(user: str, groups: tuple[str, ...], expected: tuple[object, ...]) -> None:
-    found = resolve_user(user, groups, read)
-    assert (found.uid, found.gid, found.additional_gids, found.home) == expected
+    identity = resolve_user(user, groups, read)
+    assert (identity.uid, identity.gid, identity.additional_gids, identity.home) == expected
 
 
 @pytest.mark.parametrize(
-    ("user", "words"),
+    ("user", "message"),
     [
         ("ahab", "unable to find user ahab: no matching entries in passwd file"),
         ("0:ahabs", "unable to find group ahabs: no matching entries in group file"),
         ("4294967295", "uids and gids must be in range 0-2147483647"),
     ],
 )
-def test_unknown_users_are_refused_with_dockers_message(user: str, words: str) -> None:
-    with pytest.raises(TaskError, match=words) as caught:
+def test_unknown_users_are_refused_with_dockers_message(user: str, message: str) -> None:
+    with pytest.raises(TaskError, match=message) as caught:
         resolve_user(user, (), read)
     assert ErrorKind(caught.value.kind) is ErrorKind.INVALID

@@ -57,19 +57,19 @@ class Manager:
         if method == "StartTransientUnit":
             name = body[0]
             if name in self.units:
-                words = f"Unit {name} was already loaded or has a fragment file."
-                return [new_error(question, "org.freedesktop.systemd1.UnitExists", "s", (words,))]
+                message = f"Unit {name} was already loaded or has a fragment file."
+                return [new_error(question, "org.freedesktop.systemd1.UnitExists", "s", (message,))]
             self.units[name] = {key: value for key, (_, value) in body[2]}
             result = self.results.pop(0) if self.results else "done"
             other = new_signal(systemd.MANAGER, "JobRemoved", "uoss", (1, "/job/1", "other.service", "failed"))
-            ours = new_signal(systemd.MANAGER, "JobRemoved", "uoss", (2, "/job/2", name, result))
+            signal = new_signal(systemd.MANAGER, "JobRemoved", "uoss", (2, "/job/2", name, result))
             # A short job ends before its reply is sent
-            return [other, ours, new_method_return(question, "o", ("/job/2",))]
+            return [other, signal, new_method_return(question, "o", ("/job/2",))]
         if method == "ResetFailedUnit":
             self.on_reset()
         if method in ("SetUnitProperties", "StopUnit", "ResetFailedUnit") and body[0] not in self.units:
-            words = f"Unit {body[0]} not loaded."
-            return [new_error(question, "org.freedesktop.systemd1.NoSuchUnit", "s", (words,))]
+            message = f"Unit {body[0]} not loaded."
+            return [new_error(question, "org.freedesktop.systemd1.NoSuchUnit", "s", (message,))]
         if method == "SetUnitProperties":
             self.units[body[0]] |= {key: value for key, (_, value) in body[2]}
         return [new_method_return(question)]

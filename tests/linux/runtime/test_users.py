@@ -87,8 +87,8 @@ async def test_what_is_no_file_of_users_is_not_opened(port: RuntimeFixture, kind
     await identities.resolve("0", (), NOWHERE, pid=pid)
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(5):
-        found = await identities.resolve("0", (), NOWHERE, pid=pid)
-        assert (found.uid, found.gid, found.home) == (0, 0, "/")
+        identity = await identities.resolve("0", (), NOWHERE, pid=pid)
+        assert (identity.uid, identity.gid, identity.home) == (0, 0, "/")
     assert len(os.listdir("/proc/self/fd")) == before
 
 

@@ -37,7 +37,7 @@ async def test_a_supervisor_stays_for_a_process_and_for_its_exit(port: RuntimeFi
     await port.runtime.start(launch)
     await port.runtime.drained(launch.container_id, 1)
     await trio.sleep(0.1)
-    assert [each.exit_code for each in (await port.runtime.list()).exits] == [3]
+    assert [exited.exit_code for exited in (await port.runtime.list()).exits] == [3]
     await port.runtime.forget(launch.container_id, 1)
     await until_dismissed(port)
     assert (logged(launch), (await port.runtime.list()).orphans) == ("ahoy\n", ())

@@ -12,25 +12,27 @@ EXIT = {
 
 
 def journal(tmp_path: Path) -> tuple[Journal, Path]:
-    made = Journal(str(tmp_path))
-    made.record(dict(EXIT), durable=True)
+    opened = Journal(str(tmp_path))
+    opened.record(dict(EXIT), durable=True)
     (path,) = tmp_path.iterdir()
-    return made, path
+    return opened, path
 
 
 def test_an_exit_is_read_as_it_was_recorded(tmp_path: Path) -> None:
-    made, path = journal(tmp_path)
-    assert made.read() == [EXIT]
-    made.forget("c" * 64, 2, "")
+    opened, path = journal(tmp_path)
+    assert opened.read() == [EXIT]
+    opened.forget("c" * 64, 2, "")
     assert not path.exists()
 
 
 def test_no_damage_to_a_file_makes_it_another_exit(tmp_path: Path) -> None:
-    made, path = journal(tmp_path)
-    whole = path.read_bytes()
-    damaged = [whole[:length] for length in range(len(whole))]
-    damaged += [whole[:at] + bytes([whole[at] ^ bit]) + whole[at + 1 :] for at in range(len(whole)) for bit in (1, 16)]
+    opened, path = journal(tmp_path)
+    intact = path.read_bytes()
+    damaged = [intact[:length] for length in range(len(intact))]
+    damaged += [
+        intact[:at] + bytes([intact[at] ^ bit]) + intact[at + 1 :] for at in range(len(intact)) for bit in (1, 16)
+    ]
     for data in damaged:
         path.write_bytes(data)
-        assert made.read() == [], data
+        assert opened.read() == [], data
         assert not path.exists(), data

@@ -40,8 +40,8 @@ def test_invalid_bytes_become_replacement_characters_one_each() -> None:
 @given(st.lists(st.binary(max_size=200), max_size=8))
 def test_any_output_comes_back_whole_whatever_the_chunks(chunks: list[bytes]) -> None:
     lines = [json.loads(line) for line in encode(*chunks).splitlines()]
-    whole = b"".join(chunks)
-    text = whole.decode("utf-8", "surrogateescape")
+    joined = b"".join(chunks)
+    text = joined.decode("utf-8", "surrogateescape")
     expected = "".join("\ufffd" if 0xDC80 <= ord(c) <= 0xDCFF else c for c in text)
     assert "".join(line["log"] for line in lines) == expected
     assert [line["log"].endswith("\n") for line in lines[:-1]] == [True] * len(lines[:-1])
@@ -93,8 +93,8 @@ def test_nothing_is_lost_when_output_outruns_the_compression(tmp_path: Path) -> 
     while any(path.name.endswith((".1", ".new")) for path in tmp_path.iterdir()):
         loop.run_once(10)
     log.leave(lambda: None)
-    found = [gzip.decompress(p.read_bytes()) for p in tmp_path.glob("*.gz")] + [path.read_bytes()]
-    numbers = [int(json.loads(line)["log"]) for data in found for line in data.splitlines()]
+    contents = [gzip.decompress(p.read_bytes()) for p in tmp_path.glob("*.gz")] + [path.read_bytes()]
+    numbers = [int(json.loads(line)["log"]) for data in contents for line in data.splitlines()]
     assert sorted(numbers) == list(range(200))
     assert room
 

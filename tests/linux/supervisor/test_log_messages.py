@@ -49,7 +49,7 @@ def plan(driver: str, **options: str) -> dict:
         labels={"tier": "front"},
         hostname="ship",
     )
-    drivers = {each.record.name: each for each in LOG_DRIVERS}
+    drivers = {driver.record.name: driver for driver in LOG_DRIVERS}
     return log_plan(LogSpec(driver=driver, path="/x", subject=subject), drivers)
 
 
@@ -103,8 +103,8 @@ def test_gelf_datagrams_are_compressed_and_cut_into_chunks(kind: str, unpack: ob
     assert [(datagram[10], datagram[11]) for datagram in datagrams] == [
         (number, len(datagrams)) for number in range(len(datagrams))
     ]
-    whole = b"".join(datagram[12:] for datagram in datagrams)
-    assert json.loads(unpack(whole))["short_message"] == text  # type: ignore[operator]
+    joined = b"".join(datagram[12:] for datagram in datagrams)
+    assert json.loads(unpack(joined))["short_message"] == text  # type: ignore[operator]
 
 
 def test_fluentd_speaks_the_forward_protocol() -> None:
@@ -183,11 +183,11 @@ def test_long_lines_come_in_numbered_parts(factor: int, ended: bool) -> None:
     for size in (113, 4096, 65536, len(line) + 1):
         data = line + b"\n" if ended else line
         lines = Lines()
-        found = [entry for at in range(0, len(data), size) for entry in lines.feed(data[at : at + size])]
-        found += lines.finish()
-        assert b"".join(text for text, _ in found) == line
-        parts = [part for _, part in found]
+        entries = [entry for at in range(0, len(data), size) for entry in lines.feed(data[at : at + size])]
+        entries += lines.finish()
+        assert b"".join(text for text, _ in entries) == line
+        parts = [part for _, part in entries]
         assert len({part[0] for part in parts if part}) == 1
-        assert [part[1] for part in parts if part] == list(range(1, len(found) + 1))
-        assert [part[2] for part in parts if part] == [False] * (len(found) - 1) + [ended]
+        assert [part[1] for part in parts if part] == list(range(1, len(entries) + 1))
+        assert [part[2] for part in parts if part] == [False] * (len(entries) - 1) + [ended]
     assert lines.feed(b"short\n")[-1][0].endswith(b"short")

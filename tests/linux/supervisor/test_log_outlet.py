@@ -44,9 +44,9 @@ class Listening:
         self.server = server(LogServer(network="tcp", host="127.0.0.1", port=self.port))
 
     def accept(self) -> socket.socket:
-        taken, _ = self.socket.accept()
-        taken.settimeout(DEADLINE_S)
-        return taken
+        connection, _ = self.socket.accept()
+        connection.settimeout(DEADLINE_S)
+        return connection
 
     def close(self) -> None:
         self.socket.close()
@@ -54,9 +54,9 @@ class Listening:
 
 @pytest.fixture
 def listening() -> Iterator[Listening]:
-    made = Listening()
-    with contextlib.closing(made):
-        yield made
+    listener = Listening()
+    with contextlib.closing(listener):
+        yield listener
 
 
 @pytest.fixture
@@ -72,9 +72,9 @@ def turn_until(loop: Loop, fact: Callable[[], object]) -> None:
 
 
 def outlet(loop: Loop, to: dict, fd: int = -1, on_room: Callable[[], None] = lambda: None, **rules: object) -> Outlet:
-    given = {"patience": 0, "wait_s": 0.02, "wait_max_s": 0.1, **rules}
-    limits = {name: given.pop(name) for name in ("limit", "lossy") if name in given}
-    return Outlet({"server": to, "queue": {**queue({}, **given), **limits}}, fd, loop, on_room)  # type: ignore[arg-type]
+    merged = {"patience": 0, "wait_s": 0.02, "wait_max_s": 0.1, **rules}
+    limits = {name: merged.pop(name) for name in ("limit", "lossy") if name in merged}
+    return Outlet({"server": to, "queue": {**queue({}, **merged), **limits}}, fd, loop, on_room)  # type: ignore[arg-type]
 
 
 def test_it_connects_by_itself_when_there_is_something_to_send(loop: Loop, listening: Listening) -> None:
@@ -83,8 +83,8 @@ def test_it_connects_by_itself_when_there_is_something_to_send(loop: Loop, liste
     done: list[int] = []
     sender.leave(lambda: done.append(1))
     turn_until(loop, lambda: done)
-    with listening.accept() as taken:
-        assert taken.makefile("rb").read() == b"one\ntwo\n"
+    with listening.accept() as connection:
+        assert connection.makefile("rb").read() == b"one\ntwo\n"
     assert sender.lost == 0
 
 
@@ -92,16 +92,16 @@ def test_a_slow_server_fills_the_queue_and_free_space_is_reported(loop: Loop, li
     room: list[int] = []
     sender = outlet(loop, listening.server, on_room=lambda: room.append(1), limit=100_000)
     entries = [b"%099d\n" % number for number in range(200)]
-    given = 0
+    written = 0
     while not (sender.full and sender._sock):
         if not sender.full:
             sender.enqueue(entries)
-            given += len(entries)
+            written += len(entries)
         loop.run_once(0.01)
     room.clear()
-    taken = listening.accept()
+    connection = listening.accept()
     received: list[bytes] = []
-    reader = threading.Thread(target=lambda: received.append(taken.makefile("rb").read()))
+    reader = threading.Thread(target=lambda: received.append(connection.makefile("rb").read()))
     reader.start()
     turn_until(loop, lambda: room)
     assert not sender.full
@@ -109,24 +109,24 @@ def test_a_slow_server_fills_the_queue_and_free_space_is_reported(loop: Loop, li
     sender.leave(lambda: done.append(1))
     turn_until(loop, lambda: done)
     reader.join()
-    taken.close()
-    assert received[0] == b"".join(entries) * (given // len(entries))
+    connection.close()
+    assert received[0] == b"".join(entries) * (written // len(entries))
 
 
 def test_what_a_lost_server_has_not_taken_goes_to_the_next_one(loop: Loop, listening: Listening) -> None:
     sender = outlet(loop, listening.server)
     sender.enqueue([b"first\n"])
     turn_until(loop, lambda: sender._sock)
-    with listening.accept() as taken:
-        assert taken.recv(100) == b"first\n"
+    with listening.accept() as connection:
+        assert connection.recv(100) == b"first\n"
     listening.close()
     turn_until(loop, lambda: not sender._sock)
     sender.enqueue([b"second\n"])
     turn_until(loop, lambda: sender._failures > 2)
     again = Listening(listening.port)
     turn_until(loop, lambda: sender._sock)
-    with again.accept() as taken:
-        assert taken.recv(100) == b"second\n"
+    with again.accept() as connection:
+        assert connection.recv(100) == b"second\n"
     again.close()
     assert sender.lost == 0
 
@@ -140,8 +140,8 @@ def test_a_ring_drops_the_oldest(loop: Loop, listening: Listening) -> None:
     assert sender.lost == 400
     again = Listening(listening.port)
     turn_until(loop, lambda: sender._sock)
-    with again.accept() as taken:
-        assert taken.recv(10) == b"000000400\n"
+    with again.accept() as connection:
+        assert connection.recv(10) == b"000000400\n"
     again.close()
 
 
@@ -179,45 +179,45 @@ def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening)
     sender = outlet(loop, listening.server, acks=True)
     sender.enqueue(entries)
     turn_until(loop, lambda: sender._unacked)
-    with listening.accept() as taken:
-        assert taken.recv(1000) == b"".join(entries)
-        taken.sendall(b"\x81\xa3ack\xb8" + b"1" * 24)
+    with listening.accept() as connection:
+        assert connection.recv(1000) == b"".join(entries)
+        connection.sendall(b"\x81\xa3ack\xb8" + b"1" * 24)
         turn_until(loop, lambda: len(sender._unacked) == 1)
     turn_until(loop, lambda: sender._dialled_at and not sender._unacked)
     done: list[int] = []
     sender.leave(lambda: done.append(1))
     turn_until(loop, lambda: sender._unacked)
-    with listening.accept() as taken:
-        assert taken.recv(1000) == entries[1]
-        taken.sendall(b"\x81\xa3ack\xd9\x18" + b"2" * 24)
+    with listening.accept() as connection:
+        assert connection.recv(1000) == entries[1]
+        connection.sendall(b"\x81\xa3ack\xd9\x18" + b"2" * 24)
         turn_until(loop, lambda: done)
     assert sender.lost == 0
 
 
 def test_what_waits_is_found_by_the_next_copier(loop: Loop, listening: Listening) -> None:
     """LOG-04: the first copier is killed; the supervisor has kept the data that its server had not accepted."""
-    kept = os.memfd_create("spool")
+    spool_fd = os.memfd_create("spool")
     listening.close()
     rules = queue({}, patience=0, wait_s=0.02, wait_max_s=0.1)
     spec = {"server": listening.server, "queue": {**rules, "limit": 30_000}}
     # It is killed before its next attempt
     once = {**spec, "queue": {**spec["queue"], "wait_s": 60.0, "wait_max_s": 60.0}}
-    first = Outlet({**once, "spool_fd": os.dup(kept)}, -1, loop, lambda: None)
+    first = Outlet({**once, "spool_fd": os.dup(spool_fd)}, -1, loop, lambda: None)
     entries = [b"%099d\n" % number for number in range(400)]
     first.enqueue(entries[:300])
     turn_until(loop, lambda: first._failures)  # from here on it does nothing more
     first.enqueue(entries[300:])
     again = Listening(listening.port)
-    second = Outlet({**spec, "spool_fd": os.dup(kept)}, -1, Loop(), lambda: None)
+    second = Outlet({**spec, "spool_fd": os.dup(spool_fd)}, -1, Loop(), lambda: None)
     assert second.full
     done: list[int] = []
     second.leave(lambda: done.append(1))
     turn_until(second._loop, lambda: done)
-    with again.accept() as taken:
-        assert taken.makefile("rb").read() == b"".join(entries)
+    with again.accept() as connection:
+        assert connection.makefile("rb").read() == b"".join(entries)
     again.close()
-    assert os.fstat(kept).st_size == 0
-    os.close(kept)
+    assert os.fstat(spool_fd).st_size == 0
+    os.close(spool_fd)
 
 
 @given(
@@ -298,20 +298,20 @@ async def test_a_tls_file_that_never_opens_fails_only_its_start(
     os.close(os.open(fifo, os.O_RDWR))  # ends the thread, if it waits already
 
 
-def stay_silent(taken: socket.socket) -> None:
-    taken.makefile("rb").read()
+def stay_silent(connection: socket.socket) -> None:
+    connection.makefile("rb").read()
 
 
-def leave_at_once(taken: socket.socket) -> None:
+def leave_at_once(connection: socket.socket) -> None:
     """After this end, Python's `wrap_socket` takes the socket for one that was never connected."""
-    taken.shutdown(socket.SHUT_WR)
-    taken.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    connection.shutdown(socket.SHUT_WR)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
-def ask_for_hellos(taken: socket.socket) -> None:
+def ask_for_hellos(connection: socket.socket) -> None:
     deadline = time.monotonic() + 2 * DEADLINE_S
     while time.monotonic() < deadline:
-        taken.sendall(10_000 * bytes.fromhex("160303000400000000"))
+        connection.sendall(10_000 * bytes.fromhex("160303000400000000"))
 
 
 @pytest.mark.parametrize("behave", [stay_silent, leave_at_once, ask_for_hellos])
@@ -322,8 +322,8 @@ def test_a_handshake_that_does_not_end_is_a_failure(
     monkeypatch.setattr(secure, "HANDSHAKE_S", 0.5)
 
     def serve() -> None:
-        with contextlib.suppress(OSError), listening.accept() as taken:
-            behave(taken)
+        with contextlib.suppress(OSError), listening.accept() as connection:
+            behave(connection)
 
     thread = threading.Thread(target=serve)
     thread.start()
@@ -342,8 +342,11 @@ def test_tls_is_spoken_and_the_server_checked(loop: Loop, listening: Listening, 
 
     def serve() -> None:
         for _ in range(2):
-            with contextlib.suppress(ssl.SSLError), context.wrap_socket(listening.accept(), server_side=True) as taken:
-                received.append(taken.makefile("rb").read())
+            with (
+                contextlib.suppress(ssl.SSLError),
+                context.wrap_socket(listening.accept(), server_side=True) as connection,
+            ):
+                received.append(connection.makefile("rb").read())
 
     thread = threading.Thread(target=serve)
     thread.start()

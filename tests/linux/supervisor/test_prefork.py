@@ -25,15 +25,15 @@ PRIVATE = HostConfig(cgroupns_mode="private", ipc_mode="private", shm_size=64 <<
 @contextlib.asynccontextmanager
 async def attached(port: RuntimeFixture, command: ExecLaunch) -> AsyncIterator[socket.socket]:
     """Prepare an exec, and attach a client to it."""
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        ours.settimeout(10)
+    local_end, remote_end = socket.socketpair()
+    with local_end, remote_end:
+        local_end.settimeout(10)
         async with trio.open_nursery() as nursery:
             registered = trio.Event()
             nursery.start_soon(
                 lambda: port.runtime.attach(
                     command.container_id,
-                    theirs.fileno(),
+                    remote_end.fileno(),
                     exec_id=command.exec_id,
                     stdin=False,
                     stdout=True,
@@ -44,7 +44,7 @@ async def attached(port: RuntimeFixture, command: ExecLaunch) -> AsyncIterator[s
             )
             await registered.wait()
             port.runtime.prepare_exec(command)
-            yield ours
+            yield local_end
             nursery.cancel_scope.cancel()
 
 
@@ -61,24 +61,24 @@ async def inhabited(port: RuntimeFixture) -> tuple[Launch, int, str]:
 
 def others_in(namespace: str, first: int) -> set[int]:
     """Return the other processes in a PID namespace."""
-    found = set()
+    pids = set()
     for entry in os.listdir("/proc"):
         if entry.isdecimal() and int(entry) != first:
             with contextlib.suppress(OSError):
                 if os.readlink(f"/proc/{entry}/ns/pid") == namespace:
-                    found.add(int(entry))
-    return found
+                    pids.add(int(entry))
+    return pids
 
 
 def near(namespace: str) -> set[int]:
     """Return processes outside a PID namespace whose children are created in it."""
-    found = set()
+    pids = set()
     for entry in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             names = [os.readlink(f"/proc/{entry}/ns/{name}") for name in ("pid", "pid_for_children")]
             if names[0] != namespace == names[1]:
-                found.add(int(entry))
-    return found
+                pids.add(int(entry))
+    return pids
 
 
 async def until(fact: Callable[[], object]) -> None:
@@ -154,12 +154,12 @@ async def test_its_filter_and_rights_are_those_of_any_exec(
             while b"over" not in text:
                 text += await trio.to_thread.run_sync(client.recv, 65536)
         await until(lambda: not near(namespace))
-        wanted = (b"Cap", b"NoNew", b"Seccomp", b"Uid", b"Gid", b"Groups", b"unshare", b"mkdir", b"rmdir")
-        return [line for line in text.splitlines() if line.startswith(wanted)]
+        prefixes = (b"Cap", b"NoNew", b"Seccomp", b"Uid", b"Gid", b"Groups", b"unshare", b"mkdir", b"rmdir")
+        return [line for line in text.splitlines() if line.startswith(prefixes)]
 
-    assert (told := await status(ahead=True)) == await status(ahead=False)
-    assert b"Seccomp:\t2" in told
-    assert b"NoNewPrivs:\t%d" % no_new_privileges in told
+    assert (fields := await status(ahead=True)) == await status(ahead=False)
+    assert b"Seccomp:\t2" in fields
+    assert b"NoNewPrivs:\t%d" % no_new_privileges in fields
 
 
 async def test_without_it_the_exec_is_forked_anew(port: RuntimeFixture) -> None:
@@ -214,8 +214,8 @@ async def test_it_goes_with_its_container(port: RuntimeFixture) -> None:
     launch, _, namespace = await inhabited(port)
     async with attached(port, port.exec_of(launch, "true")):
         await until(lambda: near(namespace))
-        began = trio.current_time()
+        started_at = trio.current_time()
         await port.runtime.signal(launch.container_id, signal.SIGKILL)
         await port.exit_of(launch)
         await until(lambda: not near(namespace))
-        assert trio.current_time() - began < WAIT_S
+        assert trio.current_time() - started_at < WAIT_S

@@ -16,18 +16,18 @@ def test_an_error_in_reaping_one_child_does_not_hide_the_next(tmp_path: Path, mo
     readable, writable = os.pipe()
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         supervisor = Supervisor(listener, str(tmp_path), str(tmp_path))
-        ended, told = ["bad", "good", "another"], []
+        ended, reported = ["bad", "good", "another"], []
 
         def reap() -> None:
             while ended:
                 if (child := ended.pop(0)) == "bad":
                     raise ValueError(child)
-                told.append(child)
+                reported.append(child)
 
         monkeypatch.setattr(supervisor._table, "reap", reap)
         supervisor._loop.watch(readable, lambda events: supervisor._on_child(readable))
         os.write(writable, b"\0")
         supervisor._loop.run_once(0)
-        assert told == ["good", "another"]
+        assert reported == ["good", "another"]
     os.close(readable)
     os.close(writable)

@@ -27,31 +27,31 @@ SETTINGS = Settings(b"/run/rootfs", [], (), -1)
 
 def follow(listed: bytes, error_of: Callable[[str], int] = lambda name: 0) -> list[str]:
     """Return the system calls that a list makes. Every comparison with a register holds."""
-    made, at = [], 0
+    calls, at = [], 0
     while at < len(listed):
         size, skip, number, count, _, expected = s.HEADER.unpack_from(listed, at)
-        words = struct.unpack_from(f"{count}q", listed, at + s.HEADER.size)
+        values = struct.unpack_from(f"{count}q", listed, at + s.HEADER.size)
         kinds = listed[at + s.HEADER.size + 8 * count :][:count]
         assert size % 8 == 0
-        assert all(word < size for word, kind in zip(words, kinds, strict=False) if kind == s.OFFSET)
+        assert all(word < size for word, kind in zip(values, kinds, strict=False) if kind == s.OFFSET)
         if number == s.COMPARE:
-            error = errno.ECANCELED if kinds[0] == s.VALUE and words[0] & words[1] != words[2] else 0
+            error = errno.ECANCELED if kinds[0] == s.VALUE and values[0] & values[1] != values[2] else 0
         else:
-            made.append(NAMES[number])
-            error = error_of(made[-1])
+            calls.append(NAMES[number])
+            error = error_of(calls[-1])
         if error and expected not in (error, s.ANY_ERROR):
-            return [*made, "declined"]
+            return [*calls, "declined"]
         at += size + (skip if error else 0)
     assert at == len(listed)
-    return made
+    return calls
 
 
 def exec_list(**changes: Any) -> bytes:
     process = {"args": ["sh"], "env": ["PATH=/sbin:/bin"], "user": {"uid": 7, "gid": 7}}
-    made = plan.exec_plan(ExecLaunch(exec_id="e", container_id="c", process=process, stdio=Stdio(tty=True)))
-    made |= {"user_namespace": None, "namespaces": kernel.EXEC_NAMESPACES, "cgroup": {"into": "", "join": (9,)}}
-    made["process"] |= {"seccomp": bytes(8), "seccomp_early": True, **changes}
-    return steps.exec_process(made, SETTINGS, waits=True)
+    planned = plan.exec_plan(ExecLaunch(exec_id="e", container_id="c", process=process, stdio=Stdio(tty=True)))
+    planned |= {"user_namespace": None, "namespaces": kernel.EXEC_NAMESPACES, "cgroup": {"into": "", "join": (9,)}}
+    planned["process"] |= {"seccomp": bytes(8), "seccomp_early": True, **changes}
+    return steps.exec_process(planned, SETTINGS, waits=True)
 
 
 def test_the_numbers_of_system_calls_are_the_kernels() -> None:
@@ -61,16 +61,16 @@ def test_the_numbers_of_system_calls_are_the_kernels() -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "made"), [(0, ["read", "setsid"]), (errno.ENOENT, ["write", "setsid"]), (errno.EPERM, ["declined"])]
+    ("error", "calls"), [(0, ["read", "setsid"]), (errno.ENOENT, ["write", "setsid"]), (errno.EPERM, ["declined"])]
 )
-def test_only_the_expected_error_takes_the_other_branch(error: int, made: list[str]) -> None:
+def test_only_the_expected_error_takes_the_other_branch(error: int, calls: list[str]) -> None:
     listed = s.branch(s.call("chdir", "/x"), errno.ENOENT, then=s.call("read"), otherwise=s.call("write"))
-    assert follow(listed + s.call("setsid"), lambda name: error * (name == "chdir")) == ["chdir", *made]
+    assert follow(listed + s.call("setsid"), lambda name: error * (name == "chdir")) == ["chdir", *calls]
 
 
 def test_an_exec_enters_the_pid_namespace_last() -> None:
-    made = follow(exec_list())
-    before, inside = made[: made.index("clone")], made[made.index("clone") + 1 :]
+    calls = follow(exec_list())
+    before, inside = calls[: calls.index("clone")], calls[calls.index("clone") + 1 :]
     order = ["setns", "madvise", "close_range", "shutdown", "seccomp", "read", "chdir", "setresuid", "capset"]
     assert [name for name in before if name in order] == order
     assert set(inside) == {"prctl", "ppoll", "note", "setsid", "ioctl", "statx", "faccessat", "execve"}
@@ -85,9 +85,9 @@ def test_a_filter_is_followed_only_by_what_it_is_known_to_allow() -> None:
 
 @pytest.mark.parametrize("name", ["setns", "close_range", "seccomp", "setgroups", "setresuid", "capset", "faccessat"])
 def test_no_program_runs_after_a_failed_step(name: str) -> None:
-    made = follow(exec_list(), lambda each: errno.EPERM * (each == name))
-    assert made[-1] == "declined"
-    assert "execve" not in made
+    calls = follow(exec_list(), lambda call: errno.EPERM * (call == name))
+    assert calls[-1] == "declined"
+    assert "execve" not in calls
 
 
 @pytest.mark.parametrize(
@@ -106,9 +106,9 @@ def test_values_that_the_kernel_would_cut_need_the_fallback(changes: dict[str, A
 @pytest.mark.parametrize("path", ["/", "/proc", "//proc/./sys", "proc/self/attr", "/a/../proc/sys", "/a" * 99])
 def test_doubtful_mount_points_need_the_fallback(path: str) -> None:
     mounts = [mount_entry({"type": "tmpfs", "destination": path})]
-    made: Any = {"propagation": kernel.MS_SLAVE, "rootfs": {"lowers": [], "upper": "/u"}, "mounts": mounts}
+    planned: Any = {"propagation": kernel.MS_SLAVE, "rootfs": {"lowers": [], "upper": "/u"}, "mounts": mounts}
     with pytest.raises(s.UnsupportedError):
-        rootfs_steps.tree(made | {"container_id": "c"}, "/run/rootfs")
+        rootfs_steps.tree(planned | {"container_id": "c"}, "/run/rootfs")
 
 
 @pytest.mark.parametrize("source", ["/c/{}/hosts", "/{0}{0}/<i", "/plain", "/{}/" + s.ANY_ID.decode()])
