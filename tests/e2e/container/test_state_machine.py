@@ -84,7 +84,7 @@ class SideBySide(RuleBasedStateMachine):
 
     @rule(
         name=names, policy=policies, auto_remove=st.sampled_from((False, False, True)), deaf=st.booleans(),
-        mode=st.sampled_from(("bridge", "bridge", "none", "host", *NETWORKS, "container:")), donor=names,
+        mode=st.sampled_from(("bridge", "bridge", "none", "host", *NETWORKS, "container:")), owner_name=names,
     )  # fmt: skip
     def create(
         self, name: str, policy: tuple[str, int], auto_remove: bool, deaf: bool, mode: str, owner_name: str

@@ -115,8 +115,8 @@ def test_a_log_plugin_gets_every_line_and_cannot_stop_a_container_by_leaving(eng
 
     stub = Stub("LogDriver", StopLogging=lambda _: {})
     stub.methods["StartLogging"] = lambda request: reads.append(
-        threads.submit(entries, Path(request["File"]).open("rb"))
-    )  # noqa: SIM115
+        threads.submit(entries, Path(request["File"]).open("rb"))  # noqa: SIM115
+    )
     with ThreadPoolExecutor(1) as threads, stub.serving(sockets / "sink.sock"):
         run = ("run", "--log-driver=sink", "--log-opt=level=9", "busybox", "seq", "30000")
         engine.cli(*run)

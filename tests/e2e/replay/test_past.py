@@ -53,7 +53,8 @@ def past(engine: Engine) -> Iterator[Then]:
         "run", "-d", "--name", "was", "--network", "was-here", "-v", "was-here:/data", "-e", "A=B", "busybox", "top"
     )
     paths = [
-        "/containers/json", "/containers/json?all=1&limit=1", "/containers/was/json", f"/containers/{container_id[:12]}/json",
+        "/containers/json", "/containers/json?all=1&limit=1", "/containers/was/json",
+        f"/containers/{container_id[:12]}/json",
         "/images/json", "/networks", "/networks/was-here", "/volumes", "/volumes/was-here",
         "/v1.43/containers/json?filters=" + quote('{"name": ["was"]}'),
     ]  # fmt: skip

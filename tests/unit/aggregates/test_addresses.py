@@ -77,9 +77,9 @@ class Host(RuleBasedStateMachine):
             return False
         return True
 
-    def place(self, owner: ContainerID, network_id: NetworkID, wanted: str = "") -> AllocateEndpoint:
+    def place(self, owner: ContainerID, network_id: NetworkID, address: str = "") -> AllocateEndpoint:
         self.drawn += 1
-        four, six = (wanted, "") if ":" not in wanted else ("", wanted)
+        four, six = (address, "") if ":" not in address else ("", address)
         seed = self.drawn.to_bytes(6, "big")[-4:] + b"\0\0"
         return AllocateEndpoint(
             network_id=network_id, container_id=owner, endpoint_id=EndpointID(f"{self.drawn:064x}"),
@@ -107,11 +107,11 @@ class Host(RuleBasedStateMachine):
     @rule(
         data=st.data(),
         network_id=st.sampled_from(list(NETWORKS)),
-        wanted=st.sampled_from(["", "", "172.18.0.3", "172.18.0.1", "172.19.0.9", "172.19.0.10", "fd00:c::5"]),
+        address=st.sampled_from(["", "", "172.18.0.3", "172.18.0.1", "172.19.0.9", "172.19.0.10", "fd00:c::5"]),
     )
-    def connect(self, data: st.DataObject, network_id: NetworkID, wanted: str) -> None:
+    def connect(self, data: st.DataObject, network_id: NetworkID, address: str) -> None:
         owner = data.draw(st.sampled_from(sorted(self.living)))
-        self.tell(self.place(owner, network_id, wanted))
+        self.tell(self.place(owner, network_id, address))
 
     @precondition(lambda self: self.living)
     @rule(data=st.data(), network_id=st.sampled_from(list(NETWORKS)))
@@ -130,8 +130,8 @@ class Host(RuleBasedStateMachine):
     @rule(data=st.data())
     def crash_and_restart(self, data: st.DataObject) -> None:
         """Some containers ended, and no event records it."""
-        gone = data.draw(st.sets(st.sampled_from(OWNERS)))
-        self.living -= gone
+        stopped = data.draw(st.sets(st.sampled_from(OWNERS)))
+        self.living -= stopped
         self.memory.check()
         trio.run(self._recover)
         holders = {owner for state in self.states() for owner in state.endpoints} | self.held().keys()
@@ -160,18 +160,20 @@ class Host(RuleBasedStateMachine):
     @invariant()
     def nothing_is_held_twice_or_out_of_place(self) -> None:
         for state in self.states():
-            held = list(state.endpoints.values())
+            endpoints = list(state.endpoints.values())
             for kind in ("ipv4_address", "ipv6_address", "mac_address", "endpoint_id"):
-                counts = Counter(value for each in held if (value := getattr(each, kind)))
+                counts = Counter(value for endpoint in endpoints if (value := getattr(endpoint, kind)))
                 assert max(counts.values(), default=0) <= 1, counts
-            kept = {pool.gateway for pool in state.settings.pools}
-            kept |= {address for pool in state.settings.pools for address in pool.auxiliary.values()}
+            reserved = {pool.gateway for pool in state.settings.pools}
+            reserved |= {address for pool in state.settings.pools for address in pool.auxiliary.values()}
             for pool in state.settings.pools:
                 subnet = ipaddress.ip_network(pool.subnet)
-                given = [each.ipv6_address if subnet.version == 6 else each.ipv4_address for each in held]
-                assert all(ipaddress.ip_address(address) in subnet for address in given)
-                assert kept.isdisjoint(given)
-        slots = Counter((port.protocol, port.host_port) for mine in self.held().values() for port in mine)
+                addresses = [
+                    endpoint.ipv6_address if subnet.version == 6 else endpoint.ipv4_address for endpoint in endpoints
+                ]
+                assert all(ipaddress.ip_address(address) in subnet for address in addresses)
+                assert reserved.isdisjoint(addresses)
+        slots = Counter((port.protocol, port.host_port) for owned in self.held().values() for port in owned)
         assert max(slots.values(), default=0) <= 1, slots
 
     def teardown(self) -> None:

@@ -83,16 +83,16 @@ def of_cluster(*commands: Command) -> Story:
 
 def test_an_update_names_the_version_that_was_read() -> None:
     """SWM-05: docker-py compares this message."""
-    words = "rpc error: code = Unknown desc = update out of sequence"
-    of_cluster(update(version=7)).rejected(Reason.SYSTEM, words)
+    message = "rpc error: code = Unknown desc = update out of sequence"
+    of_cluster(update(version=7)).rejected(Reason.SYSTEM, message)
     state = of_cluster(update(task_history_limit=2)).then(ClusterUpdated(at=2, spec=SwarmSpec(task_history_limit=2)))
     assert state.version == 2
 
 
 def test_a_certificate_lives_an_hour_at_least() -> None:
     """SWM-07."""
-    words = "rpc error: code = InvalidArgument desc = minimum certificate expiry time is: 1h0m0s"
-    of_cluster(update(certificate_expiry_ns=HOUR_NS - 1)).rejected(Reason.INVALID, words)
+    message = "rpc error: code = InvalidArgument desc = minimum certificate expiry time is: 1h0m0s"
+    of_cluster(update(certificate_expiry_ns=HOUR_NS - 1)).rejected(Reason.INVALID, message)
 
 
 def test_a_rotated_token_leaves_the_other_one() -> None:
@@ -133,9 +133,9 @@ def test_the_old_root_is_trusted_until_all_nodes_have_the_next_one() -> None:
 
 def test_the_last_manager_stays() -> None:
     """SWM-09."""
-    words = "rpc error: code = FailedPrecondition desc = attempting to demote the last manager of the swarm"
+    message = "rpc error: code = FailedPrecondition desc = attempting to demote the last manager of the swarm"
     drop = DropManager(cluster_id="c", node_id=ONE)
-    of_cluster(drop).rejected(Reason.INVALID, words)
+    of_cluster(drop).rejected(Reason.INVALID, message)
     of_cluster(AddManager(cluster_id="c", node_id=OTHER), drop).then(ClusterManagerDropped(node_id=ONE))
 
 
@@ -199,16 +199,16 @@ def relabel(name: str = "db", version: int = 1, *, other_value: bool = False) ->
 @pytest.mark.parametrize(("decider", "create", "which"), [(secret.DECIDER, SECRET, 0), (config.DECIDER, CONFIG, 1)])
 def test_only_labels_of_secrets_and_configs_change(decider: Decider[Any], create: Command, which: int) -> None:
     """SWM-18."""
-    words = "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
-    Story(decider, ONE).when(create, relabel("other")[which]).rejected(Reason.INVALID, words)
-    Story(decider, ONE).when(create, relabel(other_value=True)[which]).rejected(Reason.INVALID, words)
+    message = "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
+    Story(decider, ONE).when(create, relabel("other")[which]).rejected(Reason.INVALID, message)
+    Story(decider, ONE).when(create, relabel(other_value=True)[which]).rejected(Reason.INVALID, message)
     state = after(decider, create, relabel()[which])
     assert (dict(state.labels), state.version) == ({"a": "b"}, 2)
     assert outcome(decider, state, relabel()[which]) == "no: system"
     remove = (secret.RemoveSecret(id=ONE, at=3), config.RemoveConfig(id=ONE, at=3))[which]
-    gone = after(decider, create, remove)
-    assert decider.terminal(gone)
-    assert outcome(decider, gone, remove) == "no: not found"
+    removed = after(decider, create, remove)
+    assert decider.terminal(removed)
+    assert outcome(decider, removed, remove) == "no: not found"
 
 
 @pytest.mark.parametrize("name", ["", "-a", "a-", "a b", "ä", "a" * 65])
@@ -223,10 +223,10 @@ def test_a_name_is_taken_once_of_each_kind() -> None:
     memory = Memory()
     memory.execute(ReserveName(kind=NameKind.SECRET, name="db", owner=ONE))
     memory.execute(ReserveName(kind=NameKind.CONFIG, name="db", owner=OTHER))
-    taken = ReserveName(kind=NameKind.SECRET, name="db", owner=OTHER)
+    conflicting = ReserveName(kind=NameKind.SECRET, name="db", owner=OTHER)
     from engine.aggregates.system.names import DECIDER
 
-    Story(DECIDER, taken.key).when(ReserveName(kind=NameKind.SECRET, name="db", owner=ONE), taken).rejected(
+    Story(DECIDER, conflicting.key).when(ReserveName(kind=NameKind.SECRET, name="db", owner=ONE), conflicting).rejected(
         Reason.CONFLICT, "rpc error: code = AlreadyExists desc = secret db already exists"
     )
 

@@ -59,7 +59,7 @@ def after(*commands: Command):
 def test_every_command_in_every_status(status: ExecStatus) -> None:
     state = after(*LIVES[status])
     assert state.status is status
-    assert tuple(outcome(DECIDER, state, each) for each in (START, STARTED, EXITED, REMOVE)) == TABLE[status]
+    assert tuple(outcome(DECIDER, state, command) for command in (START, STARTED, EXITED, REMOVE)) == TABLE[status]
 
 
 def test_an_exec_keeps_its_command_line_sealed() -> None:
@@ -72,15 +72,15 @@ def test_an_exec_keeps_its_command_line_sealed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "reason", "words"),
+    ("status", "reason", "message"),
     [
         (ExecStatus.RUNNING, Reason.CONFLICT, f"exec command {ID} is already running"),
         (ExecStatus.EXITED, Reason.CONFLICT, f"exec command {ID} has already run"),
         (ExecStatus.REMOVED, Reason.NOT_FOUND, f"No such exec instance: {ID}"),
     ],
 )
-def test_a_second_start_is_refused_in_dockers_words(status: ExecStatus, reason: Reason, words: str) -> None:
-    Story(DECIDER, ID).when(*LIVES[status], START).rejected(reason, words)
+def test_a_second_start_is_refused_in_dockers_words(status: ExecStatus, reason: Reason, message: str) -> None:
+    Story(DECIDER, ID).when(*LIVES[status], START).rejected(reason, message)
 
 
 def test_a_start_that_failed_ends_with_its_code_and_error() -> None:

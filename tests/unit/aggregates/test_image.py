@@ -122,7 +122,7 @@ def test_a_removed_image_leaves_nothing_behind_and_may_come_again() -> None:
 
 
 @pytest.mark.parametrize(
-    ("commands", "reason", "words"),
+    ("commands", "reason", "message"),
     [
         ((NAME,), Reason.NOT_FOUND, f"No such image: {ID}"),
         ((ADD, REMOVE, REQUIRE), Reason.NOT_FOUND, f"No such image: {ID}"),
@@ -131,8 +131,8 @@ def test_a_removed_image_leaves_nothing_behind_and_may_come_again() -> None:
         ((ADD, REMOVE, ADD), Reason.CONFLICT, f"image {ID} is being removed"),
     ],
 )
-def test_a_refusal_is_in_dockers_words(commands: tuple[Command, ...], reason: Reason, words: str) -> None:
-    Story(DECIDER, ID).when(*commands).rejected(reason, words)
+def test_a_refusal_is_in_dockers_words(commands: tuple[Command, ...], reason: Reason, message: str) -> None:
+    Story(DECIDER, ID).when(*commands).rejected(reason, message)
 
 
 def test_the_time_of_the_newest_tag_is_kept() -> None:

@@ -69,8 +69,8 @@ class ContainerLife(Machine):
     @precondition(lambda self: self.state.status is Status.ABSENT)
     @rule(auto_remove=st.booleans(), policy=st.sampled_from(["no", "always", "on-failure", "unless-stopped"]))
     def create(self, auto_remove: bool, policy: str) -> None:
-        given = {} if auto_remove else {"restart_policy": RestartPolicy(name=policy)}
-        self.tell(lives.create(auto_remove=auto_remove, **given))
+        fields = {} if auto_remove else {"restart_policy": RestartPolicy(name=policy)}
+        self.tell(lives.create(auto_remove=auto_remove, **fields))
 
     @rule(
         command=st.sampled_from(
@@ -214,11 +214,11 @@ class NetworkLife(Machine):
 
     @invariant()
     def no_address_is_used_twice_and_none_that_is_kept(self) -> None:
-        held = self.state.endpoints.values()
-        given = [address for endpoint in held for address in (endpoint.ipv4_address, endpoint.ipv6_address)]
-        assert max(Counter(given).values(), default=0) <= 1
-        assert self.RESERVED.isdisjoint(given)
-        for endpoint in held:
+        endpoints = self.state.endpoints.values()
+        addresses = [address for endpoint in endpoints for address in (endpoint.ipv4_address, endpoint.ipv6_address)]
+        assert max(Counter(addresses).values(), default=0) <= 1
+        assert self.RESERVED.isdisjoint(addresses)
+        for endpoint in endpoints:
             assert ipaddress.ip_address(endpoint.ipv4_address) in ipaddress.ip_network("172.18.0.0/29")
             assert ipaddress.ip_address(endpoint.ipv6_address) in ipaddress.ip_network("fd00::/64")
 
@@ -229,7 +229,9 @@ class NetworkLife(Machine):
             self.release(owner)
         for owner in OWNERS[:4]:
             assert self.tell(test_network.allocate(owner))
-        assert {each.ipv4_address for each in self.state.endpoints.values()} == {f"172.18.0.{n}" for n in (2, 3, 4, 5)}
+        assert {endpoint.ipv4_address for endpoint in self.state.endpoints.values()} == {
+            f"172.18.0.{n}" for n in (2, 3, 4, 5)
+        }
         for owner in OWNERS:
             self.release(owner)
         assert self.tell(test_network.REMOVE, test_network.REMOVED)
@@ -258,27 +260,30 @@ class PortLedger(Machine):
         st.sampled_from([80, 443]),
         st.sampled_from(["tcp", "udp"]),
     )
-    dual_stack = all_asked.map(lambda asked: [replace(asked, host_ip="0.0.0.0"), replace(asked, host_ip="::")])
+    dual_stack = all_asked.map(lambda request: [replace(request, host_ip="0.0.0.0"), replace(request, host_ip="::")])
 
-    @rule(owner=st.sampled_from(OWNERS), groups=st.lists(dual_stack | all_asked.map(lambda asked: [asked]), max_size=3))
+    @rule(
+        owner=st.sampled_from(OWNERS),
+        groups=st.lists(dual_stack | all_asked.map(lambda request: [request]), max_size=3),
+    )
     def reserve(self, owner: str, groups: list[list[PortRequest]]) -> None:
-        wished = tuple(asked for group in groups for asked in group)
-        held = self.state.held.get(owner)
+        requests = tuple(request for group in groups for request in group)
+        previous = self.state.held.get(owner)
         granted = self.tell(
-            ports.ReservePorts(container_id=owner, requests=wished, ephemeral_first=40000, ephemeral_last=40003)
+            ports.ReservePorts(container_id=owner, requests=requests, ephemeral_first=40000, ephemeral_last=40003)
         )
-        given = self.state.held.get(owner, ())
-        if held is not None:
-            assert given == held
+        reserved = self.state.held.get(owner, ())
+        if previous is not None:
+            assert reserved == previous
         elif granted:
-            assert len(given) == len(wished)
-            for asked, port in zip(wished, given, strict=True):
-                first, last = (asked.first_port, asked.last_port) if asked.first_port else (40000, 40003)
+            assert len(reserved) == len(requests)
+            for request, port in zip(requests, reserved, strict=True):
+                first, last = (request.first_port, request.last_port) if request.first_port else (40000, 40003)
                 assert first <= port.host_port <= last
-                assert (port.host_ip, port.container_port) == (asked.host_ip, asked.container_port)
+                assert (port.host_ip, port.container_port) == (request.host_ip, request.container_port)
             starts = [sum(len(group) for group in groups[:index]) for index in range(len(groups))]
             for start, group in zip(starts, groups, strict=True):
-                assert len({port.host_port for port in given[start : start + len(group)]}) == 1
+                assert len({port.host_port for port in reserved[start : start + len(group)]}) == 1
 
     @rule(owner=st.sampled_from(OWNERS))
     def release(self, owner: str) -> None:
@@ -286,23 +291,23 @@ class PortLedger(Machine):
 
     @invariant()
     def no_port_is_published_twice(self) -> None:
-        held = [port for of_one in self.state.held.values() for port in of_one]
-        for index, one in enumerate(held):
-            for other in held[index + 1 :]:
-                if (one.protocol, one.host_port) != (other.protocol, other.host_port):
+        reserved = [port for of_one in self.state.held.values() for port in of_one]
+        for index, first in enumerate(reserved):
+            for other in reserved[index + 1 :]:
+                if (first.protocol, first.host_port) != (other.protocol, other.host_port):
                     continue
-                mine, yours = ipaddress.ip_address(one.host_ip), ipaddress.ip_address(other.host_ip)
-                if mine.version == yours.version:
-                    assert mine != yours
-                    assert not mine.is_unspecified
+                first_ip, yours = ipaddress.ip_address(first.host_ip), ipaddress.ip_address(other.host_ip)
+                if first_ip.version == yours.version:
+                    assert first_ip != yours
+                    assert not first_ip.is_unspecified
                     assert not yours.is_unspecified
 
     def teardown(self) -> None:
         """No port is lost: after all are released, every ephemeral port can be allocated again."""
         for owner in OWNERS:
             self.release(owner)
-        asked = PortRequest(host_ip="0.0.0.0", first_port=0, last_port=0, container_port=80)
-        everything = tuple(replace(asked, container_port=number) for number in range(1, 5))
+        request = PortRequest(host_ip="0.0.0.0", first_port=0, last_port=0, container_port=80)
+        everything = tuple(replace(request, container_port=number) for number in range(1, 5))
         assert self.tell(
             ports.ReservePorts(container_id=OWNERS[0], requests=everything, ephemeral_first=40000, ephemeral_last=40003)
         )

@@ -33,7 +33,7 @@ def test_a_name_taken_twice_by_one_owner_is_taken_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "name", "words"),
+    ("kind", "name", "message"),
     [
         (
             NameKind.CONTAINER,
@@ -45,9 +45,9 @@ def test_a_name_taken_twice_by_one_owner_is_taken_once() -> None:
         (NameKind.IMAGE, "docker.io/library/a:1", f"docker.io/library/a:1 is already the name of image {ONE[:12]}"),
     ],
 )
-def test_a_name_of_somebody_else_is_refused(kind: NameKind, name: str, words: str) -> None:
+def test_a_name_of_somebody_else_is_refused(kind: NameKind, name: str, message: str) -> None:
     story = Story(DECIDER, f"{kind.value}/{name}")
-    story.when(reserve(ONE, kind, name), reserve(OTHER, kind, name)).rejected(Reason.CONFLICT, words)
+    story.when(reserve(ONE, kind, name), reserve(OTHER, kind, name)).rejected(Reason.CONFLICT, message)
 
 
 def test_a_tag_moves_from_image_to_image() -> None:

@@ -39,8 +39,8 @@ def create(*pools: Pool, driver: str = "bridge", predefined: bool = False, **set
     return CreateNetwork(network_id=ID, at=1, settings=named, predefined=predefined)
 
 
-def allocate(owner: str = ONE, **wanted: Any) -> AllocateEndpoint:
-    return AllocateEndpoint(network_id=ID, endpoint_id="e1" * 32, container_id=owner, seed=b"\1\2\3\4\5\6", **wanted)
+def allocate(owner: str = ONE, **fields: Any) -> AllocateEndpoint:
+    return AllocateEndpoint(network_id=ID, endpoint_id="e1" * 32, container_id=owner, seed=b"\1\2\3\4\5\6", **fields)
 
 
 CREATE, READY, FAILED = create(), ReportNetworkReady(network_id=ID), ReportNetworkFailed(network_id=ID, error="EPERM")
@@ -122,8 +122,8 @@ def test_an_internal_network_tells_no_gateway() -> None:
 @pytest.mark.parametrize("driver", ["host", "null"])
 def test_networks_without_a_bridge_give_no_mac(driver: str) -> None:
     settings = NetworkSettings(name=driver, driver=driver)
-    made = CreateNetwork(network_id=ID, at=1, settings=settings, predefined=True)
-    assert after(made, READY, allocate()).endpoints[ONE].mac_address == ""
+    command = CreateNetwork(network_id=ID, at=1, settings=settings, predefined=True)
+    assert after(command, READY, allocate()).endpoints[ONE].mac_address == ""
 
 
 def test_an_address_asked_for_is_given_and_a_taken_one_is_not() -> None:
@@ -134,7 +134,7 @@ def test_an_address_asked_for_is_given_and_a_taken_one_is_not() -> None:
 
 
 @pytest.mark.parametrize(
-    ("address", "reason", "words"),
+    ("address", "reason", "message"),
     [
         ("172.18.0.1", Reason.FORBIDDEN, "Address already in use"),
         ("172.18.0.0", Reason.FORBIDDEN, "Address already in use"),
@@ -143,8 +143,8 @@ def test_an_address_asked_for_is_given_and_a_taken_one_is_not() -> None:
         ("fish", Reason.INVALID, "invalid IPv4 address: fish"),
     ],
 )
-def test_the_gateway_the_ends_and_strangers_are_never_given(address: str, reason: Reason, words: str) -> None:
-    Story(DECIDER, ID).when(CREATE, READY, allocate(address=address)).rejected(reason, words)
+def test_the_gateway_the_ends_and_strangers_are_never_given(address: str, reason: Reason, message: str) -> None:
+    Story(DECIDER, ID).when(CREATE, READY, allocate(address=address)).rejected(reason, message)
 
 
 def test_a_gateway_is_kept_however_it_is_written() -> None:

@@ -50,7 +50,7 @@ def test_a_port_asked_for_is_given() -> None:
 
 
 @pytest.mark.parametrize(
-    ("held", "asked", "address"),
+    ("existing", "requested", "address"),
     [
         (V4, V4, "0.0.0.0:8080"),
         (V4, "127.0.0.1", "127.0.0.1:8080"),
@@ -59,14 +59,14 @@ def test_a_port_asked_for_is_given() -> None:
         ("127.0.0.1", "127.0.0.1", "127.0.0.1:8080"),
     ],
 )
-def test_a_port_that_is_taken_is_refused(held: str, asked: str, address: str) -> None:
-    given(reserve(ONE, one_port(held)), reserve(OTHER, one_port(asked))).rejected(
+def test_a_port_that_is_taken_is_refused(existing: str, requested: str, address: str) -> None:
+    given(reserve(ONE, one_port(existing)), reserve(OTHER, one_port(requested))).rejected(
         Reason.SYSTEM, f"failed to set up container networking: Bind for {address} failed: port is already allocated"
     )
 
 
 @pytest.mark.parametrize(
-    ("held", "asked"),
+    ("existing", "requested"),
     [
         (one_port(V4), one_port(V6)),
         (one_port("127.0.0.1"), one_port("127.0.0.2")),
@@ -74,8 +74,10 @@ def test_a_port_that_is_taken_is_refused(held: str, asked: str, address: str) ->
         (one_port(first=8080), one_port(first=8081)),
     ],
 )
-def test_what_does_not_overlap_is_given(held: PortRequest, asked: PortRequest) -> None:
-    assert ports_of(reserve(ONE, held), reserve(OTHER, asked), owner=OTHER) == [(asked.host_ip, asked.first_port)]
+def test_what_does_not_overlap_is_given(existing: PortRequest, requested: PortRequest) -> None:
+    assert ports_of(reserve(ONE, existing), reserve(OTHER, requested), owner=OTHER) == [
+        (requested.host_ip, requested.first_port)
+    ]
 
 
 def test_one_wish_that_cannot_be_met_refuses_them_all() -> None:
@@ -109,18 +111,18 @@ def test_a_range_without_a_free_port_is_refused() -> None:
 
 
 def test_both_families_of_a_range_get_the_same_port() -> None:
-    held = reserve(OTHER, one_port(V6, 8000))
-    assert ports_of(held, reserve(ONE, *both(8000, 8002))) == [(V4, 8001), (V6, 8001)]
+    existing = reserve(OTHER, one_port(V6, 8000))
+    assert ports_of(existing, reserve(ONE, *both(8000, 8002))) == [(V4, 8001), (V6, 8001)]
 
 
 def test_both_families_of_an_ephemeral_port_get_the_same_port() -> None:
-    held = reserve(OTHER, one_port(V6, 32768))
-    assert ports_of(held, reserve(ONE, *both())) == [(V4, 32769), (V6, 32769)]
+    existing = reserve(OTHER, one_port(V6, 32768))
+    assert ports_of(existing, reserve(ONE, *both())) == [(V4, 32769), (V6, 32769)]
 
 
 def test_a_container_port_published_twice_gets_two_ephemeral_ports() -> None:
-    taken = ports_of(reserve(ONE, *both(), *both()))
-    assert taken == [(V4, 32768), (V6, 32768), (V4, 32769), (V6, 32769)]
+    ports = ports_of(reserve(ONE, *both(), *both()))
+    assert ports == [(V4, 32768), (V6, 32768), (V4, 32769), (V6, 32769)]
 
 
 def test_ephemeral_ports_rest_before_they_are_given_again() -> None:

@@ -28,10 +28,10 @@ WORK = {
 
 @pytest.mark.parametrize("work", WORK.values(), ids=WORK)
 def test_it_takes_little_time(work: Callable[[], object]) -> None:
-    began = time.thread_time()
+    started_at = time.thread_time()
     with suppress(ValueError):
         work()
-    assert time.thread_time() - began < 0.5
+    assert time.thread_time() - started_at < 0.5
 
 
 def test_overlapping_ranges_are_merged() -> None:

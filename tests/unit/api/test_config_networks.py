@@ -20,18 +20,22 @@ async def create(engine: TestEngine, *bodies: dict[str, Any]) -> dict[str, Any]:
     for body in bodies:
         status, answer = await engine.ask("POST", "/networks/create", body)
         assert status == 201, answer
-    status, shown = await engine.ask("GET", f"/networks/{bodies[-1]['Name']}")
+    status, inspected = await engine.ask("GET", f"/networks/{bodies[-1]['Name']}")
     assert status == 200
-    assert isinstance(shown, dict)
-    return shown
+    assert isinstance(inspected, dict)
+    return inspected
 
 
 async def test_a_configuration_takes_nothing_and_is_no_network(tmp_path: Path) -> None:
     """NET-40."""
     async with running_engine(tmp_path) as engine:
-        shown = await create(engine, CONFIG)
-        assert (shown["Driver"], shown["Scope"], shown["ConfigOnly"]) == ("null", "local", True)
-        assert (shown["IPAM"]["Config"], shown["Options"], shown["Labels"]) == (IPAM["Config"], {"o": "p"}, {"a": "b"})
+        inspected = await create(engine, CONFIG)
+        assert (inspected["Driver"], inspected["Scope"], inspected["ConfigOnly"]) == ("null", "local", True)
+        assert (inspected["IPAM"]["Config"], inspected["Options"], inspected["Labels"]) == (
+            IPAM["Config"],
+            {"o": "p"},
+            {"a": "b"},
+        )
         # Another network can use the subnet.
         await create(engine, {"Name": "other", "IPAM": {"Config": [{"Subnet": "10.5.0.0/16"}]}})
         assert (await engine.ask("POST", "/networks/prune"))[1]["NetworksDeleted"] == ["other"]
@@ -40,9 +44,17 @@ async def test_a_configuration_takes_nothing_and_is_no_network(tmp_path: Path) -
 async def test_a_network_is_created_from_a_configuration_network(tmp_path: Path) -> None:
     """NET-40."""
     async with running_engine(tmp_path) as engine:
-        shown = await create(engine, CONFIG, FROM)
-        assert (shown["Driver"], shown["ConfigOnly"], shown["ConfigFrom"]) == ("bridge", False, {"Network": "kept"})
-        assert (shown["IPAM"]["Config"], shown["Options"], shown["Labels"]) == (IPAM["Config"], {"o": "p"}, {"a": "b"})
+        inspected = await create(engine, CONFIG, FROM)
+        assert (inspected["Driver"], inspected["ConfigOnly"], inspected["ConfigFrom"]) == (
+            "bridge",
+            False,
+            {"Network": "kept"},
+        )
+        assert (inspected["IPAM"]["Config"], inspected["Options"], inspected["Labels"]) == (
+            IPAM["Config"],
+            {"o": "p"},
+            {"a": "b"},
+        )
         status, answer = await engine.ask("POST", "/networks/create", {**FROM, "Name": "second"})
         assert (status, answer["message"]) == (
             403,
@@ -67,7 +79,7 @@ USER = "user-specified configurations are not supported if the network depends o
 
 
 @pytest.mark.parametrize(
-    ("body", "words"),
+    ("body", "message"),
     [
         ({"ConfigOnly": True, "Internal": True}, "configuration network can only contain network specific fields."),
         ({"ConfigOnly": True, "Attachable": True}, "configuration network can only contain network specific fields."),
@@ -78,13 +90,13 @@ USER = "user-specified configurations are not supported if the network depends o
         ({"ConfigFrom": {"Network": "kept"}, "Options": {"a": "b"}}, "network driver options are not supported if"),
     ],
 )
-async def test_what_does_not_go_together_is_forbidden(tmp_path: Path, body: dict[str, Any], words: str) -> None:
+async def test_what_does_not_go_together_is_forbidden(tmp_path: Path, body: dict[str, Any], message: str) -> None:
     """NET-40."""
     async with running_engine(tmp_path) as engine:
         await create(engine, CONFIG)
         status, answer = await engine.ask("POST", "/networks/create", {"Name": "x", **body})
         assert status == 403
-        assert words in answer["message"]
+        assert message in answer["message"]
 
 
 async def test_config_from_refuses_an_ordinary_network(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ def meant(
     version: tuple[int, int], mode: str = "", *, mac: str = "", sysctls: dict[str, str] | None = None, **given: object
 ) -> NetworkRequests:
     """given: settings of endpoints, by network."""
-    endpoints = {name: EndpointConfig(**each) for name, each in given.items()}  # type: ignore[arg-type]
+    endpoints = {name: EndpointConfig(**settings) for name, settings in given.items()}  # type: ignore[arg-type]
     return convert_network_settings(
         ContainerConfig(mac_address=mac),
         HostConfig(network_mode=mode, sysctls=sysctls),
@@ -34,7 +34,11 @@ def meant(
 
 def macs(requests: NetworkRequests) -> dict[str, str]:
     assert requests.config.mac_address == ""
-    return {name: each.mac_address for name, each in (requests.networking.endpoints_config or {}).items() if each}
+    return {
+        name: endpoint.mac_address
+        for name, endpoint in (requests.networking.endpoints_config or {}).items()
+        if endpoint
+    }
 
 
 @pytest.mark.parametrize("version", [(1, 43), (1, 44), (1, 51)])

@@ -38,8 +38,8 @@ class CountingTrees:
 
 
 async def images_of(engine: TestEngine, version: str = "v1.53") -> dict[str, Any]:
-    _, told = await engine.ask("GET", f"/{version}/system/df?type=image&verbose=1")
-    return dict(told["ImageUsage"])
+    _, usage = await engine.ask("GET", f"/{version}/system/df?type=image&verbose=1")
+    return dict(usage["ImageUsage"])
 
 
 async def test_layers_that_images_share_count_once(tmp_path: Path) -> None:
@@ -48,11 +48,11 @@ async def test_layers_that_images_share_count_once(tmp_path: Path) -> None:
         await pulled(engine, "web:1", image_of(BASE, layer_of({"web": bytes(2_000)})))
         await pulled(engine, "db:1", image_of(BASE, layer_of({"db": bytes(300)})))
         await pulled(engine, "lone:1", image_of(layer_of({"lone": bytes(40)})))
-        told = await images_of(engine)
-        sizes = {row["RepoTags"][0]: (row["Size"], row["SharedSize"]) for row in told["Items"]}
+        usage = await images_of(engine)
+        sizes = {row["RepoTags"][0]: (row["Size"], row["SharedSize"]) for row in usage["Items"]}
         assert sizes == {"web:1": (12_000, 10_000), "db:1": (10_300, 10_000), "lone:1": (40, 0)}
-        assert (told["TotalCount"], told.get("ActiveCount", 0)) == (3, 0)
-        assert told["TotalSize"] == told["Reclaimable"] == 12_340
+        assert (usage["TotalCount"], usage.get("ActiveCount", 0)) == (3, 0)
+        assert usage["TotalSize"] == usage["Reclaimable"] == 12_340
         _, old = await engine.ask("GET", "/v1.44/system/df")
         assert old["LayersSize"] == 12_340
         assert not any("VirtualSize" in row for row in old["Images"])
@@ -66,13 +66,13 @@ async def test_what_containers_stand_on_is_not_reclaimable(tmp_path: Path) -> No
         await pulled(engine, "web:1", image_of(BASE, layer_of({"web": bytes(2_000)})))
         await pulled(engine, "db:1", image_of(BASE, layer_of({"db": bytes(300)})))
         await container(engine, "web:1")
-        told = await images_of(engine)
-        assert (told["TotalSize"], told["Reclaimable"], told["ActiveCount"]) == (12_300, 300, 1)
+        usage = await images_of(engine)
+        assert (usage["TotalSize"], usage["Reclaimable"], usage["ActiveCount"]) == (12_300, 300, 1)
         await engine.ask("DELETE", "/images/web:1?force=1")
-        told = await images_of(engine)
-        assert (told["TotalSize"], told["Reclaimable"], told["TotalCount"]) == (12_300, 300, 1)
-        _, told = await engine.ask("GET", "/v1.53/system/df?type=container&verbose=1")
-        (row,) = told["ContainerUsage"]["Items"]
+        usage = await images_of(engine)
+        assert (usage["TotalSize"], usage["Reclaimable"], usage["TotalCount"]) == (12_300, 300, 1)
+        _, usage = await engine.ask("GET", "/v1.53/system/df?type=container&verbose=1")
+        (row,) = usage["ContainerUsage"]["Items"]
         assert (row.get("SizeRw", 0), row["SizeRootFs"]) == (0, 12_000)
 
 
@@ -85,17 +85,17 @@ async def test_requests_that_come_together_share_one_measurement(tmp_path: Path)
         await engine.ask("POST", "/volumes/create", {"Name": "data"})
         Path(engine.volumes.root, "data", "_data", "file").write_bytes(bytes(700))
         trees.gate = trio.Event()
-        found: list[int] = []
+        reported: list[int] = []
 
         async def ask() -> None:
-            found.append((await sizes.volumes())[0][1])
+            reported.append((await sizes.volumes())[0][1])
 
         async with trio.open_nursery() as askers:
             for _ in range(10):
                 askers.start_soon(ask)
             await trio.testing.wait_all_tasks_blocked()
             trees.gate.set()
-        assert found == [700] * 10
+        assert reported == [700] * 10
         assert trees.asked == [(VolumeName("data"),)]
         assert (await sizes.volumes())[0][1] == 700
         assert len(trees.asked) == 2

@@ -192,7 +192,7 @@ async def test_a_reader_goes_on_behind_the_last_message_it_has_seen() -> None:
 
 
 @pytest.mark.parametrize(
-    ("query", "words"),
+    ("query", "message"),
     [
         ("after=x", "invalid cursor"),
         ("after=-1", "invalid cursor"),
@@ -200,11 +200,11 @@ async def test_a_reader_goes_on_behind_the_last_message_it_has_seen() -> None:
         ("after=0&since=1", "exclude each other"),
     ],
 )
-async def test_a_cursor_that_cannot_be_is_refused(query: str, words: str) -> None:
+async def test_a_cursor_that_cannot_be_is_refused(query: str, message: str) -> None:
     feed, _ = told()
     async with served(views=with_feed(feed)) as engine:
         status, _, body = await engine.ask("GET", f"/events?{query}")
-        assert (status, words in json.loads(body)["message"]) == (400, True)
+        assert (status, message in json.loads(body)["message"]) == (400, True)
 
 
 async def test_the_ordinary_answer_tells_no_cursors() -> None:

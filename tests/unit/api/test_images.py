@@ -36,9 +36,9 @@ def query(**filters: Any) -> str:
 async def pulled(engine: TestEngine, name: str, image: TestImage) -> str:
     """Add an image with a name of Docker Hub. Return its manifest's digest."""
     repository, _, tag = name.partition(":")
-    found = engine.registry.push(f"docker.io/library/{repository}", tag or "latest", image)
+    manifest_digest = engine.registry.push(f"docker.io/library/{repository}", tag or "latest", image)
     await engine.lines("POST", f"/images/create?fromImage={repository}&tag={tag or 'latest'}")
-    return str(found)
+    return str(manifest_digest)
 
 
 async def container(engine: TestEngine, image_name: str, *, running: bool = False) -> ContainerID:
@@ -60,25 +60,25 @@ async def container(engine: TestEngine, image_name: str, *, running: bool = Fals
 async def test_a_list_shows_names_sizes_and_users(tmp_path: Path) -> None:
     """IMG-08."""
     async with running_engine(tmp_path) as engine:
-        one, two = image_of(BASE, Labels={"a": "b"}), image_of(BASE, TOP)
-        found = await pulled(engine, "alpine:3", one)
+        first, two = image_of(BASE, Labels={"a": "b"}), image_of(BASE, TOP)
+        manifest_digest = await pulled(engine, "alpine:3", first)
         await pulled(engine, "busybox", two)
         await container(engine, "alpine:3")
         _, images = await engine.ask("GET", "/images/json?shared-size=1")
-        shown = {image["Id"]: image for image in images}
-        assert shown[one.image_id] == {
+        by_id = {image["Id"]: image for image in images}
+        assert by_id[first.image_id] == {
             "Containers": 1,
             "Created": 0,
-            "Descriptor": {"mediaType": one.media_type, "digest": found, "size": len(one.manifest)},
-            "Id": one.image_id,
+            "Descriptor": {"mediaType": first.media_type, "digest": manifest_digest, "size": len(first.manifest)},
+            "Id": first.image_id,
             "Labels": {"a": "b"},
             "ParentId": "",
-            "RepoDigests": [f"alpine@{found}"],
+            "RepoDigests": [f"alpine@{manifest_digest}"],
             "RepoTags": ["alpine:3"],
             "SharedSize": 1002,
             "Size": 1002,
         }
-        assert (shown[two.image_id]["Size"], shown[two.image_id]["SharedSize"]) == (1008, 1002)
+        assert (by_id[two.image_id]["Size"], by_id[two.image_id]["SharedSize"]) == (1008, 1002)
         _, images = await engine.ask("GET", "/v1.43/images/json")
         assert {(image["VirtualSize"], image["Containers"], image["SharedSize"]) for image in images} == {
             (1002, -1, -1),
@@ -89,11 +89,11 @@ async def test_a_list_shows_names_sizes_and_users(tmp_path: Path) -> None:
 async def test_images_without_a_name_are_none_to_old_clients(tmp_path: Path) -> None:
     """IMG-08."""
     async with running_engine(tmp_path) as engine:
-        found = await pulled(engine, "alpine", image_of(BASE))
+        manifest_digest = await pulled(engine, "alpine", image_of(BASE))
         await pulled(engine, "alpine", image_of(TOP))
         _, images = await engine.ask("GET", f"/v1.42/images/json?{query(dangling=['true'])}")
         assert [image["RepoTags"] for image in images] == [[]]
-        assert (await engine.ask("DELETE", f"/images/alpine@{found}"))[0] == 200
+        assert (await engine.ask("DELETE", f"/images/alpine@{manifest_digest}"))[0] == 200
         _, images = await engine.ask("GET", f"/v1.42/images/json?{query(dangling=['true'])}")
         assert images == []
 
@@ -105,9 +105,9 @@ async def test_lists_are_filtered(tmp_path: Path) -> None:
         await pulled(engine, "busybox", image_of(TOP))
 
         async def names(**filters: Any) -> list[str]:
-            status, found = await engine.ask("GET", f"/images/json?{query(**filters)}")
-            assert status == 200, found
-            return sorted(tag for image in found for tag in image["RepoTags"])
+            status, listed = await engine.ask("GET", f"/images/json?{query(**filters)}")
+            assert status == 200, listed
+            return sorted(tag for image in listed for tag in image["RepoTags"])
 
         assert await names(reference=["alp*"]) == ["alpine:3.20"]
         assert await names(reference=["*:latest"]) == ["busybox:latest"]
@@ -130,13 +130,13 @@ async def test_inspect_and_history_tell_the_configuration(tmp_path: Path) -> Non
     async with running_engine(tmp_path) as engine:
         image = image_of(BASE, TOP, Cmd=["/bin/sh"], Env=["PATH=/bin"])
         await pulled(engine, "alpine", image)
-        _, shown = await engine.ask("GET", "/images/alpine/json")
-        assert shown["Config"] == {"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]}
-        assert "Author" not in shown
-        _, shown = await engine.ask("GET", "/v1.44/images/alpine/json")
-        assert shown["Config"]["Entrypoint"] is None
-        assert (shown["Config"]["Hostname"], shown["Author"], shown["Container"]) == ("", "", "")
-        assert "VirtualSize" not in shown
+        _, inspected = await engine.ask("GET", "/images/alpine/json")
+        assert inspected["Config"] == {"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]}
+        assert "Author" not in inspected
+        _, inspected = await engine.ask("GET", "/v1.44/images/alpine/json")
+        assert inspected["Config"]["Entrypoint"] is None
+        assert (inspected["Config"]["Hostname"], inspected["Author"], inspected["Container"]) == ("", "", "")
+        assert "VirtualSize" not in inspected
         _, steps = await engine.ask("GET", f"/images/{short(image.image_id)}/history")
         assert [(step["CreatedBy"], step["Size"], step["Tags"]) for step in steps] == [
             ("layer 1", 6, ["alpine:latest"]),
@@ -153,23 +153,23 @@ async def test_inspect_and_history_tell_the_configuration(tmp_path: Path) -> Non
 async def test_tags_are_added_and_moved(tmp_path: Path) -> None:
     """IMG-11."""
     async with running_engine(tmp_path) as engine:
-        one, two = image_of(BASE), image_of(TOP)
-        await pulled(engine, "alpine", one)
+        first, two = image_of(BASE), image_of(TOP)
+        await pulled(engine, "alpine", first)
         await pulled(engine, "busybox", two)
         assert (await engine.ask("POST", "/images/alpine/tag?repo=127.0.0.1:5000/mine&tag=v1"))[0] == 201
         assert (await engine.ask("POST", "/images/busybox/tag?repo=127.0.0.1:5000/mine&tag=v1"))[0] == 201
-        _, shown = await engine.ask("GET", "/images/127.0.0.1:5000/mine:v1/json")
-        assert shown["Id"] == two.image_id
-        _, shown = await engine.ask("GET", "/images/alpine/json")
-        assert shown["RepoTags"] == ["alpine:latest"]
-        for bad, words in (
+        _, inspected = await engine.ask("GET", "/images/127.0.0.1:5000/mine:v1/json")
+        assert inspected["Id"] == two.image_id
+        _, inspected = await engine.ask("GET", "/images/alpine/json")
+        assert inspected["RepoTags"] == ["alpine:latest"]
+        for bad, message in (
             ("repo=sha256&tag=x", "refusing to create an ambiguous tag"),
             ("repo=UPPER", "must be lowercase"),
             ("", "invalid reference format"),
         ):
             status, answer = await engine.ask("POST", f"/images/alpine/tag?{bad}")
             assert status == 400
-            assert words in answer["message"]
+            assert message in answer["message"]
         assert (await engine.ask("POST", "/images/nothing/tag?repo=x"))[0] == 404
 
 
@@ -178,13 +178,13 @@ async def test_removing_the_last_name_removes_the_image_and_its_own_layers(tmp_p
     async with running_engine(tmp_path) as engine:
         base, top = image_of(BASE), image_of(BASE, TOP)
         await pulled(engine, "base", base)
-        found = await pulled(engine, "top", top)
+        manifest_digest = await pulled(engine, "top", top)
         chain = engine.reactor_context.views.images.find("top").chain
         status, records = await engine.ask("DELETE", "/images/top")
         assert status == 200
         assert records == [
             {"Untagged": "top:latest"},
-            {"Untagged": f"top@{found}"},
+            {"Untagged": f"top@{manifest_digest}"},
             {"Deleted": top.image_id},
             {"Deleted": chain[1]},
         ]
@@ -271,14 +271,14 @@ async def test_prune_removes_dangling_images_and_optionally_all_unused_ones(tmp_
         await pulled(engine, "alpine", new)
         await pulled(engine, "used", image_of(BASE, TOP))
         await container(engine, "used")
-        status, told = await engine.ask("POST", "/images/prune")
+        status, report = await engine.ask("POST", "/images/prune")
         assert status == 200
-        assert {"Deleted": old.image_id} in told["ImagesDeleted"]
-        assert told["SpaceReclaimed"] == 0, "its only layer belongs to an image that is used, too"
-        _, told = await engine.ask("POST", f"/images/prune?{query(dangling=['false'])}")
-        assert {"Deleted": new.image_id} in told["ImagesDeleted"]
-        assert {"Untagged": "alpine:latest"} in told["ImagesDeleted"]
-        assert told["SpaceReclaimed"] == 6
+        assert {"Deleted": old.image_id} in report["ImagesDeleted"]
+        assert report["SpaceReclaimed"] == 0, "its only layer belongs to an image that is used, too"
+        _, report = await engine.ask("POST", f"/images/prune?{query(dangling=['false'])}")
+        assert {"Deleted": new.image_id} in report["ImagesDeleted"]
+        assert {"Untagged": "alpine:latest"} in report["ImagesDeleted"]
+        assert report["SpaceReclaimed"] == 6
         _, images = await engine.ask("GET", "/images/json")
         assert [image["RepoTags"] for image in images] == [["used:latest"]]
         assert (await engine.ask("POST", "/images/prune"))[1] == {"ImagesDeleted": None, "SpaceReclaimed": 0}
@@ -296,12 +296,12 @@ async def test_what_is_not_there_says_so(tmp_path: Path) -> None:
 async def test_logins_are_checked_by_the_registry(tmp_path: Path) -> None:
     """IMG-20."""
     async with running_engine(tmp_path) as engine:
-        asked = {"username": "me", "password": "right", "serveraddress": "127.0.0.1:5000"}
-        assert await engine.ask("POST", "/auth", asked) == (
+        credentials = {"username": "me", "password": "right", "serveraddress": "127.0.0.1:5000"}
+        assert await engine.ask("POST", "/auth", credentials) == (
             200,
             {"Status": "Login Succeeded", "IdentityToken": "identity"},
         )
-        status, answer = await engine.ask("POST", "/auth", asked | {"password": "wrong"})
+        status, answer = await engine.ask("POST", "/auth", credentials | {"password": "wrong"})
         assert (status, answer["message"]) == (401, "unauthorized: incorrect username or password")
 
 
@@ -317,11 +317,11 @@ async def test_an_image_that_is_being_removed_cannot_be_used(tmp_path: Path) -> 
 
 async def test_invalid_image_options_get_dockerds_messages(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
-        for method, path, words in (
+        for method, path, message in (
             ("GET", "/images/json?identity=1", "identity requires manifests=1"),
             ("POST", "/images/create?fromSrc=-&platform=%20", "is an invalid OS component"),
             ("POST", "/images/create?fromSrc=-&platform=linux/a*", "is an invalid component"),
             ("POST", "/images/create?fromSrc=-&platform=macos", "operating system is not supported"),
         ):
             status, answer = await engine.ask(method, path)
-            assert (status, words in answer["message"]) == (400, True), answer
+            assert (status, message in answer["message"]) == (400, True), answer

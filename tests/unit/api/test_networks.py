@@ -32,20 +32,20 @@ async def test_a_new_network_has_the_first_free_subnet_and_exists_before_the_res
         assert status == 201
         assert body["Warning"] == ""
         assert engine.networks.made[body["Id"]].subnets == ("172.17.0.0/16",)
-        status, shown = await engine.ask("GET", f"/networks/{body['Id'][:8]}")
+        status, inspected = await engine.ask("GET", f"/networks/{body['Id'][:8]}")
         assert status == 200
-        assert shown["IPAM"] == {
+        assert inspected["IPAM"] == {
             "Driver": "default",
             "Options": None,
             "Config": [{"Subnet": "172.17.0.0/16", "Gateway": "172.17.0.1"}],
         }
-        assert (shown["Name"], shown["Driver"], shown["Scope"], shown["Labels"]) == (
+        assert (inspected["Name"], inspected["Driver"], inspected["Scope"], inspected["Labels"]) == (
             "web",
             "bridge",
             "local",
             {"a": "b"},
         )
-        assert shown["Status"]["IPAM"]["Subnets"]["172.17.0.0/16"]["IPsInUse"] == 3
+        assert inspected["Status"]["IPAM"]["Subnets"]["172.17.0.0/16"]["IPsInUse"] == 3
         # 172.18.0.0/16 is a route of the host in this test.
         status, body = await engine.ask("POST", "/networks/create", {"Name": "db"})
         assert engine.networks.made[body["Id"]].subnets == ("172.19.0.0/16",)
@@ -58,8 +58,8 @@ async def test_a_driver_that_is_added_to_the_table_makes_networks(tmp_path: Path
         status, body = await engine.ask("POST", "/networks/create", {"Name": "lines", "Driver": "cable"})
         assert status == 201, body
         del engine.networks.drivers["cable"]
-        _, shown = await engine.ask("GET", "/networks/lines")
-        assert (shown["Driver"], shown["Scope"]) == ("cable", "global")
+        _, inspected = await engine.ask("GET", "/networks/lines")
+        assert (inspected["Driver"], inspected["Scope"]) == ("cable", "global")
         state = engine.reactor_context.views.networks.get(body["Id"])
         assert state is not None
         assert not state.settings.driver_record.own_mac
@@ -82,7 +82,7 @@ async def test_networks_created_at_the_same_time_do_not_overlap(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("body", "status", "words"),
+    ("body", "status", "message"),
     [
         ({"Name": ""}, 400, "invalid network name: name is empty"),
         ({"Name": "host"}, 403, "operation is not permitted on predefined host network "),
@@ -110,14 +110,14 @@ async def test_networks_created_at_the_same_time_do_not_overlap(tmp_path: Path) 
     ],
 )
 async def test_invalid_network_requests_get_dockers_messages(
-    tmp_path: Path, body: dict[str, Any], status: int, words: str
+    tmp_path: Path, body: dict[str, Any], status: int, message: str
 ) -> None:
     async with running_engine(tmp_path) as engine:
-        taken = {"Name": "taken", "IPAM": {"Config": [{"Subnet": "10.5.0.0/16"}]}}
-        assert (await engine.ask("POST", "/networks/create", taken))[0] == 201
+        existing = {"Name": "taken", "IPAM": {"Config": [{"Subnet": "10.5.0.0/16"}]}}
+        assert (await engine.ask("POST", "/networks/create", existing))[0] == 201
         got, answer = await engine.ask("POST", "/networks/create", body)
         assert got == status, answer
-        assert words in answer["message"]
+        assert message in answer["message"]
         assert len(engine.networks.made) == 1
 
 
@@ -175,24 +175,24 @@ async def test_the_default_bridge_keeps_away_from_the_hosts_routes(tmp_path: Pat
         await ensure_default_networks(engine.reactor_context, host_routes=("172.17.4.0/24",))
 
     async with running_engine(tmp_path, prepare=prepare) as engine:
-        _, shown = await engine.ask("GET", "/networks/bridge")
-        assert shown["IPAM"]["Config"] == [{"Subnet": "172.18.0.0/16", "Gateway": "172.18.0.1"}]
+        _, inspected = await engine.ask("GET", "/networks/bridge")
+        assert inspected["IPAM"]["Config"] == [{"Subnet": "172.18.0.0/16", "Gateway": "172.18.0.1"}]
 
 
 async def test_lists_are_filtered(tmp_path: Path) -> None:
     async with running_engine(tmp_path, prepare=defaults) as engine:
-        _, made = await engine.ask("POST", "/networks/create", {"Name": "web", "Labels": {"tier": "front"}})
+        _, created = await engine.ask("POST", "/networks/create", {"Name": "web", "Labels": {"tier": "front"}})
         await engine.ask("POST", "/networks/create", {"Name": "webber"})
 
         async def names(**filters: Any) -> list[str]:
-            status, found = await engine.ask("GET", f"/networks?{query(**filters)}")
-            assert status == 200, found
-            return sorted(network["Name"] for network in found)
+            status, listed = await engine.ask("GET", f"/networks?{query(**filters)}")
+            assert status == 200, listed
+            return sorted(network["Name"] for network in listed)
 
         assert await names(type=["builtin"]) == ["bridge", "host", "none"]
         assert await names(name=["web"]) == ["web", "webber"]
         assert await names(label=["tier=front"]) == ["web"]
-        assert await names(id=[made["Id"][:5]]) == ["web"]
+        assert await names(id=[created["Id"][:5]]) == ["web"]
         assert await names(driver=["null"]) == ["none"]
         assert await names(dangling=["true"]) == ["web", "webber"]
         assert await names(scope=["swarm"]) == []
@@ -225,16 +225,16 @@ async def test_a_container_that_does_not_run_is_connected_and_disconnected_on_pa
     async with running_engine(tmp_path, prepare=defaults) as engine:
         container_id = await container(engine, "web1")
         await engine.ask("POST", "/networks/create", {"Name": "web"})
-        asked = {"Container": "web1", "EndpointConfig": {"Aliases": ["www"]}}
-        assert (await engine.ask("POST", "/networks/web/connect", asked))[0] == 200
+        request = {"Container": "web1", "EndpointConfig": {"Aliases": ["www"]}}
+        assert (await engine.ask("POST", "/networks/web/connect", request))[0] == 200
         state = engine.reactor_context.container(container_id)
-        assert [(one.name, one.config.aliases) for one in state.networks] == [("web", ("www",))]
+        assert [(attachment.name, attachment.config.aliases) for attachment in state.networks] == [("web", ("www",))]
         assert (await engine.ask("POST", "/networks/web/connect", {"Container": "web1"}))[0] == 200
         assert engine.reactor_context.container(container_id).networks == state.networks, "kept as it is, as moby does"
         _, answer = await engine.ask("POST", "/networks/prune")
         assert answer == {"NetworksDeleted": None}, "a network that somebody wishes for is not unused"
-        gone = {"Container": "web1", "Force": False}
-        assert (await engine.ask("POST", "/networks/web/disconnect", gone))[0] == 200
+        disconnection = {"Container": "web1", "Force": False}
+        assert (await engine.ask("POST", "/networks/web/disconnect", disconnection))[0] == 200
         assert engine.reactor_context.container(container_id).networks == ()
         _status, answer = await engine.ask("POST", "/networks/prune")
         assert answer == {"NetworksDeleted": ["web"]}
@@ -247,8 +247,8 @@ async def test_connects_that_can_not_be_are_refused(tmp_path: Path) -> None:
         subnet = {"Config": [{"Subnet": "10.7.0.0/24"}]}
         await engine.ask("POST", "/networks/create", {"Name": "web", "IPAM": subnet})
 
-        async def refusal(network: str, **asked: Any) -> tuple[int, str]:
-            status, answer = await engine.ask("POST", f"/networks/{network}/connect", asked)
+        async def refusal(network: str, **fields: Any) -> tuple[int, str]:
+            status, answer = await engine.ask("POST", f"/networks/{network}/connect", fields)
             return status, answer["message"]
 
         assert await refusal("web", Container="nobody") == (404, "No such container: nobody")

@@ -85,17 +85,17 @@ def test_filters_have_limits() -> None:
     assert filters.parse(json.dumps({"name": [r"^[\pL\pN]+$"]})).match_name("web")
     slow = [[90 * "a{0,1000}"], [49 * "a{0,1000}"], [f"{number}{4 * 'a{0,1000}'}" for number in range(99)]]
     for many in ([f"^{name}" for name in names], 32 * [600 * r"\pL"], 100 * [r"\pL{1000}"], 100 * [r"\pL{50}"], *slow):
-        began = time.thread_time()
+        started_at = time.thread_time()
         with pytest.raises(Rejected, match="regular expressions"):
             filters.parse(json.dumps({"name": many}))
-        assert time.thread_time() - began < 0.5
+        assert time.thread_time() - started_at < 0.5
 
 
 def test_ranges_of_ports_are_not_counted_out() -> None:
     wide = filters.Filters({"expose": tuple(f"0-65535/{protocol}" for protocol in range(filters.VALUES_MAX))})
-    began = time.thread_time()
+    started_at = time.thread_time()
     ContainerFilter(wide, None)
-    assert time.thread_time() - began < 0.5
+    assert time.thread_time() - started_at < 0.5
 
 
 def test_filters_match_as_mobys_do() -> None:
@@ -165,7 +165,7 @@ def test_bodies_are_read_as_go_reads_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "words"),
+    ("body", "message"),
     [
         (b"{", "invalid JSON: "),
         (b"{} {}", "unexpected content after JSON"),
@@ -173,10 +173,10 @@ def test_bodies_are_read_as_go_reads_them() -> None:
         (b"[]", "invalid JSON: Expected `object`, got `array`"),
     ],
 )
-def test_bad_bodies_are_refused(body: bytes, words: str) -> None:
+def test_bad_bodies_are_refused(body: bytes, message: str) -> None:
     with pytest.raises(Rejected) as refused:
         decode_json(body, HostConfig)
-    assert refused.value.message.startswith(words)
+    assert refused.value.message.startswith(message)
     assert refused.value.reason is Reason.INVALID
 
 
@@ -194,12 +194,12 @@ async def test_wrong_content_types_and_empty_bodies_get_mobys_messages() -> None
             status, _, answer = await engine.ask("POST", f"/body{query}", body=body, headers=headers)
             return status, json.loads(answer)
 
-        words = "unsupported Content-Type header (text/plain): must be 'application/json'"
-        assert await ask(b"{}", {"Content-Type": "text/plain"}) == (400, {"message": words})
-        words = "malformed Content-Type header (): mime: no media type"
-        assert await ask(b"{}", {}) == (400, {"message": words})
-        words = "invalid JSON: got EOF while reading request body"
-        assert await ask(b"", json_type) == (400, {"message": words})
+        message = "unsupported Content-Type header (text/plain): must be 'application/json'"
+        assert await ask(b"{}", {"Content-Type": "text/plain"}) == (400, {"message": message})
+        message = "malformed Content-Type header (): mime: no media type"
+        assert await ask(b"{}", {}) == (400, {"message": message})
+        message = "invalid JSON: got EOF while reading request body"
+        assert await ask(b"", json_type) == (400, {"message": message})
         assert await ask(b"", {}, "?required=0") == (200, {"cmd": None})
         assert await ask(b'{"Cmd":["a"]}', {"Content-Type": "application/json; charset=utf-8"}) == (200, {"cmd": ["a"]})
 
@@ -247,13 +247,13 @@ async def test_a_zero_byte_in_a_parameter_is_refused() -> None:
 
 
 def test_registry_credentials_are_decoded_and_never_shown() -> None:
-    plain = {"username": "me", "password": "p?>~", "serveraddress": "https://r"}
+    credentials = {"username": "me", "password": "p?>~", "serveraddress": "https://r"}
     for encode in (base64.urlsafe_b64encode, base64.b64encode):
-        encoded = encode(json.dumps(plain).encode()).decode()
+        encoded = encode(json.dumps(credentials).encode()).decode()
         for text in (encoded, encoded.rstrip("=")):
-            found = decode_credentials(text)
-            assert found == Credentials(username="me", password="p?>~")
-            assert "p?>~" not in repr(found)
+            actual = decode_credentials(text)
+            assert actual == Credentials(username="me", password="p?>~")
+            assert "p?>~" not in repr(actual)
     pair = base64.b64encode(b"me:secret").decode()
     encoded = base64.urlsafe_b64encode(json.dumps({"auth": pair}).encode()).decode()
     assert decode_credentials(encoded) == Credentials(username="me", password="secret")
@@ -271,7 +271,7 @@ def test_times_are_written_as_go_writes_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("duration", "words"),
+    ("duration", "expected"),
     [
         (0, "Less than a second"),
         (NS, "1 second"),
@@ -290,8 +290,8 @@ def test_times_are_written_as_go_writes_them() -> None:
         (730 * DAY, "2 years"),
     ],
 )
-def test_durations_are_formatted_like_go_units(duration: int, words: str) -> None:
-    assert human_duration(duration) == words
+def test_durations_are_formatted_like_go_units(duration: int, expected: str) -> None:
+    assert human_duration(duration) == expected
 
 
 def test_the_status_column_is_dockers() -> None:

@@ -80,7 +80,7 @@ async def listening(limits: Limits) -> AsyncIterator[Listener]:
         await trio.sleep_forever()
 
     @app.put("/whole")
-    async def whole() -> Response:
+    async def respond() -> Response:
         return Response(str(len(await request.body)))
 
     with socket.create_server(("127.0.0.1", 0)) as sock, trio.fail_after(60):

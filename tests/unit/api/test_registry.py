@@ -20,13 +20,17 @@ IMAGE = image_of(layer_of({"file": b"content"}))
 async def test_an_images_platform_is_read_from_its_configuration(tmp_path: Path) -> None:
     """IMG-19."""
     registry = MemoryRegistry()
-    found = registry.push("docker.io/library/alpine", "latest", IMAGE)
+    manifest_digest = registry.push("docker.io/library/alpine", "latest", IMAGE)
     async with running_engine(tmp_path, registry_port=registry) as engine:
-        for name in ("alpine", f"alpine@{found}"):
+        for name in ("alpine", f"alpine@{manifest_digest}"):
             assert await engine.ask("GET", f"/distribution/{name}/json") == (
                 200,
                 {
-                    "Descriptor": {"mediaType": IMAGE.media_type, "digest": found, "size": len(IMAGE.manifest)},
+                    "Descriptor": {
+                        "mediaType": IMAGE.media_type,
+                        "digest": manifest_digest,
+                        "size": len(IMAGE.manifest),
+                    },
                     "Platforms": [{"architecture": "amd64", "os": "linux"}],
                 },
             )
@@ -47,9 +51,9 @@ async def test_an_index_tells_every_platform_as_it_stands_there(tmp_path: Path) 
     body = json.dumps({"schemaVersion": 2, "mediaType": kind, "manifests": entries}).encode()
     registry.manifests["docker.io/library/many:latest"] = (kind, body)
     async with running_engine(tmp_path, registry_port=registry) as engine:
-        _, told = await engine.ask("GET", "/distribution/many/json")
-    assert told["Descriptor"] == {"mediaType": kind, "digest": digest(body), "size": len(body)}
-    assert told["Platforms"] == [*platforms, {"architecture": "", "os": ""}]
+        _, descriptor = await engine.ask("GET", "/distribution/many/json")
+    assert descriptor["Descriptor"] == {"mediaType": kind, "digest": digest(body), "size": len(body)}
+    assert descriptor["Platforms"] == [*platforms, {"architecture": "", "os": ""}]
 
 
 async def test_what_the_registry_has_not_is_404_and_a_bad_name_400(tmp_path: Path) -> None:
@@ -77,9 +81,9 @@ async def test_a_search_is_filtered_and_bounded(tmp_path: Path) -> None:
     async with running_engine(tmp_path, registry_port=registry) as engine:
 
         async def names(path: str) -> list[str]:
-            status, found = await engine.ask("GET", path)
-            assert status == 200, found
-            return [one["name"] for one in found]
+            status, listed = await engine.ask("GET", path)
+            assert status == 200, listed
+            return [row["name"] for row in listed]
 
         assert len(await names(search("whale"))) == 25
         assert await names(search("library/whale", 2)) == ["whale", "whale0"]
@@ -99,7 +103,7 @@ async def test_a_search_is_filtered_and_bounded(tmp_path: Path) -> None:
                 }
             ],
         )
-        for path, words in (
+        for path, message in (
             (search("whale", 101), "limit 101 is outside the range of [1, 100]"),
             (search("whale", -1), "limit -1 is outside the range of [1, 100]"),
             (search("whale", "x"), 'invalid limit specified: strconv.Atoi: parsing "x": invalid syntax'),
@@ -112,4 +116,4 @@ async def test_a_search_is_filtered_and_bounded(tmp_path: Path) -> None:
             ),
             (search("a b.c/whale"), "invalid reference format"),
         ):
-            assert await engine.ask("GET", path) == (400, {"message": words})
+            assert await engine.ask("GET", path) == (400, {"message": message})

@@ -45,17 +45,17 @@ async def test_ping_answers_get_and_head_with_the_headers_every_client_reads() -
 
 
 @pytest.mark.parametrize(
-    ("prefix", "words"),
+    ("prefix", "message"),
     [
         ("/v1.99", "client version 1.99 is too new. Maximum supported API version is 1.56"),
         ("/v1.23", "client version 1.23 is too old. Minimum supported API version is 1.24"),
     ],
 )
-async def test_unsupported_versions_get_mobys_messages(prefix: str, words: str) -> None:
+async def test_unsupported_versions_get_mobys_messages(prefix: str, message: str) -> None:
     async with served() as engine:
         status, headers, body = await engine.ask("GET", f"{prefix}/version")
         assert status == 400
-        assert words in json.loads(body)["message"]
+        assert message in json.loads(body)["message"]
         assert headers["api-version"] == "1.56"
 
 
@@ -137,12 +137,12 @@ async def test_pipelined_requests_are_answered_in_order_on_one_connection() -> N
 
 
 async def test_a_half_closed_client_gets_its_response_and_its_disconnect_is_noticed() -> None:
-    asked, go_on, cancelled = trio.Event(), trio.Event(), trio.Event()
+    requested, go_on, cancelled = trio.Event(), trio.Event(), trio.Event()
 
     def register(app: EngineApp) -> None:
         @app.route("/slow", methods=["GET"])
         async def slow() -> Response:
-            asked.set()
+            requested.set()
             try:
                 await go_on.wait()
             except trio.Cancelled:
@@ -157,14 +157,14 @@ async def test_a_half_closed_client_gets_its_response_and_its_disconnect_is_noti
         return sock
 
     async with served(register) as engine:
-        gone = await in_thread(lambda: ask(engine.path))
-        await asked.wait()
-        gone.close()
+        closed = await in_thread(lambda: ask(engine.path))
+        await requested.wait()
+        closed.close()
         with trio.fail_after(5):
             await cancelled.wait()
-        asked = trio.Event()
+        requested = trio.Event()
         with contextlib.closing(await in_thread(lambda: ask(engine.path))) as listening:
-            await asked.wait()
+            await requested.wait()
             go_on.set()
             assert (await in_thread(lambda: read_all(listening))).endswith(b'"done"\n')
 
@@ -228,7 +228,7 @@ class Bodies:
             raise Rejected(Reason.CONFLICT, "not now")
 
         @app.route("/whole", methods=["PUT"])
-        async def whole() -> Response:
+        async def respond() -> Response:
             return json_response({"bytes": len(await request.body)})
 
 
@@ -408,11 +408,13 @@ def echo_over(fd: int, body: bytes, early: bytes) -> None:
 
 @pytest.mark.parametrize("upgrade", [True, False])
 async def test_a_hijacked_socket_belongs_to_whoever_got_its_descriptor(upgrade: bool) -> None:
-    wanted = b"Connection: Upgrade\r\nUpgrade: tcp\r\n" if upgrade else b""
+    upgrade_headers = b"Connection: Upgrade\r\nUpgrade: tcp\r\n" if upgrade else b""
 
     def talk(path: str) -> bytes:
         with contextlib.closing(connected(path)) as sock:
-            sock.sendall(b"POST /v1.53/echo HTTP/1.1\r\nHost: d\r\n" + wanted + b"Content-Length: 2\r\n\r\n{}first")
+            sock.sendall(
+                b"POST /v1.53/echo HTTP/1.1\r\nHost: d\r\n" + upgrade_headers + b"Content-Length: 2\r\n\r\n{}first"
+            )
             seen = sock.recv(65536)
             while b"first;" not in seen:
                 seen += sock.recv(65536)
@@ -452,12 +454,12 @@ async def test_a_client_stays_attached_when_the_engine_lets_go_of_the_socket() -
     async with served(register) as engine:
         sock = await in_thread(lambda: begin(engine.path))
         assert (await engine.ask("GET", "/_ping"))[0] == 200
-    with sock, socket.socket(fileno=handed[0]) as kept:
-        kept.setblocking(True)
-        kept.sendall(b"still here")
+    with sock, socket.socket(fileno=handed[0]) as handed_socket:
+        handed_socket.setblocking(True)
+        handed_socket.sendall(b"still here")
         assert sock.recv(100) == b"still here"
         sock.sendall(b"so am I")
-        assert kept.recv(100) == b"so am I"
+        assert handed_socket.recv(100) == b"so am I"
 
 
 async def test_a_hijack_over_http2_is_refused_and_plain_requests_are_served() -> None:

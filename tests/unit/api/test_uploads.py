@@ -73,10 +73,10 @@ async def test_requests_behind_a_body_are_answered_on_its_connection(*, chunked:
     upload = framed(BODY, chunked=chunked)
     async with served(route) as engine:
         for cut in (len(upload), 10, 70_000):
-            told = await answers(engine, upload[:cut], upload[cut:] + PING + upload, PING)
-            assert [one[:3] for one in told] == [b"200"] * 4
-            assert [int(one.rpartition(b"\r\n\r\n")[2]) for one in told[::2]] == [zlib.crc32(BODY)] * 2
-            assert [one.endswith(b"\r\n\r\nOK") for one in told[1::2]] == [True, True]
+            responses = await answers(engine, upload[:cut], upload[cut:] + PING + upload, PING)
+            assert [response[:3] for response in responses] == [b"200"] * 4
+            assert [int(response.rpartition(b"\r\n\r\n")[2]) for response in responses[::2]] == [zlib.crc32(BODY)] * 2
+            assert [response.endswith(b"\r\n\r\nOK") for response in responses[1::2]] == [True, True]
 
 
 async def test_expect_100_continue_is_answered() -> None:
@@ -88,8 +88,8 @@ async def test_expect_100_continue_is_answered() -> None:
             return sock.recv(65536)
 
     async with served(route) as engine:
-        told = await in_thread(lambda: talk(engine.path))
-        assert int(told.rpartition(b"\r\n\r\n")[2]) == zlib.crc32(BODY)
+        responses = await in_thread(lambda: talk(engine.path))
+        assert int(responses.rpartition(b"\r\n\r\n")[2]) == zlib.crc32(BODY)
 
 
 async def test_a_small_body_that_follows_its_headers_is_not_held_back(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,9 +113,9 @@ async def test_a_small_body_that_follows_its_headers_is_not_held_back(monkeypatc
 async def test_a_refused_body_ends_its_connection(fields: tuple[bytes, ...]) -> None:
     upload = head(b"Content-Length: %d" % len(BODY), b"X-Refuse: 1", *fields)
     async with served(route) as engine:
-        *_, told = await answers(engine, upload, BODY[:100_000], PING)
-        assert told.startswith(b"409 ")
-        assert b"not now" in told
+        *_, responses = await answers(engine, upload, BODY[:100_000], PING)
+        assert responses.startswith(b"409 ")
+        assert b"not now" in responses
         assert (await engine.ask("GET", "/_ping"))[0] == 200
 
 
@@ -124,12 +124,12 @@ async def test_a_refused_body_ends_its_connection(fields: tuple[bytes, ...]) -> 
 )
 async def test_a_body_that_is_cut_off_is_an_error_and_nothing_else(cut: bytes) -> None:
     async with served(route) as engine:
-        (told,) = await answers(engine, cut)
-        assert told.startswith(b"400 ")
+        (responses,) = await answers(engine, cut)
+        assert responses.startswith(b"400 ")
         assert (await engine.ask("GET", "/_ping"))[0] == 200
 
 
 async def test_an_invalid_chunk_is_reported() -> None:
     async with served(route) as engine:
-        (told,) = await answers(engine, head(b"Transfer-Encoding: chunked") + b"3\r\nabc\r\nxyz\r\n")
-        assert told.startswith(b"400 ")
+        (responses,) = await answers(engine, head(b"Transfer-Encoding: chunked") + b"3\r\nabc\r\nxyz\r\n")
+        assert responses.startswith(b"400 ")

@@ -27,16 +27,21 @@ def query(**filters: Any) -> str:
 async def test_a_volume_is_created_once_and_found_again(tmp_path: Path) -> None:
     """VOL-01, VOL-03."""
     async with running_engine(tmp_path) as engine:
-        asked = {"Name": "data", "Labels": {"a": "b"}}
-        status, made = await engine.ask("POST", "/volumes/create", asked)
+        request = {"Name": "data", "Labels": {"a": "b"}}
+        status, created = await engine.ask("POST", "/volumes/create", request)
         assert status == 201
-        assert made["Mountpoint"] == f"{tmp_path}/volumes/data/_data"
-        assert Path(made["Mountpoint"]).is_dir()
-        assert (made["Name"], made["Driver"], made["Scope"], made["Labels"]) == ("data", "local", "local", {"a": "b"})
+        assert created["Mountpoint"] == f"{tmp_path}/volumes/data/_data"
+        assert Path(created["Mountpoint"]).is_dir()
+        assert (created["Name"], created["Driver"], created["Scope"], created["Labels"]) == (
+            "data",
+            "local",
+            "local",
+            {"a": "b"},
+        )
         status, again = await engine.ask("POST", "/volumes/create", {"Name": "data", "Labels": {"other": "label"}})
-        assert (status, again) == (201, made)
-        assert await engine.ask("GET", "/volumes/data") == (200, made)
-        assert await engine.ask("GET", "/volumes") == (200, {"Volumes": [made], "Warnings": None})
+        assert (status, again) == (201, created)
+        assert await engine.ask("GET", "/volumes/data") == (200, created)
+        assert await engine.ask("GET", "/volumes") == (200, {"Volumes": [created], "Warnings": None})
 
 
 def _check_memory(options: Mapping[str, str], quotas: bool) -> None:
@@ -58,13 +63,13 @@ async def test_a_volume_driver_is_a_record_in_a_table(tmp_path: Path) -> None:
         settings.facts = replace(settings.facts, volume_drivers={LOCAL.name: LOCAL, MEMORY.name: MEMORY})
 
     async with running_engine(tmp_path, also=with_memory) as engine:
-        asked = {"Name": "scratch", "Driver": "memory", "DriverOpts": {"megabytes": "8"}}
-        status, made = await engine.ask("POST", "/volumes/create", asked)
-        assert (status, made["Driver"], made["Options"]) == (201, "memory", {"megabytes": "8"})
+        request = {"Name": "scratch", "Driver": "memory", "DriverOpts": {"megabytes": "8"}}
+        status, created = await engine.ask("POST", "/volumes/create", request)
+        assert (status, created["Driver"], created["Options"]) == (201, "memory", {"megabytes": "8"})
         volume = engine.reactor_context.views.volumes.find("scratch").opened(engine.reactor_context.vault.decrypt)
         assert volume.local_options == {"type": "tmpfs", "device": "tmpfs", "o": "size=8m"}
-        asked = {"Name": "other", "Driver": "memory", "DriverOpts": {"megabytes": "many"}}
-        status, answer = await engine.ask("POST", "/volumes/create", asked)
+        request = {"Name": "other", "Driver": "memory", "DriverOpts": {"megabytes": "many"}}
+        status, answer = await engine.ask("POST", "/volumes/create", request)
         assert (status, answer["message"]) == (400, "create other: megabytes must be a number")
 
 
@@ -72,14 +77,14 @@ async def test_without_a_name_it_is_anonymous(tmp_path: Path) -> None:
     """VOL-01."""
     async with running_engine(tmp_path) as engine:
         for body in (None, {}):
-            status, made = await engine.ask("POST", "/volumes/create", body)
+            status, created = await engine.ask("POST", "/volumes/create", body)
             assert status == 201
-            assert len(made["Name"]) == 64
-            assert made["Labels"] == {"com.docker.volume.anonymous": ""}
+            assert len(created["Name"]) == 64
+            assert created["Labels"] == {"com.docker.volume.anonymous": ""}
 
 
 @pytest.mark.parametrize(
-    ("body", "status", "words"),
+    ("body", "status", "message"),
     [
         ({"Name": "a"}, 400, "volume name is too short"),
         ({"Name": "a/b"}, 400, '"a/b" includes invalid characters for a local volume name'),
@@ -89,13 +94,13 @@ async def test_without_a_name_it_is_anonymous(tmp_path: Path) -> None:
     ],
 )
 async def test_invalid_volume_requests_are_refused(
-    tmp_path: Path, body: dict[str, Any], status: int, words: str
+    tmp_path: Path, body: dict[str, Any], status: int, message: str
 ) -> None:
     """VOL-01."""
     async with running_engine(tmp_path) as engine:
         got, answer = await engine.ask("POST", "/volumes/create", body)
         assert got == status
-        assert words in answer["message"]
+        assert message in answer["message"]
         assert (await engine.ask("GET", "/volumes"))[1]["Volumes"] == []
 
 
@@ -128,13 +133,13 @@ async def test_prune_removes_anonymous_volumes_and_optionally_named_ones(tmp_pat
     """VOL-05."""
     async with running_engine(tmp_path) as engine:
         await engine.ask("POST", "/volumes/create", {"Name": "named"})
-        _, made = await engine.ask("POST", "/volumes/create")
-        (Path(made["Mountpoint"]) / "file").write_bytes(bytes(1000))
-        status, told = await engine.ask("POST", "/volumes/prune")
-        assert (status, told) == (200, {"VolumesDeleted": [made["Name"]], "SpaceReclaimed": 1000})
+        _, created = await engine.ask("POST", "/volumes/create")
+        (Path(created["Mountpoint"]) / "file").write_bytes(bytes(1000))
+        status, report = await engine.ask("POST", "/volumes/prune")
+        assert (status, report) == (200, {"VolumesDeleted": [created["Name"]], "SpaceReclaimed": 1000})
         assert (await engine.ask("POST", "/volumes/prune"))[1] == {"VolumesDeleted": None, "SpaceReclaimed": 0}
-        _, told = await engine.ask("POST", f"/volumes/prune?{query(all=['true'])}")
-        assert told["VolumesDeleted"] == ["named"]
+        _, report = await engine.ask("POST", f"/volumes/prune?{query(all=['true'])}")
+        assert report["VolumesDeleted"] == ["named"]
 
 
 async def test_lists_are_filtered(tmp_path: Path) -> None:
@@ -145,8 +150,8 @@ async def test_lists_are_filtered(tmp_path: Path) -> None:
         await engine.execute(ReferenceVolume(name=VolumeName("cache"), container_id=USER))
 
         async def names(**filters: Any) -> list[str]:
-            _, found = await engine.ask("GET", f"/volumes?{query(**filters)}")
-            return [one["Name"] for one in found["Volumes"]]
+            _, listed = await engine.ask("GET", f"/volumes?{query(**filters)}")
+            return [row["Name"] for row in listed["Volumes"]]
 
         assert await names(dangling=["true"]) == ["data"]
         assert await names(dangling=["false"]) == ["cache"]
@@ -159,8 +164,8 @@ async def test_lists_are_filtered(tmp_path: Path) -> None:
 async def test_disk_usage_tells_sizes_old_and_new(tmp_path: Path) -> None:
     """VOL-14, SYS-17."""
     async with running_engine(tmp_path) as engine:
-        _, made = await engine.ask("POST", "/volumes/create", {"Name": "data"})
-        (Path(made["Mountpoint"]) / "file").write_bytes(bytes(700))
+        _, created = await engine.ask("POST", "/volumes/create", {"Name": "data"})
+        (Path(created["Mountpoint"]) / "file").write_bytes(bytes(700))
         _, old = await engine.ask("GET", "/v1.44/system/df")
         assert set(old) == {"LayersSize", "Images", "Containers", "Volumes", "BuildCache"}
         assert old["Volumes"][0]["UsageData"] == {"RefCount": 0, "Size": 700}

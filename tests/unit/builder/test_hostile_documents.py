@@ -27,7 +27,9 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=2) | st.dictionaries(NAMES, inner, max_size=3),
     max_leaves=6,
 )
-DOCUMENTS = st.binary(max_size=9) | st.dictionaries(NAMES, VALUES, max_size=3).map(lambda one: json.dumps(one).encode())
+DOCUMENTS = st.binary(max_size=9) | st.dictionaries(NAMES, VALUES, max_size=3).map(
+    lambda document: json.dumps(document).encode()
+)
 ATTRIBUTES = st.sampled_from("name push mode compression-level source-date-epoch annotation-x.y attest:sbom".split())
 PATTERNS = st.text("ab*$1{}(\\", max_size=6)
 
@@ -83,8 +85,8 @@ def test_the_log_gets_no_secret_of_the_options() -> None:
 def test_thousands_of_arguments_are_hidden_in_little_time() -> None:
     options = {f"build-arg:A{number}": f"value-{number:05}" for number in range(3000)}
     options["build-arg:LONG"] = "value-00001 value-00002"
-    began = time.thread_time()
+    started_at = time.thread_time()
     hidden = without_arguments(" ".join(options.values()), options)
-    assert time.thread_time() - began < 1
+    assert time.thread_time() - started_at < 1
     assert hidden.startswith("$A0 $LONG $A3 $A4 ")
     assert "value" not in hidden

@@ -13,17 +13,17 @@ DISK = Disk(total=100 << 30, free=50 << 30)
 
 def test_keys_are_read_in_any_case_and_with_their_older_names() -> None:
     """BLD-14."""
-    given = {
+    settings = {
         "Entitlements": {"security-insecure": True, "network-host": False},
         "gc": {
             "defaultKeepStorage": "20GB",
             "policy": [{"keepStorage": "1MB", "filter": ["unused-for=48h", "type=regular"]}],
         },
     }
-    found = read(given)
-    assert (found.security_insecure, found.network_host, found.bounds.reserved) == (True, False, 20 << 30)
+    actual = read(settings)
+    assert (actual.security_insecure, actual.network_host, actual.bounds.reserved) == (True, False, 20 << 30)
     rule = Prune(reserved=1 << 20, unused_ns=48 * HOUR_NS, filters=('type=="regular"',))
-    assert policy_of(found, DISK) == (rule,)
+    assert policy_of(actual, DISK) == (rule,)
 
 
 def test_the_default_policy_may_have_other_bounds_or_be_off() -> None:

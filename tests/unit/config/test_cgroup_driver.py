@@ -20,7 +20,7 @@ def host(version: str, *, systemd: bool) -> HostFacts:
 
 
 @pytest.mark.parametrize(
-    ("version", "systemd", "asked", "driver"),
+    ("version", "systemd", "requested", "driver"),
     [
         ("2", True, "", "systemd"),
         ("2", True, "cgroupfs", "cgroupfs"),
@@ -30,9 +30,9 @@ def host(version: str, *, systemd: bool) -> HostFacts:
     ],
 )
 def test_the_cgroup_driver_is_configured_or_chosen_by_host(
-    version: str, systemd: bool, asked: str, driver: str
+    version: str, systemd: bool, requested: str, driver: str
 ) -> None:
-    config = with_cgroup_driver(DaemonConfig(cgroup_driver=asked), host(version, systemd=systemd))
+    config = with_cgroup_driver(DaemonConfig(cgroup_driver=requested), host(version, systemd=systemd))
     assert config.cgroup_driver == driver
 
 

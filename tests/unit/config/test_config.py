@@ -25,8 +25,8 @@ ROOT = Path(__file__).parents[3]
 
 
 def load(*flags: str, text: str = "") -> DaemonConfig:
-    given = options.parser().parse_args(list(flags))
-    return options.merge({k: v for k, v in vars(given).items() if k in {o.flag for o in OPTIONS}}, text)
+    arguments = options.parser().parse_args(list(flags))
+    return options.merge({k: v for k, v in vars(arguments).items() if k in {o.flag for o in OPTIONS}}, text)
 
 
 def test_an_empty_configuration_gives_the_defaults() -> None:
@@ -68,7 +68,7 @@ def test_the_file_sets_the_same_fields_by_its_keys() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "text", "words"),
+    ("flags", "text", "message"),
     [
         ((), '{"debgu": true}', "the following directives don't match any configuration option: debgu"),
         (
@@ -107,11 +107,11 @@ def test_the_file_sets_the_same_fields_by_its_keys() -> None:
         (("--icc=false", "--iptables=false"), "", "Please set --icc or --iptables to true"),
     ],
 )
-def test_invalid_values_are_refused_with_dockerds_messages(flags: tuple[str, ...], text: str, words: str) -> None:
+def test_invalid_values_are_refused_with_dockerds_messages(flags: tuple[str, ...], text: str, message: str) -> None:
     """SYS-03."""
     with pytest.raises(ConfigError, match=r".*") as refused:
         load(*flags, text=text)
-    assert words in str(refused.value)
+    assert message in str(refused.value)
 
 
 def test_all_errors_in_a_file_are_reported_together() -> None:

@@ -21,8 +21,8 @@ DOCKERD: dict[str, Any] = json.loads((Path(__file__).parent / "dockerd-options.j
 
 
 def notes(*flags: str, text: str = "") -> list[str]:
-    given = {name: value for name, value in vars(options.parser().parse_args(flags)).items() if name in _FLAGS}
-    return options.notes_of(given, text)
+    fields = {name: value for name, value in vars(options.parser().parse_args(flags)).items() if name in _FLAGS}
+    return options.notes_of(fields, text)
 
 
 _FLAGS = {option.flag for option in OPTIONS}
@@ -30,12 +30,12 @@ _FLAGS = {option.flag for option in OPTIONS}
 
 def test_every_key_and_flag_of_dockerd_is_known_and_in_the_reference() -> None:
     page = config_page()
-    known = {option.flag: option for option in OPTIONS if option.flag}
+    by_flag = {option.flag: option for option in OPTIONS if option.flag}
     for flag, key in DOCKERD["flags"].items():
-        assert known[flag].key == key
+        assert by_flag[flag].key == key
         assert f"`--{flag}` | `{key}` |" in page
     for short, flag in DOCKERD["short"].items():
-        assert known[flag].short == short
+        assert by_flag[flag].short == short
     for key in DOCKERD["keys_without_flag"]:
         assert key in LEGACY_KEYS or key in {option.key for option in OPTIONS if not option.flag}
         assert f"`{key}`" in page
@@ -76,8 +76,8 @@ def test_common_configurations_are_accepted(flags: tuple[str, ...], text: str) -
 
 def test_each_option_without_effect_is_logged() -> None:
     """The engine must not ignore a setting silently."""
-    said = notes("--containerd=/x", "--mtu=1400", text='{"raw-logs": true, "iptables": true}')
-    assert said == [
+    warnings = notes("--containerd=/x", "--mtu=1400", text='{"raw-logs": true, "iptables": true}')
+    assert warnings == [
         "the option containerd changes nothing: containers run without containerd",
         "the option raw-logs changes nothing: the engine's log always has full timestamps and no colours",
     ]
@@ -85,7 +85,7 @@ def test_each_option_without_effect_is_logged() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ('{"features": {"time-namespaces": true}}', "the option feature is not implemented by this engine: time-"),
         ('{"authorization-rules": [{"allow": ["*"]}]}', "a rule needs users"),
@@ -106,10 +106,10 @@ def test_each_option_without_effect_is_logged() -> None:
         ('{"swarm-raft-heartbeat-tick": 1}', "don't match any configuration option: swarm-raft-heartbeat-tick"),
     ],
 )
-def test_unimplemented_options_are_refused_by_name(text: str, words: str) -> None:
+def test_unimplemented_options_are_refused_by_name(text: str, message: str) -> None:
     with pytest.raises(ConfigError) as refused:
         load(text=text)
-    assert words in str(refused.value)
+    assert message in str(refused.value)
 
 
 def test_values_mean_what_they_mean_to_dockerd() -> None:
@@ -160,8 +160,10 @@ def test_an_engine_with_every_accepted_key_answers_docker_info(engine: Engine) -
     assert engine.json("/version")["MinAPIVersion"] == "1.40"
     status, body = engine.request("GET", "/v1.39/info")
     assert (status, b"Minimum supported API version is 1.40" in body) == (400, True)
-    said = [json.loads(line) for line in engine.log.read_text().splitlines()]
-    assert "the option containerd changes nothing: containers run without containerd" in {each["msg"] for each in said}
+    records = [json.loads(line) for line in engine.log.read_text().splitlines()]
+    assert "the option containerd changes nothing: containers run without containerd" in {
+        record["msg"] for record in records
+    }
 
 
 @pytest.mark.root
@@ -178,8 +180,8 @@ def test_defaults_of_containers_are_the_configured_ones(engine: Engine) -> None:
 def test_a_runtime_is_found_by_name_and_gets_its_arguments(engine: Engine) -> None:
     missing = engine.cli("run", "--rm", "--runtime", "nvidia", "busybox", "true", check=False)
     assert "nvidia-container-runtime: no such file or directory" in missing.stderr
-    asked = engine.cli("run", "--rm", "--runtime", "wrapped", "busybox", "true", check=False)
-    assert asked.returncode not in (0, 127), asked.stderr
+    result = engine.cli("run", "--rm", "--runtime", "wrapped", "busybox", "true", check=False)
+    assert result.returncode not in (0, 127), result.stderr
 
 
 @pytest.mark.root

@@ -10,22 +10,22 @@ import pytest
 from engine.cli.main import main
 
 
-def help_of(capsys: pytest.CaptureFixture[str], *words: str) -> str:
+def help_of(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     with pytest.raises(SystemExit):
-        main([*words, "--help"])
+        main([*arguments, "--help"])
     return capsys.readouterr().out
 
 
 def test_the_help_names_the_other_commands(capsys: pytest.CaptureFixture[str]) -> None:
-    told = help_of(capsys)
-    assert told.startswith("usage: ishmaeld [OPTION]...\n")
-    assert "ishmaeld doctor" in told
-    assert "ishmaeld erase" in told
+    output = help_of(capsys)
+    assert output.startswith("usage: ishmaeld [OPTION]...\n")
+    assert "ishmaeld doctor" in output
+    assert "ishmaeld erase" in output
 
 
 def test_the_doctors_own_options_come_first(capsys: pytest.CaptureFixture[str]) -> None:
-    told = help_of(capsys, "doctor")
-    assert told.index("--repair  ") < told.index("--config-file") < told.index("--data-root")
+    output = help_of(capsys, "doctor")
+    assert output.index("--repair  ") < output.index("--config-file") < output.index("--data-root")
 
 
 def test_an_engine_that_does_not_answer_is_named_by_its_socket(

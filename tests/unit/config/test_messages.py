@@ -47,10 +47,10 @@ def test_a_record_is_one_line_whatever_it_quotes() -> None:
 )
 def test_no_message_shows_a_password(flags: tuple[str, ...], text: str) -> None:
     """The error for an option that is given twice contains both values."""
-    given = {name: value for name, value in vars(options.parser().parse_args(flags)).items() if "-" in name or value}
-    given = {name: value for name, value in given.items() if name != "config_file"}
+    fields = {name: value for name, value in vars(options.parser().parse_args(flags)).items() if "-" in name or value}
+    fields = {name: value for name, value in fields.items() if name != "config_file"}
     with pytest.raises(ConfigError) as refused:
-        options.merge(given, text)
+        options.merge(fields, text)
     assert SECRET not in str(refused.value)
 
 

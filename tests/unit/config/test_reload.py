@@ -23,10 +23,10 @@ def test_only_reloadable_settings_are_applied() -> None:
 def test_every_reloadable_setting_is_in_the_event() -> None:
     """SYS-04: by its key in daemon.json."""
     config = DaemonConfig(runtimes={"a": RuntimeConfig(path="/a"), "b": RuntimeConfig(path="/b")})
-    told = attributes(config)
-    assert {name.removesuffix("_s").removesuffix("_bytes").replace("_", "-") for name in RELOADABLE} == set(told)
-    assert told["runtimes"] == "a:/a b:/b"
-    assert told["labels"] == "[]"
+    reported = attributes(config)
+    assert {name.removesuffix("_s").removesuffix("_bytes").replace("_", "-") for name in RELOADABLE} == set(reported)
+    assert reported["runtimes"] == "a:/a b:/b"
+    assert reported["labels"] == "[]"
 
 
 def test_debug_overrides_the_log_level() -> None:

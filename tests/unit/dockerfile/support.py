@@ -72,7 +72,7 @@ class Built(msgspec.Struct, kw_only=True):
 
     @property
     def operations(self) -> list[Operation]:
-        return [one.operation for one in self.graph.vertices.values()]
+        return [vertex.operation for vertex in self.graph.vertices.values()]
 
     @property
     def image(self) -> dict[str, Any]:
@@ -101,9 +101,9 @@ def build_text(
 ) -> Built:
     """Build a Dockerfile. files: `local://context/.dockerignore` etc. no_context: why reading it fails."""
     data = text.encode() if isinstance(text, str) else text
-    known = {"local://dockerfile/Dockerfile": data, **(files or {})}
+    contents = {"local://dockerfile/Dockerfile": data, **(files or {})}
     questions: list[Question] = []
-    told = [] if warnings is None else warnings
+    collected = [] if warnings is None else warnings
 
     def answer(question: Question) -> Any:
         questions.append(question)
@@ -111,22 +111,24 @@ def build_text(
             case ReadFiles(paths=(".dockerignore",)) if no_context:
                 raise Rejected(no_context, "no context")
             case ReadFiles():
-                return _files(question, known)
+                return _files(question, contents)
             case ResolveImages():
                 return tuple(_resolved(query.reference, images) for query in question.images)
             case ReadTime():
                 raise Rejected(Reason.NOT_FOUND, f"no time of {question.source.identifier}")
-        told.extend(question.warnings)
+        collected.extend(question.warnings)
         return None
 
     request = Request(options=dict(options or {}), session="session", platform=HOST, inputs=inputs or {})
-    return Built(outcome=drive(build(request), answer), questions=questions, warnings=told)
+    return Built(outcome=drive(build(request), answer), questions=questions, warnings=collected)
 
 
-def _files(question: ReadFiles, known: Mapping[str, bytes]) -> Mapping[str, bytes]:
-    sources = [one.operation for one in question.graph.vertices.values() if isinstance(one.operation, Source)]
+def _files(question: ReadFiles, contents: Mapping[str, bytes]) -> Mapping[str, bytes]:
+    sources = [
+        vertex.operation for vertex in question.graph.vertices.values() if isinstance(vertex.operation, Source)
+    ]
     where = sources[-1].identifier
-    return {path: known[f"{where}/{path}"] for path in question.paths if f"{where}/{path}" in known}
+    return {path: contents[f"{where}/{path}"] for path in question.paths if f"{where}/{path}" in contents}
 
 
 def _resolved(reference: str, images: Mapping[str, bytes]) -> ResolvedImage | Unresolved:
@@ -138,4 +140,4 @@ def _resolved(reference: str, images: Mapping[str, bytes]) -> ResolvedImage | Un
 
 def lines_of(places: Sequence[Sequence[Any]]) -> list[list[int]]:
     """Return the line numbers of each place."""
-    return [[one.start.line for one in ranges] for ranges in places]
+    return [[span.start.line for span in ranges] for ranges in places]

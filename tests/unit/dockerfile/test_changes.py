@@ -65,7 +65,7 @@ def test_health_checks() -> None:
 
 
 @pytest.mark.parametrize(
-    ("instruction", "words"),
+    ("instruction", "message"),
     [
         ("RUN make", "RUN is not a valid change command"),
         ("FROM scratch", "FROM is not a valid change command"),
@@ -82,7 +82,7 @@ def test_health_checks() -> None:
         (f"HEALTHCHECK --timeout={'9' * 400}h CMD x", "time: invalid duration"),
     ],
 )
-def test_invalid_changes_are_refused(instruction: str, words: str) -> None:
+def test_invalid_changes_are_refused(instruction: str, message: str) -> None:
     with pytest.raises(Rejected) as refused:
         after(instruction)
-    assert words in refused.value.message
+    assert message in refused.value.message

@@ -47,20 +47,20 @@ def test_mounts_of_a_run() -> None:
     run = built.operations[-1]
     assert isinstance(run, Exec)
     assert run.network == Network.NONE
-    assert [(one.dest, one.type) for one in run.mounts] == [
+    assert [(mount.dest, mount.type) for mount in run.mounts] == [
         ("/", MountType.BIND),
         ("/c", MountType.CACHE),
         ("/src", MountType.BIND),
         ("/t", MountType.TMPFS),
         ("/run/buildkit/ssh_agent.0", MountType.SSH),
     ]
-    assert [(one.id, one.name) for one in run.secret_env] == [("s", "S")]
+    assert [(secret.id, secret.name) for secret in run.secret_env] == [("s", "S")]
 
 
 def test_all_images_are_asked_for_at_once() -> None:
     built = build_text("FROM busybox\nFROM alpine\nCOPY --from=debian /a /b\nCOPY --from=0 /a /c\n")
-    (question,) = [one for one in built.questions if isinstance(one, ResolveImages)]
-    assert [one.reference for one in question.images] == [
+    (question,) = [asked_for for asked_for in built.questions if isinstance(asked_for, ResolveImages)]
+    assert [image.reference for image in question.images] == [
         "docker.io/library/busybox:latest",
         "docker.io/library/alpine:latest",
         "docker.io/library/debian:latest",
@@ -86,7 +86,7 @@ def test_the_configuration_is_the_base_images_and_the_files() -> None:
         "Healthcheck": {"Test": ["CMD-SHELL", "check"], "Interval": 90_000_000_000},
         "Shell": ["/bin/bash", "-c"],
     }
-    assert [one["created_by"] for one in built.image["history"]][-2:] == [
+    assert [entry["created_by"] for entry in built.image["history"]][-2:] == [
         "HEALTHCHECK {Test:[CMD-SHELL check] Interval:1m30s Timeout:0s StartPeriod:0s StartInterval:0s Retries:0}",
         'CMD ["run"]',
     ]
@@ -104,10 +104,10 @@ def test_triggers_run_before_the_stages_own_steps() -> None:
 
 def test_heredocs_are_files_and_commands() -> None:
     built = build_text("FROM busybox\nRUN <<EOF\nmake\nEOF\nCOPY <<a <<'b' /x/\n$PATH\na\n$PATH\nb\n")
-    (run,) = [one for one in built.operations if isinstance(one, Exec)]
+    (run,) = [operation for operation in built.operations if isinstance(operation, Exec)]
     assert run.process is not None
     assert run.process.args == ("/bin/sh", "-c", "make\n")
-    files = [one.actions[0].mkfile for one in built.operations if isinstance(one, File)]
+    files = [operation.actions[0].mkfile for operation in built.operations if isinstance(operation, File)]
     assert [file.data for file in files if file] == [b"/usr/bin:/bin\n", b"$PATH\n"]
 
 
@@ -115,7 +115,7 @@ def test_each_platform_has_a_graph() -> None:
     built = build_text("FROM scratch\nARG TARGETARCH\nENV A=$TARGETARCH\n", {"platform": "linux/arm64,linux/amd64"})
     assert isinstance(built.outcome, Outcome)
     assert built.outcome.multi_platform
-    assert [one.id for one in built.outcome.images] == ["linux/arm64", "linux/amd64"]
+    assert [image.id for image in built.outcome.images] == ["linux/arm64", "linux/amd64"]
     assert built.config["Env"][-1] == "A=arm64"
 
 
@@ -129,14 +129,14 @@ def test_another_frontend_is_left_to_the_engine() -> None:
 
 def test_copy_link_is_merged_onto_the_stage() -> None:
     built = build_text("FROM busybox\nCOPY --link a /b\n")
-    (copying,) = [one for one in built.operations if isinstance(one, File)]
+    (copying,) = [operation for operation in built.operations if isinstance(operation, File)]
     assert copying.actions[0].input == -1
     assert isinstance(copying.actions[0].copy, Copy)
     assert built.names[-1] == "[2/2] LINK COPY --link a /b"
 
 
 @pytest.mark.parametrize(
-    ("text", "words", "places"),
+    ("text", "message", "places"),
     [
         ("", "the Dockerfile cannot be empty", []),
         ("# only a comment\n", "file with no instructions", [[1]]),
@@ -159,11 +159,11 @@ def test_copy_link_is_merged_onto_the_stage() -> None:
         ),
     ],
 )  # fmt: skip
-def test_errors_name_their_lines(text: str, words: str, places: list[list[int]]) -> None:
+def test_errors_name_their_lines(text: str, message: str, places: list[list[int]]) -> None:
     """BLD-03: BuildKit's messages, with the same positions."""
     with pytest.raises(DockerfileError) as raised:
         build_text(text)
-    assert str(raised.value) == words
+    assert str(raised.value) == message
     assert lines_of(raised.value.ranges) == places
 
 
@@ -175,7 +175,7 @@ def test_check_reports_all_findings_at_once() -> None:
     outcome = build_text(text, {"requestid": "frontend.lint"}).outcome
     assert isinstance(outcome, Outcome)
     document = json.loads(outcome.metadata["result.json"])
-    assert [one["ruleName"] for one in document["warnings"]] == [
+    assert [warning["ruleName"] for warning in document["warnings"]] == [
         "FromAsCasing",
         "MaintainerDeprecated",
         "JSONArgsRecommended",
@@ -223,8 +223,8 @@ def test_a_client_needs_no_context_but_a_broken_one_is_not_sent_whole() -> None:
 
 
 def test_a_missing_capability_is_named_unless_another_frontend_may_have_it() -> None:
-    wanted = {"frontend.caps": "new+forward"}
-    assert isinstance(build_text("# syntax=other\n", wanted).outcome, ExternalFrontend)
+    options = {"frontend.caps": "new+forward"}
+    assert isinstance(build_text("# syntax=other\n", options).outcome, ExternalFrontend)
     with pytest.raises(UnsupportedError) as refused:
-        build_text("FROM scratch", wanted)
+        build_text("FROM scratch", options)
     assert (refused.value.kind, refused.value.name) == ("FrontendCap", "new")

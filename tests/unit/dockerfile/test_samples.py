@@ -24,7 +24,9 @@ def samples() -> Iterator[tuple[str, str, dict[str, str], str]]:
         yield title, digest, dict(option.split("=", 1) for option in options), text
 
 
-@pytest.mark.parametrize(("title", "digest", "options", "text"), list(samples()), ids=[one[0] for one in samples()])
+@pytest.mark.parametrize(
+    ("title", "digest", "options", "text"), list(samples()), ids=[sample[0] for sample in samples()]
+)
 def test_the_graph_is_buildkits(title: str, digest: str, options: dict[str, str], text: str) -> None:
     """BLD-03: every instruction with its flags."""
     result = build_text(text, options).graph.result

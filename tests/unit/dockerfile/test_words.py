@@ -53,7 +53,7 @@ def test_words_are_split_after_variables(text: str, expected: tuple[str, ...]) -
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("'a", "unexpected end of statement while looking for matching single-quote"),
         ('"a', "unexpected end of statement while looking for matching double-quote"),
@@ -68,15 +68,15 @@ def test_words_are_split_after_variables(text: str, expected: tuple[str, ...]) -
         ("${a#\\x}", "invalid pattern (\\x) in substitution: invalid escape '\\x'"),
     ],
 )
-def test_errors_have_buildkits_messages(text: str, words: str) -> None:
+def test_errors_have_buildkits_messages(text: str, message: str) -> None:
     with pytest.raises(DockerfileSyntaxError) as raised:
         expand(text, ENVIRONMENT)
-    assert raised.value.message.partition('": ')[2] == words
+    assert raised.value.message.partition('": ')[2] == message
 
 
 def test_the_variables_that_were_looked_up_are_reported() -> None:
-    found = expand("$a ${none:-$b}", ENVIRONMENT)
-    assert (found.matched, found.unmatched) == (("a",), ("b", "none"))
+    actual = expand("$a ${none:-$b}", ENVIRONMENT)
+    assert (actual.matched, actual.unmatched) == (("a",), ("b", "none"))
 
 
 def test_rules() -> None:

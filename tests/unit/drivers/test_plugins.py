@@ -47,8 +47,8 @@ async def test_plugins_are_found_by_their_files_and_activated_once(folder: Path)
             await plugins.find(name, VOLUME)
         assert (plugins.active(VOLUME), len(stub.calls)) == (("a", "b", "c"), 3)
         assert stub.headers["Accept"] == "application/vnd.docker.plugins.v1.2+json"
-        for name, words in (("a", "does not provide"), ("d", "invalid plugin file"), ("a/a", "not found")):
-            with pytest.raises(DriverError, match=words):
+        for name, message in (("a", "does not provide"), ("d", "invalid plugin file"), ("a/a", "not found")):
+            with pytest.raises(DriverError, match=message):
                 await plugins.find(name, LOG)
 
 
@@ -85,8 +85,8 @@ def some_of(*names: str, **others: st.SearchStrategy[object]) -> st.SearchStrate
     | some_of(StaticRoutes=st.lists(some_of("Destination", "NextHop", "RouteType"), max_size=2))
 )
 def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer: object) -> None:
-    async def call(name: str, method: str, request: object, wanted: type[Answer]) -> Answer:
-        return decode(method, 200, json.dumps(answer).encode(), wanted)
+    async def call(name: str, method: str, request: object, response_type: type[Answer]) -> Answer:
+        return decode(method, 200, json.dumps(answer).encode(), response_type)
 
     async def attach() -> None:
         plugins, options = RemoteNetworks(SimpleNamespace(find=None, call=call)), EndpointOptions()
@@ -94,11 +94,11 @@ def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer:
             await plugins.request_address("a", "", "", {})
             await plugins.request_pool(IpamDriver(name="a", address_space=""), Pool(subnet=""), {}, six=False)
         with contextlib.suppress(DriverError):
-            made = await plugins.create_endpoint(
+            created = await plugins.create_endpoint(
                 "a", Endpoint(endpoint_id="e", network_id="n", container_id=""), options
             )
             joined, network = (
-                await plugins.join("a", made, "", options),
+                await plugins.join("a", created, "", options),
                 NetworkSpec(network_id="n", name="", driver="a"),
             )
             join = Join(network=network, endpoint=joined, interface="eth0", default_route=True)
@@ -111,15 +111,15 @@ def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer:
 @given(st.lists(st.binary() | st.integers(1, 20).map(lambda size: b"\x10" + b"\xff" * size + b"\x01")), st.binary())
 def test_any_log_of_a_plugin_is_entries_or_an_error(entries: list[bytes], rest: bytes) -> None:
     with contextlib.suppress(DriverError):
-        LocalFormat().plugin_entries(b"".join(len(each).to_bytes(4) + each for each in entries) + rest)
+        LocalFormat().plugin_entries(b"".join(len(entry).to_bytes(4) + entry for entry in entries) + rest)
 
 
 async def test_a_managed_plugin_cannot_lead_a_call_to_a_socket_of_the_host(folder: Path) -> None:
-    plugins, own = HostPlugins([], 0), folder / "own.sock"
-    plugins.register("a", Plugin(name="a", address=f"unix://{own}", folders=(("/", str(folder)),)))
-    with Stub(Get=lambda _: {}).serving(own):
+    plugins, socket_path = HostPlugins([], 0), folder / "own.sock"
+    plugins.register("a", Plugin(name="a", address=f"unix://{socket_path}", folders=(("/", str(folder)),)))
+    with Stub(Get=lambda _: {}).serving(socket_path):
         await plugins.call("a", "VolumeDriver.Get", {}, Answer)
-    own.symlink_to(folder / "host.sock")
+    socket_path.symlink_to(folder / "host.sock")
     with Stub().serving(folder / "host.sock") as host, pytest.raises(DriverError, match="not a socket"):
         await plugins.call("a", "VolumeDriver.Get", {}, Answer)
     assert not host.calls

@@ -23,13 +23,13 @@ def test_threads_go_with_their_process() -> None:
 
 
 @pytest.mark.parametrize(
-    ("output", "words"),
+    ("output", "message"),
     [("USER CMD\nroot sh\n", "Couldn't find PID field in ps output"), ("PID CMD\nx sh\n", "Unexpected pid 'x'")],
 )
-def test_output_that_can_not_be_read_is_said(output: str, words: str) -> None:
+def test_output_that_can_not_be_read_is_said(output: str, message: str) -> None:
     with pytest.raises(DriverError) as caught:
         table(output, {1})
-    assert caught.value.message == words
+    assert caught.value.message == message
 
 
 async def test_a_column_may_not_pose_as_the_pid() -> None:
@@ -43,8 +43,8 @@ async def test_what_ps_refuses_is_told_in_its_words() -> None:
 
 
 async def test_options_that_exclude_a_list_of_pids_are_filtered_here() -> None:
-    found = await ProcessTable().rows("-ef f", (os.getpid(),))
-    assert [row[found["Titles"].index("PID")] for row in found["Processes"]] == [str(os.getpid())]
+    rows = await ProcessTable().rows("-ef f", (os.getpid(),))
+    assert [row[rows["Titles"].index("PID")] for row in rows["Processes"]] == [str(os.getpid())]
 
 
 async def test_many_requests_share_a_few_processes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -38,9 +38,9 @@ async def test_a_password_for_one_repository_does_not_lock_the_others() -> None:
 @pytest.mark.parametrize("piece", ["a", "a ", 'a="', "a=b,"])
 def test_a_long_challenge_is_parsed_in_linear_time(piece: str) -> None:
     header = ("Bearer " + piece * CHALLENGES_LENGTH_MAX)[:CHALLENGES_LENGTH_MAX]
-    began = time.thread_time()
+    started_at = time.thread_time()
     challenges(httpx.Response(401, headers={"WWW-Authenticate": header}))
-    assert time.thread_time() - began < 0.5
+    assert time.thread_time() - started_at < 0.5
 
 
 def test_a_challenge_beyond_the_limit_is_refused() -> None:

@@ -41,14 +41,14 @@ class Collector(Splunk):
 @contextlib.contextmanager
 def shipping(service: Collector, lines: Sequence[bytes]) -> Iterator[BinaryIO]:
     """Yield the acknowledgements. The last must have come at the end."""
-    ours, theirs = socket.socketpair()
-    ours.settimeout(60)
-    with theirs, ThreadPoolExecutor(1) as thread, ours, ours.makefile("rb") as answers:
-        thread.submit(session.Session(theirs, service, "web").run)
+    local_end, remote_end = socket.socketpair()
+    local_end.settimeout(60)
+    with remote_end, ThreadPoolExecutor(1) as thread, local_end, local_end.makefile("rb") as answers:
+        thread.submit(session.Session(remote_end, service, "web").run)
         sent = [*entries("stdout", [(line, None) for line in lines], 1), END]
-        ours.sendall(b"".join(sent))
+        local_end.sendall(b"".join(sent))
         yield answers
-        expected, received = b"".join(each[-ACK_SIZE:] for each in sent), b""
+        expected, received = b"".join(message[-ACK_SIZE:] for message in sent), b""
         while len(received.replace(DROPPED, b"")) < len(expected) and (more := answers.read1()):
             received += more
         assert received.replace(DROPPED, b"") == expected
@@ -97,8 +97,8 @@ def test_a_response_without_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_driver_without_its_library_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "engine.drivers.linux.logging.shipper.awslogs", raising=False)
     monkeypatch.setitem(sys.modules, "botocore.awsrequest", None)
-    ours, theirs = socket.socketpair()
-    with ours:
-        ours.sendall(msgspec.json.encode(("awslogs", LogSubject(config={}, container_id="c", name="web"))) + b"\n")
-        server._serve(theirs)
-        assert b"pip install 'ishmael[aws]'" in ours.recv(1000)
+    local_end, remote_end = socket.socketpair()
+    with local_end:
+        local_end.sendall(msgspec.json.encode(("awslogs", LogSubject(config={}, container_id="c", name="web"))) + b"\n")
+        server._serve(remote_end)
+        assert b"pip install 'ishmael[aws]'" in local_end.recv(1000)

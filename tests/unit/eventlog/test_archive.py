@@ -51,10 +51,10 @@ def archiver(application: Any, directory: Path, policy: Policy = POLICY) -> Arch
 
 def everything(application: Any, page_events: int = 77) -> list[Any]:
     """Return the whole history of counters, as the engine reads it, without the events about segments."""
-    found: list[Any] = []
-    while page := application.read(found[-1].position if found else 0, page_events):
-        found += page
-    return [one for one in found if one.kind == "counter"]
+    events: list[Any] = []
+    while page := application.read(events[-1].position if events else 0, page_events):
+        events += page
+    return [recorded for recorded in events if recorded.kind == "counter"]
 
 
 def rows_in_file(directory: Path) -> int:
@@ -67,7 +67,7 @@ def rows_in_file(directory: Path) -> int:
 def told(directory: Path) -> list[tuple[int, str, int]]:
     """Return the whole history, as `replay` reads it."""
     with LogReader(directory / "events.db", EventCodec(COUNTER.events)) as reader:
-        return [(one.position, one.stream, one.version) for one in reader.events(kinds=["counter"])]
+        return [(recorded.position, recorded.stream, recorded.version) for recorded in reader.events(kinds=["counter"])]
 
 
 async def test_archived_history_reads_as_it_did_before(tmp_path: Path) -> None:
@@ -85,11 +85,11 @@ async def test_archived_history_reads_as_it_did_before(tmp_path: Path) -> None:
         assert {at: application._recorder.chain_hash_at(at) for at in chain_hashes} == chain_hashes
         assert chain_hashes[5] is None
         await application.execute(Add(name="c1"), cause=CAUSE)
-        made = len(application.archive.segments)
-    assert [entry[0] for entry in told(tmp_path)] == [*range(1, position + 1), position + made + 1]
+        segment_count = len(application.archive.segments)
+    assert [entry[0] for entry in told(tmp_path)] == [*range(1, position + 1), position + segment_count + 1]
     result = verify(tmp_path / "events.db", views=tmp_path / "views.db")
     assert result.whole, result.findings
-    assert result.events == position + made + 1
+    assert result.events == position + segment_count + 1
 
 
 async def test_an_idle_engine_keeps_no_archived_block_in_memory(tmp_path: Path) -> None:
@@ -105,13 +105,13 @@ async def test_an_idle_engine_keeps_no_archived_block_in_memory(tmp_path: Path) 
 async def test_the_tail_of_a_stream_needs_the_archive_only_if_it_begins_there(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
-        whole = application.history("counter:c3")
+        history = application.history("counter:c3")
         await archiver(application, tmp_path).run_once()
         sealed = len(list(application.archive.stream_backwards("counter:c3", application.position)))
-        assert 0 < sealed < len(whole)
+        assert 0 < sealed < len(history)
         application.archive.drop_cache()
-        for version in reversed(range(len(whole) + 1)):
-            assert application.history("counter:c3", version) == whole[version:]
+        for version in reversed(range(len(history) + 1)):
+            assert application.history("counter:c3", version) == history[version:]
             assert bool(application.archive._blocks) == (version < sealed)
 
 
@@ -160,10 +160,10 @@ async def test_states_that_other_code_has_made_are_created_again(
         assert states.outdated(application.archive, [COUNTER])
         await archiver(application, tmp_path).run_once()
         assert not states.outdated(application.archive, [COUNTER])
-        kept = states.snapshots_before(application.archive, [COUNTER], application.archive.floor)["counter"]
+        snapshots = states.snapshots_before(application.archive, [COUNTER], application.archive.floor)["counter"]
         folded = states.LiveStates([COUNTER])
         folded.fold(application.archive.rows(1, application.archive.floor))
-        assert [f"counter:{key}" for key in kept.states] == list(folded.states)
+        assert [f"counter:{key}" for key in snapshots.states] == list(folded.states)
 
 
 def told_of(key: str) -> CounterState:
@@ -178,12 +178,12 @@ class EngineGoneError(BaseException):
 @pytest.mark.parametrize("steps", range(1, 10))
 async def test_a_crash_at_any_step_of_archiving_leaves_the_old_state_or_the_new(tmp_path: Path, steps: int) -> None:
     """The steps: worker started, worker finished, manifest updated, and each group of rows deleted."""
-    left = steps
+    steps_left = steps
 
     def step() -> None:
-        nonlocal left
-        left -= 1
-        if left == 0:
+        nonlocal steps_left
+        steps_left -= 1
+        if steps_left == 0:
             for suffix in ("", "-wal"):
                 shutil.copy(tmp_path / f"events.db{suffix}", dead / f"events.db{suffix}")
             shutil.copytree(tmp_path / FOLDER, dead / FOLDER, dirs_exist_ok=True)
@@ -199,9 +199,9 @@ async def test_a_crash_at_any_step_of_archiving_leaves_the_old_state_or_the_new(
 
         async def cut_work(arguments: list[str]) -> SegmentEntry | None:
             step()
-            made = await work(arguments)
+            result = await work(arguments)
             step()
-            return made
+            return result
 
         class Steps:
             archive = application.archive
@@ -238,13 +238,13 @@ async def test_a_manifest_that_somebody_breaks_meanwhile_ends_no_engine(
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         await archiver(application, tmp_path).run_once()
-        known = application.archive.segments
+        segments = application.archive.segments
         with sqlite3.connect(tmp_path / "events.db") as database:
             database.execute("DELETE FROM segments WHERE first=1")
         database.close()
-        await application.add_segment(msgspec.structs.replace(known[-1], states=b"other"))
+        await application.add_segment(msgspec.structs.replace(segments[-1], states=b"other"))
         assert "cannot read the list of segments" in caplog.text
-        assert application.archive.segments == known
+        assert application.archive.segments == segments
         await application.execute(Add(name="c1"), cause=CAUSE)
         assert application.read(0, 1)[0].position == 1
     assert not verify(tmp_path / "events.db").whole
@@ -282,15 +282,15 @@ async def test_a_segment_that_forgets_still_proves_what_it_forgot(
         before = everything(application)
         small = Policy(kept_events=50, segment_events=100, low_days=0, bytes_max=1)
         await archiver(application, tmp_path, small).run_once()
-        left, head = everything(application), application.position
-        gone = {entry.position for entry in before} - {entry.position for entry in left}
-        streams = {entry.stream for entry in before if entry.position in gone}
+        remaining, head = everything(application), application.position
+        dropped = {entry.position for entry in before} - {entry.position for entry in remaining}
+        streams = {entry.stream for entry in before if entry.position in dropped}
         assert streams
         assert all(stream.startswith("counter:once") for stream in streams)
-        assert {entry.stream for entry in left} & streams == set(), "a life is forgotten wholly or not at all"
+        assert {entry.stream for entry in remaining} & streams == set(), "a life is forgotten wholly or not at all"
     result = verify(tmp_path / "events.db")
     assert result.whole, result.findings
-    assert (result.position, result.events) == (head, head - len(gone))
+    assert (result.position, result.events) == (head, head - len(dropped))
 
 
 @pytest.fixture

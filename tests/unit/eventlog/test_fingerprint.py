@@ -37,10 +37,10 @@ def test_a_changed_upcaster_costs_everything() -> None:
 
 @pytest.mark.parametrize("fold", FOLDS, ids=lambda fold: getattr(fold, "name", "") or fold.__name__)
 def test_everything_that_folding_code_imports_counts(fold: object) -> None:
-    known = modules()
+    paths = modules()
     files = files_of(fold)  # type: ignore[arg-type]
-    for module, path in known.items():
+    for module, path in paths.items():
         if path in files:
             for imported in imports()[module]:
-                if imported.startswith(("engine.aggregates", "engine.projections")) and imported in known:
-                    assert known[imported] in files, f"{module} imports {imported}"
+                if imported.startswith(("engine.aggregates", "engine.projections")) and imported in paths:
+                    assert paths[imported] in files, f"{module} imports {imported}"

@@ -177,8 +177,8 @@ async def test_a_subscriber_of_single_events_sleeps_through_the_others_of_their_
             steps += task.name == "follow"
 
     async def follow() -> None:
-        async for each in pump.subscribe(0, Ended.NAME):
-            seen.append(each.position)
+        async for recorded in pump.subscribe(0, Ended.NAME):
+            seen.append(recorded.position)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(follow, name="follow")

@@ -57,8 +57,8 @@ def test_values_and_messages_have_the_same_fields() -> None:
 
 
 def test_a_digest_is_that_of_the_bytes() -> None:
-    one = vertex(Source(identifier="local://x"))
-    assert one.digest == "sha256:" + hashlib.sha256(one.encoded).hexdigest()
+    first = vertex(Source(identifier="local://x"))
+    assert first.digest == "sha256:" + hashlib.sha256(first.encoded).hexdigest()
 
 
 def test_a_graph_round_trips_through_its_definition() -> None:
@@ -76,7 +76,7 @@ def test_names_are_given_or_made_of_the_operation() -> None:
 
 
 @pytest.mark.parametrize(
-    ("operation", "words"),
+    ("operation", "message"),
     [
         (Exec(mounts=(Mount(dest="/"),)), "invalid exec op with no meta"),
         (Exec(process=Process()), "invalid exec op with no args"),
@@ -88,11 +88,11 @@ def test_names_are_given_or_made_of_the_operation() -> None:
         (Merge(inputs=(Reference(input=3),)), "invalid input index 3 of merge op"),
     ],
 )
-def test_operations_that_refer_to_nothing_are_refused(operation: Exec | File | Merge, words: str) -> None:
+def test_operations_that_refer_to_nothing_are_refused(operation: Exec | File | Merge, message: str) -> None:
     base = vertex(Source(identifier="local://x"))
-    one = vertex(operation, inputs=(Input(digest=base.digest),))
-    graph = Graph(vertices={base.digest: base, one.digest: one}, result=Input(digest=one.digest))
-    with pytest.raises(Rejected, match=words):
+    first = vertex(operation, inputs=(Input(digest=base.digest),))
+    graph = Graph(vertices={base.digest: base, first.digest: first}, result=Input(digest=first.digest))
+    with pytest.raises(Rejected, match=message):
         from_definition(to_definition(graph))
 
 

@@ -23,9 +23,9 @@ def field(number: int, content: bytes) -> bytes:
 
 def test_random_damage_ends_in_a_refusal_or_a_checked_graph() -> None:
     """BLD-08: the definition of a real build, with bytes changed, removed, duplicated and inserted."""
-    whole, chance = to_definition(image_and_run()), random.Random(22)
+    definition, chance = to_definition(image_and_run()), random.Random(22)
     for _ in range(TRIES):
-        body = bytearray(whole)
+        body = bytearray(definition)
         for _ in range(chance.randint(1, 4)):
             place = chance.randrange(len(body))
             match chance.randrange(4):
@@ -43,7 +43,7 @@ def test_random_damage_ends_in_a_refusal_or_a_checked_graph() -> None:
         except Rejected:
             continue
         for step in graph.vertices.values():
-            assert all(each.digest in graph.vertices for each in step.inputs)
+            assert all(step_input.digest in graph.vertices for step_input in step.inputs)
 
 
 def test_messages_that_hold_themselves_do_not_exhaust_the_stack() -> None:

@@ -50,9 +50,9 @@ def copying(**fields: object) -> Vertex:
 )
 def test_what_does_not_change_a_result_is_not_in_its_key(changes: dict[str, object]) -> None:
     """The same instruction with the same tree has the same key."""
-    plain = msgspec.structs.replace(PROCESS, extra_hosts=(HostAddress(host="db", ip="10.0.0.1"),))
-    given = plain if "extra_hosts" in changes else PROCESS
-    assert recipe(run(msgspec.structs.replace(given, **changes))) == recipe(run(given))
+    with_hosts = msgspec.structs.replace(PROCESS, extra_hosts=(HostAddress(host="db", ip="10.0.0.1"),))
+    base = with_hosts if "extra_hosts" in changes else PROCESS
+    assert recipe(run(msgspec.structs.replace(base, **changes))) == recipe(run(base))
 
 
 @pytest.mark.parametrize("changes", [{"args": ("test",)}, {"env": ("A=1",)}, {"cwd": "/b"}, {"user": "me"}])
@@ -62,33 +62,33 @@ def test_what_a_process_sees_is_in_its_key(changes: dict[str, object]) -> None:
 
 
 def test_a_mount_without_an_output_is_keyed_by_its_files_and_the_root_by_its_step() -> None:
-    shown = Mount(dest="/src", input=1, selector="/sub", readonly=True, output=NONE)
-    assert [one.selections for one in recipe(run(PROCESS, shown)).readings] == [
+    mount = Mount(dest="/src", input=1, selector="/sub", readonly=True, output=NONE)
+    assert [reading.selections for reading in recipe(run(PROCESS, mount)).readings] == [
         (),
         (Selection(path="/sub", follow_symlink=True),),
     ]
-    written = msgspec.structs.replace(shown, readonly=False, output=1)
+    written = msgspec.structs.replace(mount, readonly=False, output=1)
     assert recipe(run(PROCESS, written)).readings[1].selections == ()
 
 
 def test_the_folder_of_a_cache_mount_does_not_count() -> None:
-    one, other = (
+    first, other = (
         Mount(dest="/c", input=NONE, output=NONE, type=MountType.CACHE, cache=CacheOptions(id=name)) for name in "ab"
     )
-    assert recipe(run(PROCESS, one)) == recipe(run(PROCESS, other))
+    assert recipe(run(PROCESS, first)) == recipe(run(PROCESS, other))
 
 
 def test_only_the_base_name_of_a_copys_source_is_in_its_key() -> None:
-    here, there = recipe(copying()), recipe(copying(src="/other/b.c"))
-    assert here.operation == there.operation
-    assert here.readings[1].selections == (Selection(path="/a/b.c"),)
-    assert recipe(copying(src="/a/c.c")).operation != here.operation
-    assert recipe(copying(mode=0o600)).operation != here.operation
+    first, second = recipe(copying()), recipe(copying(src="/other/b.c"))
+    assert first.operation == second.operation
+    assert first.readings[1].selections == (Selection(path="/a/b.c"),)
+    assert recipe(copying(src="/a/c.c")).operation != first.operation
+    assert recipe(copying(mode=0o600)).operation != first.operation
 
 
 def test_an_owner_by_name_adds_the_file_it_is_looked_up_in() -> None:
     owner = Owner(user=User(by_name=NamedUser(name="bob", input=1)))
-    paths = [one.path for one in recipe(copying(owner=owner)).readings[1].selections]
+    paths = [selection.path for selection in recipe(copying(owner=owner)).readings[1].selections]
     assert paths == ["/a/b.c", "/etc/passwd"]
 
 
@@ -98,10 +98,10 @@ def test_a_source_is_keyed_by_what_it_resolves_to() -> None:
 
     assert source_ingredients(image("pull"), "sha256:1").key == source_ingredients(image("local"), "sha256:1").key
     assert source_ingredients(image("pull"), "sha256:1").key != source_ingredients(image("pull"), "sha256:2").key
-    one, other = (vertex(Source(identifier=f"git://host/repo#{name}")) for name in ("main:docs", "v1:docs"))
-    assert source_ingredients(one, "c0ffee").key == source_ingredients(other, "c0ffee").key
+    first, other = (vertex(Source(identifier=f"git://host/repo#{name}")) for name in ("main:docs", "v1:docs"))
+    assert source_ingredients(first, "c0ffee").key == source_ingredients(other, "c0ffee").key
     assert source_ingredients(vertex(Source(identifier="git://host/repo#main")), "c0ffee").key != (
-        source_ingredients(one, "c0ffee").key
+        source_ingredients(first, "c0ffee").key
     )
 
 
@@ -123,6 +123,6 @@ def test_the_key_covers_which_file_goes_to_which_destination() -> None:
         mounts = tuple(Mount(selector=source, dest=dest, readonly=True, output=NONE) for source, dest in pairs)
         actions = tuple(FileAction(input=NONE, copy=Copy(src=source, dest=dest)) for source, dest in pairs)
         both = (Exec(process=Process(), mounts=mounts), File(actions=actions))
-        return {recipe(vertex(one, [Input()])).operation for one in both}
+        return {recipe(vertex(operation, [Input()])).operation for operation in both}
 
     assert operations("/a/f", "/b/f").isdisjoint(operations("/b/f", "/a/f"))

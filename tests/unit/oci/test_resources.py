@@ -12,7 +12,7 @@ from engine.oci.resources import DEFAULT_DEVICE_RULES, device_rules, limited_dev
 
 
 @pytest.mark.parametrize(
-    ("given", "expected"),
+    ("fields", "expected"),
     [
         ({}, {}),
         ({"memory": 64 << 20}, {"memory": {"limit": 64 << 20}}),
@@ -37,8 +37,8 @@ from engine.oci.resources import DEFAULT_DEVICE_RULES, device_rules, limited_dev
         ({"blkio_weight": 300}, {"blockIO": {"weight": 300}}),
     ],
 )
-def test_a_limit_is_there_when_it_was_asked_for(given: dict[str, Any], expected: dict[str, Any]) -> None:
-    assert limits(Resources(**given)) == expected
+def test_a_limit_is_there_when_it_was_asked_for(fields: dict[str, Any], expected: dict[str, Any]) -> None:
+    assert limits(Resources(**fields)) == expected
 
 
 def test_limits_per_device_name_the_devices_by_number() -> None:

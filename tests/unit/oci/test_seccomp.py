@@ -98,7 +98,7 @@ def test_a_profile_that_says_nothing_is_no_filter() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ('{"defaultAction": "A", "architectures": ["x"], "archMap": [{"architecture": "x"}]}', "use either 'archit"),
         ('{"defaultAction": "A", "syscalls": [{"name": "a", "names": ["b"], "action": "A"}]}', "use either 'name' or"),
@@ -109,9 +109,9 @@ def test_a_profile_that_says_nothing_is_no_filter() -> None:
         ),
     ],
 )
-def test_profiles_that_contradict_themselves_are_refused(text: str, words: str) -> None:
+def test_profiles_that_contradict_themselves_are_refused(text: str, message: str) -> None:
     """SEC-03: with moby's message, if there is one."""
-    with pytest.raises(Rejected, match=words):
+    with pytest.raises(Rejected, match=message):
         load(text)
 
 

@@ -58,10 +58,15 @@ DEFAULT_CAPABILITIES = [
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-def spec_of(given: SpecInput = GIVEN, *, config: dict | None = None, host: dict | None = None, **changes: Any) -> dict:
+def spec_of(
+    spec_input: SpecInput = GIVEN, *, config: dict | None = None, host: dict | None = None, **changes: Any
+) -> dict:
     """Return the spec of the default container with changes."""
     changed = replace(
-        given, config=replace(given.config, **(config or {})), host=replace(given.host, **(host or {})), **changes
+        spec_input,
+        config=replace(spec_input.config, **(config or {})),
+        host=replace(spec_input.host, **(host or {})),
+        **changes,
     )
     return build_spec(changed)
 
@@ -226,10 +231,10 @@ def test_a_read_only_container_has_a_read_only_root() -> None:
     ],
 )
 def test_namespaces_are_own_joined_or_the_hosts(host: dict, shared: Shared, absent: str, joined: dict) -> None:
-    found = types_of(spec_of(host=host, shared=shared))
+    actual = types_of(spec_of(host=host, shared=shared))
     everything = {"mount", "uts", "network", "pid", "ipc", "cgroup"}
-    assert set(found) == everything - {absent}
-    assert {kind: path for kind, path in found.items() if path} == joined
+    assert set(actual) == everything - {absent}
+    assert {kind: path for kind, path in actual.items() if path} == joined
 
 
 def test_a_container_with_the_hosts_uts_has_no_hostname_of_its_own() -> None:
@@ -242,8 +247,8 @@ def test_the_domain_name_is_a_sysctl_and_one_asked_for_as_such_wins() -> None:
     """CTR-02: every runtime supports sysctls, but many ignore the field for the domain name."""
     config = {"domainname": "example.org"}
     assert spec_of(config=config)["linux"]["sysctl"] == {"kernel.domainname": "example.org"}
-    asked = {"sysctls": {"kernel.domainname": "other"}}
-    assert spec_of(config=config, host=asked)["linux"]["sysctl"] == {"kernel.domainname": "other"}
+    sysctls = {"sysctls": {"kernel.domainname": "other"}}
+    assert spec_of(config=config, host=sysctls)["linux"]["sysctl"] == {"kernel.domainname": "other"}
 
 
 @pytest.mark.parametrize(
@@ -261,8 +266,8 @@ def test_shared_memory_is_of_whose_ipc_it_is(mode: str, shared: Shared, source: 
     assert (mount["source"] if mount is not None else None) == source
 
 
-def point(destination: str, **given: Any) -> MountPoint:
-    return MountPoint(**{"type": "bind", "destination": destination, "source": "/src"} | given)
+def point(destination: str, **fields: Any) -> MountPoint:
+    return MountPoint(**{"type": "bind", "destination": destination, "source": "/src"} | fields)
 
 
 def test_mounts_are_made_from_the_shallowest_to_the_deepest() -> None:
@@ -278,7 +283,7 @@ def test_a_subpath_and_an_images_layers_are_left_to_the_native_runtime_to_resolv
 
 
 @pytest.mark.parametrize(
-    ("given", "kind", "source", "options"),
+    ("fields", "kind", "source", "options"),
     [
         ({}, "bind", "/src", ["rbind", "rprivate"]),
         ({"rw": False}, "bind", "/src", ["rbind", "rprivate", "ro"]),
@@ -293,14 +298,14 @@ def test_a_subpath_and_an_images_layers_are_left_to_the_native_runtime_to_resolv
         ),
     ],
 )
-def test_a_mount_is_made_as_it_was_asked(given: dict, kind: str, source: str, options: list[str]) -> None:
+def test_a_mount_is_made_as_it_was_asked(fields: dict, kind: str, source: str, options: list[str]) -> None:
     old_kernel = replace(TRAITS, kernel=(5, 10))  # without recursive read-only mounts
-    mount = mount_at(spec_of(mounts=(point("/m", **given),), traits=old_kernel), "/m")
+    mount = mount_at(spec_of(mounts=(point("/m", **fields),), traits=old_kernel), "/m")
     assert mount == {"destination": "/m", "type": kind, "source": source, "options": options}
 
 
 @pytest.mark.parametrize(
-    ("kernel", "given", "recursive"),
+    ("kernel", "fields", "recursive"),
     [
         ((5, 12), {"rw": False}, True),
         ((5, 11), {"rw": False}, False),
@@ -308,16 +313,16 @@ def test_a_mount_is_made_as_it_was_asked(given: dict, kind: str, source: str, op
         ((5, 12), {}, False),
     ],
 )
-def test_read_only_includes_what_is_below_where_the_kernel_can(kernel: tuple, given: dict, recursive: bool) -> None:
-    spec = spec_of(mounts=(point("/m", **given),), traits=replace(TRAITS, kernel=kernel))
+def test_read_only_includes_what_is_below_where_the_kernel_can(kernel: tuple, fields: dict, recursive: bool) -> None:
+    spec = spec_of(mounts=(point("/m", **fields),), traits=replace(TRAITS, kernel=kernel))
     assert ("rro" in mount_at(spec, "/m")["options"]) is recursive
 
 
 @pytest.mark.parametrize("destination", ["/dev/shm", "/etc/hosts", "/proc", "/sys/fs/cgroup"])
 def test_a_mount_of_the_users_takes_the_place_of_a_default(destination: str) -> None:
     spec = spec_of(mounts=(point(destination),))
-    found = [mount["source"] for mount in spec["mounts"] if mount["destination"] == destination]
-    assert found == ["/src"]
+    sources = [mount["source"] for mount in spec["mounts"] if mount["destination"] == destination]
+    assert sources == ["/src"]
 
 
 @pytest.mark.parametrize(
@@ -430,11 +435,11 @@ def test_a_container_has_its_own_limits_and_else_the_daemons() -> None:
 
 
 @pytest.mark.parametrize(
-    ("own", "daemon", "path"),
+    ("parent", "daemon", "path"),
     [("", "", f"/docker/{ID}"), ("", "/ci/", f"/ci/{ID}"), ("/mine", "/ci", f"/mine/{ID}")],
 )
-def test_the_cgroup_is_below_its_parent(own: str, daemon: str, path: str) -> None:
-    spec = spec_of(host={"cgroup_parent": own}, traits=replace(TRAITS, cgroup_parent=daemon))
+def test_the_cgroup_is_below_its_parent(parent: str, daemon: str, path: str) -> None:
+    spec = spec_of(host={"cgroup_parent": parent}, traits=replace(TRAITS, cgroup_parent=daemon))
     assert spec["linux"]["cgroupsPath"] == path
 
 

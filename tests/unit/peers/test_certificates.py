@@ -41,9 +41,9 @@ def signed(root: certificates.Root = ROOT, role: Role = Role.WORKER) -> bytes:
 
 def test_a_node_is_who_its_certificate_says() -> None:
     """SWM-07."""
-    found = certificates.identity_of(signed(role=Role.MANAGER))
-    assert found[:3] == ("n", Role.MANAGER, "c")
-    assert found.not_after - NOW == datetime.timedelta(hours=1)
+    identity = certificates.identity_of(signed(role=Role.MANAGER))
+    assert identity[:3] == ("n", Role.MANAGER, "c")
+    assert identity.not_after - NOW == datetime.timedelta(hours=1)
     x509.load_pem_x509_certificate(signed()).verify_directly_issued_by(
         x509.load_pem_x509_certificate(ROOT.trust.certificate.encode())
     )
@@ -64,21 +64,21 @@ def test_a_root_that_a_user_brings_is_checked() -> None:
     other = certificates.new_root(NOW)
     pem, key = ROOT.trust.certificate, ROOT.key.decode()
     assert certificates.root_of(pem, key, NOW).trust == ROOT.trust
-    for certificate, private, words in (
+    for certificate, private, message in (
         ("", key, "the signing CA cert must also be provided"),
         (pem, other.key.decode(), "certificate key mismatch"),
         (pem + other.trust.certificate, key, "cannot contain multiple certificates"),
         (pem, "rubbish", "could not parse"),
         ("rubbish", key, "could not parse"),
     ):
-        with pytest.raises(InvalidCertificateError, match=words):
+        with pytest.raises(InvalidCertificateError, match=message):
             certificates.root_of(certificate, private, NOW)
     with pytest.raises(InvalidCertificateError, match="expires too soon"):
         certificates.root_of(pem, key, NOW + datetime.timedelta(days=19.5 * 365))
 
 
 def test_a_root_under_which_no_node_could_connect_is_refused() -> None:
-    for extensions, options, words in (
+    for extensions, options, message in (
         ((), {}, "not that of a CA"),
         ((x509.BasicConstraints(ca=False, path_length=None),), {}, "not that of a CA"),
         ((IS_CA, certificates._usage(signs_certificates=False)), {}, "may not sign"),
@@ -91,7 +91,7 @@ def test_a_root_under_which_no_node_could_connect_is_refused() -> None:
         ((IS_CA,), {"key": ec.generate_private_key(ec.SECP224R1())}, "at least 256 bits"),
         ((IS_CA,), {"begins_in_days": 1}, "not valid yet"),
     ):
-        with pytest.raises(InvalidCertificateError, match=words):
+        with pytest.raises(InvalidCertificateError, match=message):
             brought(*extensions, **options)
 
 
@@ -122,58 +122,65 @@ def with_slow_key(kind: str, before: bytes, after: bytes = b"") -> bytes:
     prime = der(2, (2**4423 - 1).to_bytes(553, "big"))
     algorithm = der(0x30, der(6, bytes.fromhex("2a864886f70d010301")), der(0x30, prime, der(2, b"\2")))
     key = der(0x30, algorithm, der(3, b"\0", der(2, b"\5")))
-    whole = base64.encodebytes(der(0x30, der(0x30, before, key, after), ECDSA, der(3, b"\0x"))).decode()
-    return f"-----BEGIN {kind}-----\n{whole}-----END {kind}-----\n".encode()
+    encoded = base64.encodebytes(der(0x30, der(0x30, before, key, after), ECDSA, der(3, b"\0x"))).decode()
+    return f"-----BEGIN {kind}-----\n{encoded}-----END {kind}-----\n".encode()
 
 
 ECDSA, NO_NAME = der(0x30, der(6, bytes.fromhex("2a8648ce3d040302"))), der(0x30)
 
 
 def test_the_key_of_a_request_is_not_loaded_unless_it_is_of_a_curve() -> None:
-    request, began = with_slow_key("CERTIFICATE REQUEST", der(2, b"\0") + NO_NAME, der(0xA0)), time.thread_time()
+    request, started_at = with_slow_key("CERTIFICATE REQUEST", der(2, b"\0") + NO_NAME, der(0xA0)), time.thread_time()
     for read in (_sign, certificates.check_request):
         with pytest.raises(InvalidCertificateError) as refusal:
             read(request)
-        assert time.thread_time() - began < 0.2
+        assert time.thread_time() - started_at < 0.2
         assert "elliptic curve" in str(refusal.value)
 
 
 def test_the_key_of_a_root_is_not_loaded_unless_it_can_sign() -> None:
     times = der(0x30, der(0x17, b"250101000000Z"), der(0x17, b"450101000000Z"))
-    root, began = with_slow_key("CERTIFICATE", der(2, b"\1") + ECDSA + NO_NAME + times + NO_NAME), time.thread_time()
+    root, started_at = (
+        with_slow_key("CERTIFICATE", der(2, b"\1") + ECDSA + NO_NAME + times + NO_NAME),
+        time.thread_time(),
+    )
     with pytest.raises(InvalidCertificateError, match="cannot sign"):
         certificates.root_of(root.decode(), "", NOW)
-    assert time.thread_time() - began < 0.2
+    assert time.thread_time() - started_at < 0.2
 
 
 def test_a_private_key_is_not_loaded_unless_it_can_sign() -> None:
     prime = der(2, (2**4423 - 1).to_bytes(553, "big"))
     algorithm = der(0x30, der(6, bytes.fromhex("2a864886f70d010301")), der(0x30, prime, der(2, b"\2")))
     key = base64.encodebytes(der(0x30, der(2, b"\0"), algorithm, der(4, der(2, b"\5")))).decode()
-    began = time.thread_time()
+    started_at = time.thread_time()
     with pytest.raises(InvalidCertificateError, match="must be an ECDSA or RSA key"):
         certificates.root_of(
             ROOT.trust.certificate, f"-----BEGIN PRIVATE KEY-----\n{key}-----END PRIVATE KEY-----", NOW
         )
-    assert time.thread_time() - began < 0.2
+    assert time.thread_time() - started_at < 0.2
 
 
 def test_an_rsa_key_in_either_format_is_checked_without_tests_of_its_primes() -> None:
     key = rsa.generate_private_key(65537, 2048)
     root, parts = brought(IS_CA, key=key), key.private_numbers()
-    plain = serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
-    assert certificates.root_of(root.trust.certificate, key.private_bytes(*plain).decode(), NOW) == root
+    unencrypted = (
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.TraditionalOpenSSL,
+        serialization.NoEncryption(),
+    )
+    assert certificates.root_of(root.trust.certificate, key.private_bytes(*unencrypted).decode(), NOW) == root
     wrong = rsa.RSAPrivateNumbers(
         parts.p, parts.q, parts.d, parts.dmp1 + 2, parts.dmq1, parts.iqmp, parts.public_numbers
     ).private_key(unsafe_skip_rsa_key_validation=True)
     with pytest.raises(InvalidCertificateError, match="mismatch"):
-        certificates.root_of(root.trust.certificate, wrong.private_bytes(*plain).decode(), NOW)
+        certificates.root_of(root.trust.certificate, wrong.private_bytes(*unencrypted).decode(), NOW)
 
 
 def test_the_certificate_of_an_unverified_server_is_at_most_refused() -> None:
     """A node that joins reads it before it has a root."""
-    plain = x509.load_pem_x509_certificate(signed()).public_bytes(serialization.Encoding.DER)
+    encoded = x509.load_pem_x509_certificate(signed()).public_bytes(serialization.Encoding.DER)
     version, name = b"\xa0\3\2\1", b"\6\3\x55\4\x0b"
     for old, new in ((version + b"\2", version + b"\7"), (name + b"\x0c\x0cs", name + b"\3\x0c\0")):
         with pytest.raises(InvalidCertificateError):
-            certificates.identity_of(plain.replace(old, new))
+            certificates.identity_of(encoded.replace(old, new))

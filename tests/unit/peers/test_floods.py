@@ -56,7 +56,7 @@ async def test_an_unauthenticated_peer_that_only_changes_its_keys_does_not_hold_
         context.keylog_filename = str(keys := tmp_path / "keys")
         with context.wrap_socket(socket.create_connection(address)) as secure:
             assert secure.cipher()[0] == "TLS_AES_256_GCM_SHA384"
-            [line] = [each for each in keys.read_text().splitlines() if each.startswith("CLIENT_TRAFFIC_SECRET_0")]
+            [line] = [line for line in keys.read_text().splitlines() if line.startswith("CLIENT_TRAFFIC_SECRET_0")]
             records = key_updates(bytes.fromhex(line.split()[2]), 50_000)
             with socket.socket(fileno=secure.detach()) as raw, contextlib.suppress(ConnectionError):
                 raw.sendall(records)
@@ -72,19 +72,19 @@ async def test_an_unauthenticated_peer_that_only_changes_its_keys_does_not_hold_
 
 async def test_frames_that_arrive_together_each_yield_to_the_loop() -> None:
     """One record holds a thousand of the smallest heartbeats, and a worker has 64 connections."""
-    ours, theirs = trio.testing.memory_stream_pair()
-    frames, report = Frames(ours), msgspec.msgpack.encode(["Report", {}, ""])
-    await theirs.send_all(1000 * (len(report).to_bytes(4, "big") + report))
+    local_end, remote_end = trio.testing.memory_stream_pair()
+    frames, report = Frames(local_end), msgspec.msgpack.encode(["Report", {}, ""])
+    await remote_end.send_all(1000 * (len(report).to_bytes(4, "big") + report))
     for _ in range(1000):
         with trio.testing.assert_checkpoints():
             assert await frames.receive(REPORT) == Report(NodeDescription(), "")
 
 
 async def test_a_receive_that_is_cancelled_inside_a_frame_loses_nothing() -> None:
-    ours, theirs = trio.testing.memory_stream_pair()
-    frames, report = Frames(ours), msgspec.msgpack.encode(["Report", {}, ""])
-    await theirs.send_all(len(report).to_bytes(4, "big"))
+    local_end, remote_end = trio.testing.memory_stream_pair()
+    frames, report = Frames(local_end), msgspec.msgpack.encode(["Report", {}, ""])
+    await remote_end.send_all(len(report).to_bytes(4, "big"))
     with trio.move_on_after(0.01):
         await frames.receive(REPORT)
-    await theirs.send_all(report)
+    await remote_end.send_all(report)
     assert await frames.receive(REPORT) == Report(NodeDescription(), "")

@@ -29,9 +29,9 @@ def slow_certificate() -> str:
 
     prime = next(p for k in range(1025, 9999, 2) if pow(3, (p := k * 2**640 + 1) - 1, p) == 1)
     x = next(x for x in range(2, 99) if pow(x**3 + x + 1, prime // 2, prime) == 1)
-    point, one = b"\2" + x.to_bytes((prime.bit_length() + 7) // 8), der(4, b"\1")
+    point, unit = b"\2" + x.to_bytes((prime.bit_length() + 7) // 8), der(4, b"\1")
     field = der(0x30, der(6, bytes.fromhex("2a8648ce3d0101")), integer(prime))
-    curve = der(0x30, integer(1), field, der(0x30, one, one), der(4, point), integer(prime), integer(1))
+    curve = der(0x30, integer(1), field, der(0x30, unit, unit), der(4, point), integer(prime), integer(1))
     key = der(0x30, der(0x30, der(6, bytes.fromhex("2a8648ce3d0201")), curve), der(3, b"\0", point))
     times = der(0x30, 2 * der(0x17, b"260101000000Z"))
     signed = der(0x30, integer(1), ECDSA, NO_NAME, times, NO_NAME, key)
@@ -78,12 +78,15 @@ async def test_a_servers_certificates_do_not_hold_up_httpx(tmp_path: Path) -> No
             server.wrap_socket(listener.accept()[0], server_side=True).close()
 
     with socket.create_server((HOST, 0)) as listener:
-        ours = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        async with httpx.AsyncClient(transport=HttpTransport(ours), timeout=60) as client, trio.open_nursery() as tasks:
+        client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        async with (
+            httpx.AsyncClient(transport=HttpTransport(client_context), timeout=60) as client,
+            trio.open_nursery() as tasks,
+        ):
             tasks.start_soon(trio.to_thread.run_sync, answer)
             with without_long_steps(), pytest.raises(httpx.ConnectError):
                 await client.get(f"https://{HOST}:{listener.getsockname()[1]}")
-    assert ours.options & ssl.OP_NO_RENEGOTIATION  # a second handshake would run inside a read
+    assert client_context.options & ssl.OP_NO_RENEGOTIATION  # a second handshake would run inside a read
 
 
 async def test_a_host_has_one_thread_even_if_its_handshakes_are_cancelled() -> None:

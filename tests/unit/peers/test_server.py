@@ -51,7 +51,7 @@ def keys_of(role: Role, root: certificates.Root = ROOT, *trusted: certificates.R
     certificate = certificates.sign(
         root, certificates.request_of(key), node_id="n", role=role, cluster_id="c", now=now, expiry_s=86400
     )
-    roots = tuple(each.trust.certificate for each in trusted or (root,))
+    roots = tuple(issuer.trust.certificate for issuer in trusted or (root,))
     return Credentials(key=key, certificate=certificate, roots=roots)
 
 
@@ -155,14 +155,14 @@ async def test_silent_connections_lock_no_node_out() -> None:
 @pytest.mark.parametrize("decoder", [FIRST_FRAME, ROOT_REPLY, CALL_REPLY, REPORT, SESSION_MESSAGE])
 async def test_no_bytes_are_more_than_an_error(decoder: msgspec.msgpack.Decoder) -> None:
     draw = random.Random(7)
-    whole = bytearray(msgspec.msgpack.encode(Call(7, b"request")))
+    frame = bytearray(msgspec.msgpack.encode(Call(7, b"request")))
     for _ in range(2000):
-        damaged = bytes(whole) if draw.random() < 0.5 else draw.randbytes(draw.randrange(60))
+        damaged = bytes(frame) if draw.random() < 0.5 else draw.randbytes(draw.randrange(60))
         damaged = damaged[: draw.randrange(len(damaged) + 1)] + draw.randbytes(draw.randrange(4))
-        ours, theirs = trio.testing.memory_stream_pair()
-        await theirs.send_all(len(damaged).to_bytes(4, "big") + damaged)
+        local_end, remote_end = trio.testing.memory_stream_pair()
+        await remote_end.send_all(len(damaged).to_bytes(4, "big") + damaged)
         with contextlib.suppress(PeerGone):
-            await Frames(ours).receive(decoder)
+            await Frames(local_end).receive(decoder)
 
 
 async def test_a_worker_at_the_address_of_a_manager_is_sent_nothing() -> None:

@@ -16,32 +16,32 @@ from tests.unit.peers.test_handshakes import showing
 
 async def connected(folder: Path, *, https_compatible: bool = False) -> tuple[TlsStream, trio.SSLStream]:
     near, far = trio.testing.memory_stream_pair()
-    ours = TlsStream(near, showing(folder, "", ssl.PROTOCOL_TLS_CLIENT), https_compatible=https_compatible)
-    theirs = trio.SSLStream(far, showing(folder, "", ssl.PROTOCOL_TLS_SERVER), server_side=True)
+    local_end = TlsStream(near, showing(folder, "", ssl.PROTOCOL_TLS_CLIENT), https_compatible=https_compatible)
+    remote_end = trio.SSLStream(far, showing(folder, "", ssl.PROTOCOL_TLS_SERVER), server_side=True)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ours.do_handshake)
-        nursery.start_soon(theirs.do_handshake)
-    return ours, theirs
+        nursery.start_soon(local_end.do_handshake)
+        nursery.start_soon(remote_end.do_handshake)
+    return local_end, remote_end
 
 
 async def test_data_and_its_end_arrive_in_both_directions(tmp_path: Path) -> None:
-    ours, theirs = await connected(tmp_path)
+    local_end, remote_end = await connected(tmp_path)
     data = bytes(range(256)) * 1000
-    await theirs.send_all(b"hello")
-    assert await ours.receive_some() == b"hello"
-    await ours.send_all(data)
-    await ours.aclose()
-    assert b"".join([chunk async for chunk in theirs]) == data
+    await remote_end.send_all(b"hello")
+    assert await local_end.receive_some() == b"hello"
+    await local_end.send_all(data)
+    await local_end.aclose()
+    assert b"".join([chunk async for chunk in remote_end]) == data
 
 
 async def test_a_truncated_stream_is_an_error_except_for_https(tmp_path: Path) -> None:
-    ours, theirs = await connected(tmp_path)
-    await theirs.transport_stream.aclose()
+    local_end, remote_end = await connected(tmp_path)
+    await remote_end.transport_stream.aclose()
     with pytest.raises(trio.BrokenResourceError):
-        await ours.receive_some()
-    ours, theirs = await connected(tmp_path, https_compatible=True)
-    await theirs.transport_stream.aclose()
-    assert await ours.receive_some() == b""
+        await local_end.receive_some()
+    local_end, remote_end = await connected(tmp_path, https_compatible=True)
+    await remote_end.transport_stream.aclose()
+    assert await local_end.receive_some() == b""
 
 
 @pytest.mark.parametrize(

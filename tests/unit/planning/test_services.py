@@ -123,7 +123,7 @@ def test_an_engine_that_stops_has_time_to_return_and_its_tasks_are_orphaned_afte
 
 
 @pytest.mark.parametrize(
-    ("policy", "made"),
+    ("policy", "task_count"),
     [
         ({}, 14),
         ({"Condition": "none"}, 1),
@@ -132,19 +132,19 @@ def test_an_engine_that_stops_has_time_to_return_and_its_tasks_are_orphaned_afte
         ({"MaxAttempts": 2, "Window": 11 * SECOND_NS}, 3),
     ],
 )
-def test_restarts_follow_the_policy(model: ModelSwarm, policy: dict, made: int) -> None:
+def test_restarts_follow_the_policy(model: ModelSwarm, policy: dict, task_count: int) -> None:
     """SWM-13."""
     model.deploy(image="bad", RestartPolicy=policy)
-    assert (model.web.tasks_made, len(model.views.tasks)) == (made, min(made, 5))
+    assert (model.web.tasks_made, len(model.views.tasks)) == (task_count, min(task_count, 5))
     model.deploy(RestartPolicy=policy)
     assert model.images() == ["v1"]
 
 
 def test_a_crash_loop_slows_down_and_an_update_ends_the_wait(model: ModelSwarm) -> None:
     model.deploy(3600, image="bad")
-    made = model.web.tasks_made
+    task_count = model.web.tasks_made
     model.wait(3600)
-    assert model.web.tasks_made - made == 12
+    assert model.web.tasks_made - task_count == 12
     model.deploy(1)
     assert model.images() == ["v1"]
 
@@ -155,9 +155,9 @@ def test_tasks_that_succeed_at_once_are_a_crash_loop_unless_their_delay_is_long(
 ) -> None:
     model.behaviour = lambda *_: Phase.COMPLETE
     model.deploy(2400, RestartPolicy={"Delay": delay_s * SECOND_NS})
-    made = model.web.tasks_made
+    task_count = model.web.tasks_made
     model.wait(3600)
-    assert model.web.tasks_made - made == runs_an_hour
+    assert model.web.tasks_made - task_count == runs_an_hour
     assert any(is_in_crash_loop(task, model.now) for task in model.views.tasks) == (runs_an_hour == 12)
 
     model.behaviour = succeeds
@@ -182,7 +182,7 @@ def test_an_update_keeps_its_pace(model: ModelSwarm) -> None:
 
 
 @pytest.mark.parametrize(
-    ("policy", "state", "left"),
+    ("policy", "state", "remaining"),
     [
         ({}, "paused", 3),
         ({"MaxFailureRatio": 0.25}, "paused", 2),
@@ -192,11 +192,13 @@ def test_an_update_keeps_its_pace(model: ModelSwarm) -> None:
         ({"FailureAction": "rollback", "Order": "start-first"}, "rollback_completed", 4),
     ],
 )
-def test_a_failing_update_does_what_its_policy_says(model: ModelSwarm, policy: dict, state: str, left: int) -> None:
+def test_a_failing_update_does_what_its_policy_says(
+    model: ModelSwarm, policy: dict, state: str, remaining: int
+) -> None:
     """SWM-12."""
     model.deploy(replicas=4)
     model.deploy(replicas=4, image="bad", UpdateConfig={"Parallelism": 1, **policy})
-    assert (model.web.update.state.value, model.images()) == (state, ["v1"] * left)
+    assert (model.web.update.state.value, model.images()) == (state, ["v1"] * remaining)
 
 
 @pytest.mark.parametrize("order", ["start-first", "stop-first"])
@@ -252,7 +254,7 @@ def test_a_node_gets_and_reports_only_its_own_tasks(model: ModelSwarm) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "words"),
+    ("fields", "expected_message"),
     [
         ({"name": "a.b"}, "name must be valid as a DNS name component"),
         ({"image": "A"}, "is not a valid repository/tag"),
@@ -266,8 +268,8 @@ def test_a_node_gets_and_reports_only_its_own_tasks(model: ModelSwarm) -> None:
         ({"ContainerSpec": {"Image": "a", "Env": ["A=" + '{{""' * 100_000]}}, "unclosed action"),
         ({"ContainerSpec": {"Image": "a", "Hostname": "{{range 999}}{{end}}"}}, "too many steps"),
         *(
-            ({"ContainerSpec": {"Image": "a", "Privileges": {"CredentialSpec": dict.fromkeys(kinds, "x")}}}, words)
-            for kinds, words in (
+            ({"ContainerSpec": {"Image": "a", "Privileges": {"CredentialSpec": dict.fromkeys(kinds, "x")}}}, message)
+            for kinds, message in (
                 ((), 'invalid CredentialSpec: must either provide "file", "registry", or "config"'),
                 (("File", "Registry"), 'both "file" and "registry" credential specs'),
                 (("File", "Registry", "Config"), 'both "config", "file", and "registry" credential specs'),
@@ -280,9 +282,9 @@ def test_a_node_gets_and_reports_only_its_own_tasks(model: ModelSwarm) -> None:
         ({"Runtime": "plugin"}, "mismatched Runtime"),
     ],
 )
-def test_a_bad_spec_is_refused(model: ModelSwarm, fields: dict, words: str) -> None:
+def test_a_bad_spec_is_refused(model: ModelSwarm, fields: dict, expected_message: str) -> None:
     model.deploy()
-    with pytest.raises(Rejected, match=words):
+    with pytest.raises(Rejected, match=expected_message):
         model.deploy(**fields)
 
 
@@ -335,8 +337,8 @@ class CheckedSwarm(ModelSwarm):
         super().follow(transaction)
         assert len(self.log) < 5000, "the planners do not come to rest"
         placed = [task for task in self.views.tasks if task.occupies]
-        held = [*(task.addresses for task in placed), *(service.vips for service in self.views.services)]
-        addresses = [each["net"] for each in held if each]
+        allocated = [*(task.addresses for task in placed), *(service.vips for service in self.views.services)]
+        addresses = [addresses["net"] for addresses in allocated if addresses]
         completions = [(task.revision, task.slot) for task in self.views.tasks.of("job") if task.is_wanted]
         assert (len(addresses), len(completions)) == (len(set(addresses)), len(set(completions)))
         assert max(Counter(task.node_id for task in placed if task.claims).values(), default=0) <= 2
@@ -377,6 +379,6 @@ def test_after_any_story_what_is_asked_for_runs_and_can_be_removed(story: list) 
     assert (model.images(), model.placed("each")) == (["v1"] * 3, [1, 1, 1])
     assert sum(task.occupies for task in model.views.tasks) == 6
     assert [task.seen.phase for task in model.views.tasks.of("job")] == [Phase.COMPLETE] * 5
-    model.execute(*(RemoveService(service_id=each.id, at=model.now) for each in model.views.services))
+    model.execute(*(RemoveService(service_id=service.id, at=model.now) for service in model.views.services))
     model.wait()
     assert (len(model.views.services), len(model.views.tasks), len(model.views.tasks.addresses("net"))) == (0, 0, 0)

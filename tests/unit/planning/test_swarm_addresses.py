@@ -26,7 +26,7 @@ VETH = HostInterface(name="eth0", kind="veth", addresses=("10.1.1.1",))
 
 
 @pytest.mark.parametrize(
-    ("wishes", "interfaces", "expected"),
+    ("fields", "interfaces", "expected"),
     [
         ({}, (LO, ETH0, DOCKER0), ("0.0.0.0:2377", "192.0.2.2:2377", "192.0.2.2")),
         ({}, (LO, VETH, DOCKER0), ("0.0.0.0:2377", "10.1.1.1:2377", "10.1.1.1")),
@@ -45,17 +45,17 @@ VETH = HostInterface(name="eth0", kind="veth", addresses=("10.1.1.1",))
     ],
 )
 def test_addresses_are_found_as_by_dockerd(
-    wishes: dict[str, str], interfaces: tuple[HostInterface, ...], expected: tuple[str, str, str] | str
+    fields: dict[str, str], interfaces: tuple[HostInterface, ...], expected: tuple[str, str, str] | str
 ) -> None:
     """SWM-01."""
-    asked = AddressRequest(**wishes)
+    request = AddressRequest(**fields)
     if isinstance(expected, str):
         with pytest.raises(Rejected) as refused:
-            node_addresses(asked, interfaces)
+            node_addresses(request, interfaces)
         assert expected in refused.value.message
     else:
-        found = node_addresses(asked, interfaces)
-        assert (found.listen, found.advertise, found.local) == expected
+        actual = node_addresses(request, interfaces)
+        assert (actual.listen, actual.advertise, actual.local) == expected
 
 
 @given(st.text(max_size=40) | st.from_regex(r"(tcp://)?[0-9a-f:.\[\]]{0,20}(:[0-9]{0,6})?", fullmatch=True))
@@ -77,14 +77,14 @@ def test_what_other_nodes_send_is_checked_before_it_is_used(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("pools", "size", "words"),
+    ("pools", "size", "message"),
     [
         (("10.0.0.0/8",), 30, "subnet size is out of range: 30"),
         (("10.0.0.0/28",), 24, 'invalid CIDR: "10.0.0.0/28". Subnet size is too small for pool: 24'),
         (("rubbish",), 24, "invalid JSON"),
     ],
 )
-def test_pools_that_give_no_subnets(pools: tuple[str, ...], size: int, words: str) -> None:
+def test_pools_that_give_no_subnets(pools: tuple[str, ...], size: int, message: str) -> None:
     """SWM-01."""
-    with pytest.raises(Rejected, match=words.replace("(", r"\(")):
+    with pytest.raises(Rejected, match=message.replace("(", r"\(")):
         address_pools(InitSwarm(pools=pools, subnet_size=size))

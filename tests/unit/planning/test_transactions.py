@@ -67,10 +67,12 @@ def test_a_start_takes_an_address_on_every_network_and_every_port() -> None:
     host = world(published=True)
     assert host.start(WEB)
     host.check()
-    addresses = [host.memory.state("network", each).endpoints[WEB].ipv4_address for each in NETWORKS.values()]
+    addresses = [
+        host.memory.state("network", network_id).endpoints[WEB].ipv4_address for network_id in NETWORKS.values()
+    ]
     assert addresses == ["172.18.0.2", "172.19.0.2"]
-    held = host.memory.state("ports", "host").held[WEB]
-    assert [(port.host_ip, port.host_port, port.container_port) for port in held] == [
+    reserved = host.memory.state("ports", "host").held[WEB]
+    assert [(port.host_ip, port.host_port, port.container_port) for port in reserved] == [
         ("0.0.0.0", 40000, 80),
         ("::", 40000, 80),
         ("0.0.0.0", 8081, 81),

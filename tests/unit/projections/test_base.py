@@ -75,20 +75,20 @@ async def test_views_that_read_as_little_as_they_can_equal_those_that_apply_ever
     application = Application(tmp_path, deciders=ALL_DECIDERS, clock=SteppingClock())
     async with application.running():
         events, rows = application.read(0, 1000), application._recorder.select_notifications(1, 1000)
-    told = [projection_type() for projection_type in (*PROJECTIONS, EventsFeed)]
+    fresh = [projection_type() for projection_type in (*PROJECTIONS, EventsFeed)]
     codec = EventCodec(event for decider in ALL_DECIDERS for event in decider.events)
     for cut in range(len(events) + 1):
         views = [projection_type() for projection_type in (*PROJECTIONS, EventsFeed)]
-        for view, followed in zip(views, told, strict=True):
+        for view, followed in zip(views, fresh, strict=True):
             view.restore(msgspec.msgpack.encode(followed.dump()))
         catch_up.catch_up([(view, cut) for view in views], EventMapper(codec), lambda after: iter([rows[after:]]))
         if cut == 0:
-            whole = [dumped(view) for view in views]
-        assert [dumped(view) for view in views] == whole, cut
-        for view in told if cut < len(events) else ():
+            dumps = [dumped(view) for view in views]
+        assert [dumped(view) for view in views] == dumps, cut
+        for view in fresh if cut < len(events) else ():
             if base.follows(view, events[cut].kind, type(events[cut].event)):
                 view.apply(events[cut])
-    assert [dumped(view) for view in told] == whole
+    assert [dumped(view) for view in fresh] == dumps
 
 
 LIFECYCLES = {lifecycle.name: lifecycle for lifecycle in (CONTAINER, *OTHERS)}

@@ -101,8 +101,8 @@ async def test_a_containers_lifecycle_is_reported_in_dockers_order() -> None:
         container.ContainerRenamed(name="shop", old_name="web"),
         container.ContainerRemoved(at=9),
     )
-    told = await everything(feed)
-    assert words(told) == [
+    messages = await everything(feed)
+    assert words(messages) == [
         "network create",
         "volume create",
         "container create",
@@ -125,7 +125,7 @@ async def test_a_containers_lifecycle_is_reported_in_dockers_order() -> None:
         "container rename",
         "container destroy",
     ]
-    by_words = dict(reversed(tuple(zip(words(told), told, strict=True))))  # the first of each
+    by_words = dict(reversed(tuple(zip(words(messages), messages, strict=True))))  # the first of each
     assert by_words["container create"].attributes == {"a": "b", "image": "nginx:1", "name": "web"}
     assert by_words["container die"].attributes["exitCode"] == "143"
     assert by_words["container die"].attributes["execDuration"] == "5"
@@ -135,7 +135,7 @@ async def test_a_containers_lifecycle_is_reported_in_dockers_order() -> None:
         by_words["container rename"].attributes | {"name": "shop", "oldName": "/web"}
         == by_words["container rename"].attributes
     )
-    assert [message.cursor for message in told] == sorted({message.cursor for message in told})
+    assert [message.cursor for message in messages] == sorted({message.cursor for message in messages})
 
 
 async def test_execs_images_and_volumes_are_reported() -> None:
@@ -157,8 +157,8 @@ async def test_execs_images_and_volumes_are_reported() -> None:
     )
     story.happen("transfer:p", transfer.TransferBegun(at=1, kind="push", reference="docker.io/me/x:2"))
     story.happen("transfer:p", transfer.TransferDone(images=(ImageID(image_id),)))
-    told = await everything(feed)
-    assert words(told) == [
+    messages = await everything(feed)
+    assert words(messages) == [
         "image pull",
         "image tag",
         "image delete",
@@ -168,10 +168,10 @@ async def test_execs_images_and_volumes_are_reported() -> None:
         "container exec_die",
         "image push",
     ]
-    assert (told[0].actor_id, told[0].attributes["name"]) == ("nginx:1", "nginx")
-    assert told[1].attributes["name"] == "me/x:2"
-    assert told[-2].attributes | {"execID": "e1", "exitCode": "3", "name": "web"} == told[-2].attributes
-    assert (told[-1].actor_id, told[-1].attributes["name"]) == ("me/x:2", "me/x")
+    assert (messages[0].actor_id, messages[0].attributes["name"]) == ("nginx:1", "nginx")
+    assert messages[1].attributes["name"] == "me/x:2"
+    assert messages[-2].attributes | {"execID": "e1", "exitCode": "3", "name": "web"} == messages[-2].attributes
+    assert (messages[-1].actor_id, messages[-1].attributes["name"]) == ("me/x:2", "me/x")
 
 
 @pytest.mark.parametrize("loose", [feed_store.LOOSE_MESSAGES, 700, 10])

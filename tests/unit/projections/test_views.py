@@ -169,11 +169,11 @@ def test_a_name_that_looks_like_an_id_prefix_wins() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reference", "shown"),
+    ("reference", "expected"),
     [("alpine", "alpine:latest"), ("alpine:nope", "alpine:nope"), ("ghcr.io/a/b", "ghcr.io/a/b:latest")],
 )
-def test_a_missing_image_has_the_message_that_makes_the_cli_pull(reference: str, shown: str) -> None:
-    assert refusal(images().find, reference) == (Reason.NOT_FOUND, f"No such image: {shown}")
+def test_a_missing_image_has_the_message_that_makes_the_cli_pull(reference: str, expected: str) -> None:
+    assert refusal(images().find, reference) == (Reason.NOT_FOUND, f"No such image: {expected}")
 
 
 def test_who_has_a_name_is_known() -> None:
@@ -188,10 +188,10 @@ def test_who_has_a_name_is_known() -> None:
 def networks(*named: tuple[str, str], ready: bool = True) -> Networks:
     memory = Memory()
     for network_id, name in named:
-        made = test_network.create()
-        told_name = msgspec.structs.replace(made.settings, name=name)
+        command = test_network.create()
+        told_name = msgspec.structs.replace(command.settings, name=name)
         memory.execute(
-            msgspec.structs.replace(made, network_id=network_id, settings=told_name),
+            msgspec.structs.replace(command, network_id=network_id, settings=told_name),
             network.ReportNetworkReady(network_id=network_id)
             if ready
             else network.ReportNetworkFailed(network_id=network_id, error="no"),
@@ -246,11 +246,11 @@ def answers(views: list) -> list[object]:
     """Return a projection's data with its indexes, to compare two of them."""
     containers_, images_, networks_, volumes_, execs_ = views
     names = [*"web db".split(), *NAMES_OF_IDS]
-    found = [state.container_id if (state := _try(containers_.find, name)) else None for name in names]
+    actual = [state.container_id if (state := _try(containers_.find, name)) else None for name in names]
     tags = [images_.owner("docker.io/library/alpine:latest"), _try(images_.find, "alpine"), _try(images_.find, "1111")]
     execs = [[state.exec_id for state in execs_.of(container_id)] for container_id in NAMES_OF_IDS]
     lists = [[dumped(view)] for view in (containers_, images_, networks_, volumes_, execs_)]
-    return [found, tags, execs, lists]
+    return [actual, tags, execs, lists]
 
 
 NAMES_OF_IDS = [digit * 64 for digit in "abc"]

@@ -97,8 +97,8 @@ class Network:
         self._last: dict[tuple[PeerID, PeerID], float] = {}
         self.nursery: trio.Nursery  # of all tasks
 
-    def reaches(self, one: PeerID, other: PeerID) -> bool:
-        return (one in self.cut) == (other in self.cut)
+    def reaches(self, source: PeerID, other: PeerID) -> bool:
+        return (source in self.cut) == (other in self.cut)
 
     async def delay(self) -> None:
         await trio.sleep(self.random.uniform(0.0005, 0.02 if self.faults else 0.001))
@@ -116,9 +116,9 @@ class Network:
         if to is not None and not lost and to.wire.alive and wire.alive and self.reaches(message.sender, message.to):
             to.log.node.receive(message)
             return
-        for one, other in ((message.sender, message.to), (message.to, message.sender)):
-            if one in self.up:
-                self.up[one].log.node.lost(other)
+        for source, other in ((message.sender, message.to), (message.to, message.sender)):
+            if source in self.up:
+                self.up[source].log.node.lost(other)
 
     # -- lives ---------------------------------------------------------------------------------------------------------
 
@@ -129,7 +129,7 @@ class Network:
         folder.mkdir(parents=True, exist_ok=True)
         return await self.nursery.start(self._live, me, folder, found)
 
-    async def _live(self, me: PeerID, folder: Path, found: bool, *, task_status: Any) -> None:
+    async def _live(self, me: PeerID, folder: Path, is_founder: bool, *, task_status: Any) -> None:
         self.lives += 1
         wire, totals = Wire(self, me), Totals()
         log = ClusterLog(
@@ -139,7 +139,7 @@ class Network:
                 transport=wire,
                 calls=wire,
                 draw=self.random.randrange,
-                bootstrap=found,
+                bootstrap=is_founder,
                 compaction=lambda: self.compaction.get(me, Compaction()),
             ),
             deciders=[COUNTER],
@@ -180,7 +180,7 @@ class Network:
         while True:
             for manager in self.up.values():
                 if manager.log.node.may_decide and manager.log.node.term == max(
-                    one.log.node.term for one in self.up.values()
+                    manager.log.node.term for manager in self.up.values()
                 ):
                     return manager
             await trio.sleep(0.01)
@@ -203,8 +203,8 @@ class Network:
     async def settle(self) -> None:
         """Wait until all running managers have the same log."""
         with trio.fail_after(60):
-            while len({one.log.application.position for one in self.up.values()}) > 1 or not any(
-                one.log.node.may_decide for one in self.up.values()
+            while len({manager.log.application.position for manager in self.up.values()}) > 1 or not any(
+                manager.log.node.may_decide for manager in self.up.values()
             ):
                 await trio.sleep(0.05)
             await trio.sleep(1)
@@ -212,10 +212,10 @@ class Network:
 
 @contextlib.asynccontextmanager
 async def network(root: Path, seed: int = 0, *, faults: bool = False):
-    made = Network(root, seed, faults=faults)
+    network = Network(root, seed, faults=faults)
     async with trio.open_nursery() as nursery:
-        made.nursery = nursery
-        yield made
+        network.nursery = nursery
+        yield network
         nursery.cancel_scope.cancel()
 
 
@@ -300,22 +300,26 @@ class Simulation:
                         break
 
     async def some_leader(self, net: Network) -> Manager:
-        return next((one for one in net.up.values() if one.log.node.may_decide), next(iter(net.up.values())))
+        return next(
+            (manager for manager in net.up.values() if manager.log.node.may_decide), next(iter(net.up.values()))
+        )
 
     def check(self, net: Network, clients: Clients, size: int) -> None:
         managers = list(net.up.values())
         assert len(managers) == size
-        heads = {(one.log.application.position, one.log.application._recorder.chain_hash) for one in managers}
+        heads = {
+            (manager.log.application.position, manager.log.application._recorder.chain_hash) for manager in managers
+        }
         assert len(heads) == 1, f"logs differ: {heads}"
         total = managers[0].log.application.position
         least, most = clients.acknowledged, clients.acknowledged + clients.unknown
         assert least <= total <= most, f"{total} events, acknowledged {least}, not known {clients.unknown}"
-        for one in managers:
-            assert one.log.application.state(COUNTER, "all").total == total
-            assert one.totals.totals.get("all", 0) == total
-            times = [recorded.time_ns for recorded in one.log.application.read(0, total)]
+        for manager in managers:
+            assert manager.log.application.state(COUNTER, "all").total == total
+            assert manager.totals.totals.get("all", 0) == total
+            times = [recorded.time_ns for recorded in manager.log.application.read(0, total)]
             assert times == sorted(set(times)), "time went back"
-            assert len(one.log.node.configuration.voters) == size
+            assert len(manager.log.node.configuration.voters) == size
 
 
 def run(seed: int) -> tuple[Simulation, str]:
@@ -350,7 +354,7 @@ def slow_threads(draw: random.Random) -> Iterator[None]:
 
 def causes(error: BaseException) -> list[str]:
     if isinstance(error, BaseExceptionGroup):
-        return [words for each in error.exceptions for words in causes(each)]
+        return [message for cause in error.exceptions for message in causes(cause)]
     return [f"{type(error).__name__}: {error}"]
 
 
@@ -359,9 +363,9 @@ def main() -> int:
     parser.add_argument("seed", nargs="*", type=int)
     parser.add_argument("--count", type=int, default=0)
     parser.add_argument("--first", type=int, default=0)
-    given = parser.parse_args()
-    began, failed, events, lives, unknown = time.process_time(), 0, 0, 0, 0
-    seeds = given.seed or range(given.first, given.first + given.count)
+    arguments = parser.parse_args()
+    started_at, failed, events, lives, unknown = time.process_time(), 0, 0, 0, 0
+    seeds = arguments.seed or range(arguments.first, arguments.first + arguments.count)
     for seed in seeds:
         simulation, wrong = run(seed)
         events, lives, unknown = events + simulation.events, lives + simulation.lives, unknown + simulation.unknown
@@ -369,8 +373,8 @@ def main() -> int:
             failed += 1
             print(f"seed {seed}: {wrong}", flush=True)
     print(
-        f"{len(seeds)} seeds, {time.process_time() - began:.0f} s of processor time: {lives} lives, {events} writes, "
-        f"{unknown} of unknown outcome; {failed} failed"
+        f"{len(seeds)} seeds, {time.process_time() - started_at:.0f} s of processor time: "
+        f"{lives} lives, {events} writes, {unknown} of unknown outcome; {failed} failed"
     )
     return 1 if failed else 0
 

@@ -51,7 +51,9 @@ class Disk:
 
     def write(self, entries: tuple[Entry, ...], hard_state: HardState | None) -> None:
         if entries:
-            self.entries = [one for one in self.entries if one.index < entries[0].index] + list(entries)
+            self.entries = [log_entry for log_entry in self.entries if log_entry.index < entries[0].index] + list(
+                entries
+            )
         self.hard_state = hard_state or self.hard_state
 
 
@@ -73,8 +75,8 @@ class Interpreter:
         getattr(self, "do_" + block.command.replace("-", "_"))(block)
         return self._lines
 
-    def say(self, words: str) -> None:
-        self._lines += [self._indent + line for line in words.split("\n")]
+    def say(self, output: str) -> None:
+        self._lines += [self._indent + line for line in output.split("\n")]
 
     # -- members -------------------------------------------------------------------------------------------------------
 
@@ -85,7 +87,7 @@ class Interpreter:
         if "async-storage-writes" in block.arguments:
             raise UnsupportedError("entries are written in one transaction with the events")
         voters, learners = (
-            tuple(PeerID(int(one)) for one in block.arguments.get(name, ())) for name in ("voters", "learners")
+            tuple(PeerID(int(number)) for number in block.arguments.get(name, ())) for name in ("voters", "learners")
         )
         index = int(block.one("index", "0"))
         snapshot = Snapshot(index, int(index > 0), Configuration(voters, learners), block.one("content").encode())
@@ -159,17 +161,19 @@ class Interpreter:
         self._indent = self._indent[2:]
 
     def deliver(self, member: int, kind: str = "", *, drop: bool = False) -> int:
-        mine = [one for one in self.wire if one.to == member and kind in ("", text.message(one).split()[1])]
-        self.wire = [one for one in self.wire if not any(one is other for other in mine)]
+        addressed = [
+            message for message in self.wire if message.to == member and kind in ("", text.message(message).split()[1])
+        ]
+        self.wire = [message for message in self.wire if not any(message is other for other in addressed)]
         raft = self.members.get(member)
-        for message in mine:
+        for message in addressed:
             self.say("dropped: " * drop + text.message(message))
             if drop or raft is None:
                 continue
             if isinstance(message, REPLIES) and message.sender not in raft.progress:
                 self.say("raft: cannot step as peer not found")
             raft.step(message)
-        return len(mine)
+        return len(addressed)
 
     def do_deliver_msgs(self, block: Block) -> None:
         kind = block.one("type")
@@ -188,7 +192,7 @@ class Interpreter:
                     self._inside(f"> {member} handling Ready", self.process, member)
                     busy = True
             for member in members:
-                if any(one.to == member for one in self.wire):
+                if any(message.to == member for message in self.wire):
                     self._inside(f"> {member} receiving messages", self.deliver, member)
                     busy = True
 
@@ -274,14 +278,14 @@ class Interpreter:
 def rewritten(path: Path) -> str:
     """Return a transcript with new outputs."""
     lines, interpreter = path.read_text().split("\n"), Interpreter()
-    found = list(text.blocks(path.read_text()))
-    made: list[str] = []
+    blocks = list(text.blocks(path.read_text()))
+    output: list[str] = []
     at = 0
-    for block in found:
+    for block in blocks:
         divider, printed = lines.index("----", block.line - 1), interpreter.run(block)
-        made += [*lines[at : divider + 1], *((not interpreter.quiet and printed) or ["ok"])]
+        output += [*lines[at : divider + 1], *((not interpreter.quiet and printed) or ["ok"])]
         at = divider + 1 + len(block.expected)
-    return "\n".join([*made, *lines[at:]])
+    return "\n".join([*output, *lines[at:]])
 
 
 if __name__ == "__main__":

@@ -31,8 +31,8 @@ class TooManyOrdersError(Exception):
 def is_linearizable(history: Iterable[Operation], first: object = None) -> bool:
     """Search depth-first for the next write that took effect, and remember (completed operations, register). first: the
     register's initial value."""
-    operations = sorted(history, key=lambda one: (one.called, one.answered))
-    must = sum(1 << at for at, one in enumerate(operations) if one.answered < NEVER)
+    operations = sorted(history, key=lambda operation: (operation.called, operation.answered))
+    must = sum(1 << at for at, operation in enumerate(operations) if operation.answered < NEVER)
     seen: set[tuple[int, object]] = set()
     stack: list[tuple[int, object]] = [(0, first)]
     while stack:
@@ -58,12 +58,12 @@ def _reads(operation: Operation, value: object) -> bool:
 def _next(operations: Sequence[Operation], done: int) -> list[int]:
     """Return the operations that could take effect next: they were called before any of the others was answered."""
     at = (~done & (done + 1)).bit_length() - 1  # the first that is not done
-    found: list[int] = []
+    numbers: list[int] = []
     answered = NEVER
     for n in range(at, len(operations)):
         if operations[n].called > answered:
             break
         if not done >> n & 1:
             answered = min(answered, operations[n].answered)
-            found.append(n)
-    return found
+            numbers.append(n)
+    return numbers

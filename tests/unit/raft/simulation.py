@@ -247,19 +247,19 @@ class Simulation:
         member.raft = None
         for other in self.members:
             self.at(self.random.randrange(1, 5 * TICK), other, Lost(member.id))
-        for key in [key for key, one in self.open_reads.items() if one[4] is member]:
+        for key in [key for key, read in self.open_reads.items() if read[4] is member]:
             del self.open_reads[key]
 
     def apply(self, member: Member, entry: Entry) -> None:
         assert entry.index == member.state.applied + 1, "an entry was left out"
         assert member.raft is not None
-        known = self.truth.setdefault(entry.index, entry)
+        first_seen = self.truth.setdefault(entry.index, entry)
         self.known_in.setdefault(entry.index, member.raft.term)
         self.applied_at.setdefault(entry.index, self.now)
         for change in entry.changes:
             if change.kind is ChangeKind.REMOVE:
                 self.removed_at[change.peer] = entry.index
-        assert known == entry, f"two entries were committed at {entry.index}"
+        assert first_seen == entry, f"two entries were committed at {entry.index}"
         member.state = State(entry.index, entry.term, entry.data.decode() or member.state.value)
         operation = self.open_writes.pop((member.id, entry.index, entry.term), None)
         if operation is not None:
@@ -284,8 +284,8 @@ class Simulation:
         for entry in entries:
             before = log.term(entry.index - 1)
             assert before is not None
-            known = self.written.setdefault((entry.index, entry.term), (entry, before))
-            assert known == (entry, before), f"two logs differ at or before {entry.index}, in one term"
+            first_seen = self.written.setdefault((entry.index, entry.term), (entry, before))
+            assert first_seen == (entry, before), f"two logs differ at or before {entry.index}, in one term"
 
     def check_leader(self, raft: Raft) -> None:
         assert self.leaders.setdefault(raft.term, raft.id) == raft.id, f"two leaders in term {raft.term}"
@@ -339,7 +339,9 @@ class Simulation:
     # -- changes of membership -----------------------------------------------------------------------------------------
 
     def change_members(self) -> None:
-        leader = next((one.raft for one in self.members.values() if one.raft is not None and one.raft.leads), None)
+        leader = next(
+            (member.raft for member in self.members.values() if member.raft is not None and member.raft.leads), None
+        )
         if leader is None or not leader.has_led:
             return
         configuration = leader.configuration
@@ -462,7 +464,7 @@ class Simulation:
                 operation[1] = self.applied_at[index]
             else:
                 self.operations.remove(operation)
-        history = [Operation(*one[:4]) for one in self.operations if one[2] or one[1] < NEVER]
+        history = [Operation(*operation[:4]) for operation in self.operations if operation[2] or operation[1] < NEVER]
         # One seed in a thousand has too many orders to check; its log was checked anyway.
         with contextlib.suppress(TooManyOrdersError):
             assert is_linearizable(history, ""), "clients saw what no single register would have shown"
@@ -494,17 +496,17 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--jobs", type=int, default=1, help="so many processes at once")
     parser.add_argument("--reads", choices=("index", "own state"), default="index")
-    given = parser.parse_args()
-    seeds = given.seed or range(given.first, given.first + given.count)
-    began, done, failed, operations, leaders, entries = time.monotonic(), 0, 0, 0, 0, 0
-    for one in outcomes(seeds, given.jobs, given.reads):
-        done, operations = done + 1, operations + one.operations
-        leaders, entries = leaders + one.terms, entries + one.entries
-        if one.wrong:
+    arguments = parser.parse_args()
+    seeds = arguments.seed or range(arguments.first, arguments.first + arguments.count)
+    started_at, done, failed, operations, leaders, entries = time.monotonic(), 0, 0, 0, 0, 0
+    for outcome in outcomes(seeds, arguments.jobs, arguments.reads):
+        done, operations = done + 1, operations + outcome.operations
+        leaders, entries = leaders + outcome.terms, entries + outcome.entries
+        if outcome.wrong:
             failed += 1
-            print(f"seed {one.seed}: {one.wrong}", flush=True)
+            print(f"seed {outcome.seed}: {outcome.wrong}", flush=True)
     print(
-        f"{done} seeds in {time.monotonic() - began:.0f} s: {operations} operations, {leaders} leaders, "
+        f"{done} seeds in {time.monotonic() - started_at:.0f} s: {operations} operations, {leaders} leaders, "
         f"{entries} entries; {failed} failed"
     )
     return 1 if failed else 0

@@ -46,9 +46,9 @@ async def test_what_one_manager_decides_all_have_and_calls_at_once_are_one_entry
                 nursery.start_soon(lambda: leader.log.execute(Add(name="a"), cause=CAUSE))
         assert leader.log.node._raft.log.last - before <= 2
         await net.settle()
-        assert [one.log.application.state(COUNTER, "a").total for one in managers] == [200] * 3
-        assert [one.totals.totals["a"] for one in managers] == [200] * 3
-        assert len({one.log.application._recorder.chain_hash for one in managers}) == 1
+        assert [manager.log.application.state(COUNTER, "a").total for manager in managers] == [200] * 3
+        assert [manager.totals.totals["a"] for manager in managers] == [200] * 3
+        assert len({manager.log.application._recorder.chain_hash for manager in managers}) == 1
 
 
 async def test_a_follower_takes_commands_and_shows_what_they_did(tmp_path: Path, autojump_clock: object) -> None:
@@ -56,7 +56,7 @@ async def test_a_follower_takes_commands_and_shows_what_they_did(tmp_path: Path,
     async with network(tmp_path) as net:
         await net.found(3)
         leader = await net.leader()
-        follower = next(one for one in net.up.values() if one is not leader)
+        follower = next(manager for manager in net.up.values() if manager is not leader)
         committed = await follower.log.execute(Add(name="a", amount=2), cause=CAUSE)
         assert [recorded.version for recorded in committed.recorded] == [1, 2]
         assert follower.log.application.state(COUNTER, "a").total == 2
@@ -116,10 +116,10 @@ async def test_a_leader_that_stops_hands_over_at_once(tmp_path: Path, autojump_c
     async with network(tmp_path) as net:
         await net.found(3)
         leader = await net.leader()
-        began = trio.current_time()
+        started_at = trio.current_time()
         await net.stop(leader.log.id)
         await net.leader()
-        assert trio.current_time() - began < 0.1
+        assert trio.current_time() - started_at < 0.1
 
 
 async def test_a_killed_leader_is_replaced_in_two_and_a_half_seconds(tmp_path: Path, autojump_clock: object) -> None:
@@ -129,9 +129,9 @@ async def test_a_killed_leader_is_replaced_in_two_and_a_half_seconds(tmp_path: P
             killed = (await net.leader()).log.id
             await trio.sleep(1)
             net.kill(killed)
-            began = trio.current_time()
+            started_at = trio.current_time()
             await net.leader()
-            assert trio.current_time() - began < 2.5
+            assert trio.current_time() - started_at < 2.5
             await net.start(killed)
 
 
@@ -152,11 +152,11 @@ async def test_a_full_disk_silences_one_manager_and_not_the_cluster(tmp_path: Pa
         await net.found(3)
         full = await net.leader()
         limit_pages(full.log.application, full=True)
-        other = next(one for one in net.up.values() if one is not full)
-        began = trio.current_time()
+        other = next(manager for manager in net.up.values() if manager is not full)
+        started_at = trio.current_time()
         with pytest.raises(OutcomeUnknownError):
             await other.log.execute(Add(name="b", amount=500), cause=CAUSE)
-        assert trio.current_time() - began < 4
+        assert trio.current_time() - started_at < 4
         for _ in range(40):
             await other.log.execute(Add(name="a", amount=50), cause=CAUSE)
         assert (await net.leader()) is not full
@@ -186,15 +186,15 @@ async def test_replay_proves_a_managers_log(tmp_path: Path, autojump_clock: obje
     for member in (1, 2, 3):
         with LogReader(tmp_path / str(member) / "events.db", EventCodec(COUNTER.events)) as reader:
             assert reader.head == len(list(reader.events())) == 60
-    found = [verify(tmp_path / str(member) / "events.db") for member in (1, 2, 3)]
-    assert not any(one.findings for one in found)
+    results = [verify(tmp_path / str(member) / "events.db") for member in (1, 2, 3)]
+    assert not any(result.findings for result in results)
 
 
 async def test_a_leader_says_which_command_it_does_not_know(tmp_path: Path, autojump_clock: object) -> None:
     async with network(tmp_path) as net:
         await net.found(3)
         leader = await net.leader()
-        follower = next(one for one in net.up.values() if one is not leader)
+        follower = next(manager for manager in net.up.values() if manager is not leader)
         del leader.log._types["counter.End"]
         with pytest.raises(DriverError, match=r"no counter\.End: upgrade all managers"):
             await follower.log.execute(End(name="a"), cause=CAUSE)

@@ -126,7 +126,7 @@ def test_terms_of_entries_are_known_when_their_data_has_left_memory() -> None:
             term += draw.random() < 0.3
             entries.append(Entry(term, index, b"%d" % index))
         model = Log(0, 0, entries)
-        log = Log(0, 0, entries, past=lambda first, last, most, known=tuple(entries): known[first - 1 : last])
+        log = Log(0, 0, entries, past=lambda first, last, most, stored=tuple(entries): stored[first - 1 : last])
         log.committed = log.applied = len(entries)
         base = draw.randrange(len(entries))
         log.release(draw.randrange(len(entries) + 1))
@@ -135,9 +135,9 @@ def test_terms_of_entries_are_known_when_their_data_has_left_memory() -> None:
         for index in range(base, len(entries) + 2):
             assert log.term(index) == model.term(index)
             for other in range(term + 2):
-                found = model.find_conflict_by_term(index, other)
-                if found[0] > base:
-                    assert log.find_conflict_by_term(index, other) == found
+                conflict = model.find_conflict_by_term(index, other)
+                if conflict[0] > base:
+                    assert log.find_conflict_by_term(index, other) == conflict
         first = draw.randrange(base + 1, len(entries) + 1)
         assert log.entries(first, len(entries))[0] == entries[first - 1]
 

@@ -18,21 +18,21 @@ FOUND = {
 
 @pytest.mark.parametrize("fault", FOUND)
 def test_seeds_that_once_failed_pass(fault: str) -> None:
-    assert [one for one in map(run, FOUND[fault]) if one.wrong] == []
+    assert [outcome for outcome in map(run, FOUND[fault]) if outcome.wrong] == []
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 100))
 def test_whatever_goes_wrong_members_agree_and_recover(first: int) -> None:
     """Lost, delayed, duplicated and interrupted messages; pauses; deaths before and after the disk; changes of
     membership."""
-    assert [one for one in map(run, range(first, first + 100)) if one.wrong] == []
+    assert [outcome for outcome in map(run, range(first, first + 100)) if outcome.wrong] == []
 
 
 def test_a_leaders_own_state_is_found_out_as_a_wrong_read() -> None:
     """A leader that was paused does not know that it was replaced. This tests the checker."""
-    wrong = [one.wrong for one in (run(seed, reads="own state") for seed in range(100)) if one.wrong]
+    wrong = [outcome.wrong for outcome in (run(seed, reads="own state") for seed in range(100)) if outcome.wrong]
     assert wrong
-    assert all("no single register" in one for one in wrong)
+    assert all("no single register" in finding for finding in wrong)
 
 
 def write(called: int, answered: int, value: str) -> Operation:

@@ -38,18 +38,18 @@ def autojump_clock() -> Iterator[trio.testing.MockClock]:
 @pytest.fixture
 def given(monkeypatch: pytest.MonkeyPatch) -> Given:
     """(manager, position) of each segment that a manager began to give."""
-    found: Given = []
+    requests: Given = []
     piece = Snapshots.piece
 
     async def noted(self: Snapshots, request: PieceRequest) -> Piece:
-        made = await piece(self, request)
+        result = await piece(self, request)
         if not request.offset:
-            found.append((self._node.id, request.position))
-        return made
+            requests.append((self._node.id, request.position))
+        return result
 
     monkeypatch.setattr(Snapshots, "piece", noted)
     monkeypatch.setattr(snapshots, "PIECE_BYTES", 300)
-    return found
+    return requests
 
 
 async def write_history(net: Network) -> None:
@@ -69,7 +69,7 @@ async def check(net: Network, total: int) -> None:
         compared = compare(path, net.folder(1) / "events.db")
         assert (compared.compared, compared.position) == (total, 0)
         archive = manager.log.application.archive
-        assert {file.name for file in archive.folder.iterdir()} == {one.name for one in archive.segments}
+        assert {file.name for file in archive.folder.iterdir()} == {segment.name for segment in archive.segments}
 
 
 async def test_a_new_manager_fetches_from_a_follower_and_goes_on_with_the_tail(tmp_path: Path, given: Given) -> None:
@@ -121,12 +121,12 @@ async def test_a_damaged_segment_is_taken_from_another_manager(tmp_path: Path, g
         await write_history(net)
         archive = second.log.application.archive
         path = archive.path(archive.segments[1])
-        whole = path.read_bytes()
-        path.write_bytes(whole[:30] + bytes(4) + whole[34:])
+        intact = path.read_bytes()
+        path.write_bytes(intact[:30] + bytes(4) + intact[34:])
         await net.start(3)
         await net.join(first, PeerID(3))
         assert given[:3] == [(2, 1), (2, 51), (1, 51)]
-        path.write_bytes(whole)
+        path.write_bytes(intact)
         await check(net, 400)
 
 
@@ -148,7 +148,7 @@ async def test_a_segment_of_large_events_ends_early(tmp_path: Path, monkeypatch:
     async with network(tmp_path) as net:
         [first] = await net.found(1)
         await write_history(net)
-        assert {one.events for one in first.log.application.archive.segments} == {10}
+        assert {segment.events for segment in first.log.application.archive.segments} == {10}
 
 
 def test_no_file_is_adopted_unless_it_has_the_expected_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -99,13 +99,13 @@ def test_entries_read_back_are_those_that_were_written(tmp_path: Path) -> None:
         recorder.bootstrap(ONE)
         for term in range(2, 40):
             first = draw.randrange(recorder.applied, len(model) + 1) + 1
-            made = []
+            entries = []
             for index in range(first, first + draw.randrange(1, 5)):
                 versions += 2
                 rows = [("s", versions), ("s", versions + 1)][: draw.randrange(3)]
-                made.append(entry(term, index, *rows))
-            recorder.write(made, HardState(term, ONE, 1))
-            model[first - 1 :] = made
+                entries.append(entry(term, index, *rows))
+            recorder.write(entries, HardState(term, ONE, 1))
+            model[first - 1 :] = entries
             for index in range(recorder.applied + 1, draw.randrange(recorder.applied, len(model) + 1) + 1):
                 recorder.mark_applied(index)
             begin = draw.randrange(1, len(model) + 1)

@@ -42,14 +42,14 @@ LEFT_OUT = {
 
 
 def scenarios(folder: str) -> list[object]:
-    found = sorted((THEIRS / folder).glob("*.txt"))
-    if not found:
+    paths = sorted((THEIRS / folder).glob("*.txt"))
+    if not paths:
         return [pytest.param(None, marks=pytest.mark.skip(reason="RAFT_TRANSCRIPTS names no folder of scenarios"))]
     return [
         pytest.param(
             path, id=path.stem, marks=pytest.mark.skipif(path.name in LEFT_OUT, reason=LEFT_OUT.get(path.name, "-"))
         )
-        for path in found
+        for path in paths
     ]
 
 
@@ -73,8 +73,8 @@ def test_etcds_scenarios(path: Path) -> None:
 
 def index_table(block: Block) -> list[str]:
     """Return each voter's index as a bar: the number of others behind it."""
-    voters = [PeerID(int(one)) for one in block.arguments.get("cfg", ())]
-    known = [None if one == "_" else int(one) for one in block.arguments.get("idx", ())]
+    voters = [PeerID(int(number)) for number in block.arguments.get("cfg", ())]
+    known = [None if number == "_" else int(number) for number in block.arguments.get("idx", ())]
     reached = {voter: index for voter, index in zip(voters, known, strict=True) if index is not None}
     index = agreed(voters, reached)
     if not voters:
@@ -100,29 +100,31 @@ def test_etcds_majorities(path: Path) -> None:
         if block.command == "committed":
             printed = index_table(block)
         else:
-            voters = [PeerID(int(one)) for one in block.arguments.get("cfg", ())]
+            voters = [PeerID(int(number)) for number in block.arguments.get("cfg", ())]
             cast = dict(zip(voters, block.arguments.get("votes", ()), strict=True))
-            printed = [VOTES[result(voters, {voter: one == "y" for voter, one in cast.items() if one != "_"})]]
+            printed = [VOTES[result(voters, {voter: vote == "y" for voter, vote in cast.items() if vote != "_"})]]
         assert compared(printed) == compared(block.expected), f"{path.name}:{block.line}"
 
 
 @pytest.mark.parametrize("path", scenarios("confchange"))
 def test_etcds_changes_of_membership(path: Path) -> None:
     configuration = Configuration()
-    known: dict[PeerID, Progress] = {}
+    trackers: dict[PeerID, Progress] = {}
     for last, block in enumerate(blocks(path.read_text())):
         assert block.command == "simple"
         # `u` contains only data that the core ignores.
-        words = [word for word in block.given.split() if word[0] != "u"]
+        tokens = [word for word in block.given.split() if word[0] != "u"]
         try:
-            configuration = changed(configuration, [Change(text.CHANGES[w[0]], PeerID(int(w[1:]))) for w in words])
+            configuration = changed(configuration, [Change(text.CHANGES[w[0]], PeerID(int(w[1:]))) for w in tokens])
         except InvalidChangeError as refused:
             printed = [str(refused)]
         else:
-            known = {one: known.get(one) or Progress(max(last, 1), window=10) for one in configuration.members}
-            for peer, progress in known.items():
+            trackers = {
+                member: trackers.get(member) or Progress(max(last, 1), window=10) for member in configuration.members
+            }
+            for peer, progress in trackers.items():
                 progress.learner, progress.active = peer in configuration.learners, True
             learners = f" learners=({text.numbers(configuration.learners)})" if configuration.learners else ""
             printed = [f"voters=({text.numbers(configuration.voters)}){learners}"]
-            printed += [f"{peer}: {text.progress(progress)}" for peer, progress in known.items()]
+            printed += [f"{peer}: {text.progress(progress)}" for peer, progress in trackers.items()]
         assert compared(printed) == compared(block.expected), f"{path.name}:{block.line}"

@@ -76,12 +76,12 @@ def blocks(text: str) -> Iterator[Block]:
         else:
             end = next((n for n in range(at, len(lines)) if not lines[n].strip()), len(lines))
             expected, at = lines[at:end], end
-        words = re.findall(r"[^\s=]+(?:=(?:\([^)]*\)|\S+))?", lines[begin])
+        tokens = re.findall(r"[^\s=]+(?:=(?:\([^)]*\)|\S+))?", lines[begin])
         arguments = {}
-        for word in words[1:]:
+        for word in tokens[1:]:
             name, _, value = word.partition("=")
             arguments[name] = re.findall(r"[^\s,()]+", value)
-        yield Block(begin + 1, words[0], arguments, "\n".join(lines[begin + 1 : divider]), expected)
+        yield Block(begin + 1, tokens[0], arguments, "\n".join(lines[begin + 1 : divider]), expected)
 
 
 def compared(lines: Iterable[str]) -> list[str]:
@@ -93,7 +93,9 @@ def entry(value: Entry) -> str:
     if not value.changes:
         return f'{value.term}/{value.index} EntryNormal "{value.data.decode()}"'
     kind = "EntryConfChange" if value.data == V1 else "EntryConfChangeV2"
-    return f"{value.term}/{value.index} {kind} " + " ".join(f"{one.kind.value}{one.peer}" for one in value.changes)
+    return f"{value.term}/{value.index} {kind} " + " ".join(
+        f"{change.kind.value}{change.peer}" for change in value.changes
+    )
 
 
 def numbers(values: Sequence[int]) -> str:
@@ -127,7 +129,7 @@ def message(value: AnyMessage) -> str:
             if len(value.entries) == 1:
                 rest += f" Entries:[{entry(value.entries[0])}]"
             elif value.entries:
-                rest += " Entries:[" + "".join(f"\n  {entry(one)}" for one in value.entries) + "\n]"
+                rest += " Entries:[" + "".join(f"\n  {entry(log_entry)}" for log_entry in value.entries) + "\n]"
         case AppendReply():
             kind = "MsgAppResp"
             at = f"{value.hint_term}/{value.index}"
@@ -166,7 +168,7 @@ def ready(value: Ready) -> str:
     if value.messages or value.messages_after:
         lines += ["Messages:", *map(message, (*value.messages, *value.messages_after))]
     if value.reads:
-        lines += ["Reads:", *(f"{one.key} at {one.index}" for one in value.reads)]
+        lines += ["Reads:", *(f"{read.key} at {read.index}" for read in value.reads)]
     if not lines:
         return "<empty Ready>"
     return f"Ready MustSync={str(value.must_sync).lower()}:\n" + "\n".join(lines)

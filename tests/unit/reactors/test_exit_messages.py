@@ -27,16 +27,16 @@ def test_a_requested_or_successful_exit_is_not_logged() -> None:
 
 
 def test_a_failure_has_one_line_and_that_of_a_service_is_a_warning() -> None:
-    words = "container web (4f4f4f4f4f4f) ended unexpectedly with exit code 1"
-    assert exit_message(WEB, exited(1)) == (logging.INFO, words)
-    assert exit_message(SERVICE, exited(1)) == (logging.WARNING, words)
+    message = "container web (4f4f4f4f4f4f) ended unexpectedly with exit code 1"
+    assert exit_message(WEB, exited(1)) == (logging.INFO, message)
+    assert exit_message(SERVICE, exited(1)) == (logging.WARNING, message)
     level, text = exit_message(WEB, exited(137, signal=9, oom_killed=True)) or (0, "")
     assert (level, "by signal 9 after it ran out of memory" in text) == (logging.WARNING, True)
 
 
 def test_a_restart_loop_does_not_fill_the_log() -> None:
     lines = [exit_message(replace(SERVICE, restart_count=count), exited(1)) for count in range(600)]
-    told = [line[1] for line in lines if line is not None]
-    assert len(told) == 5 + 3
-    assert told[-1] == "container web (4f4f4f4f4f4f) keeps ending with exit code 1: restarted 500 times in a row"
+    messages = [line[1] for line in lines if line is not None]
+    assert len(messages) == 5 + 3
+    assert messages[-1] == "container web (4f4f4f4f4f4f) keeps ending with exit code 1: restarted 500 times in a row"
     assert sum(out_of_memory_message(WEB, count) is not None for count in range(1, 600)) == 4

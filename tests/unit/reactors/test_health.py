@@ -29,7 +29,7 @@ def test_unset_times_are_dockers_defaults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "expected"),
+    ("arguments", "expected"),
     [
         (("CMD", "curl", "-f", "x"), ("curl", "-f", "x")),
         (("CMD-SHELL", "curl -f x || exit 1"), ("/bin/sh", "-c", "curl -f x || exit 1")),
@@ -37,8 +37,8 @@ def test_unset_times_are_dockers_defaults() -> None:
         ((), ()),
     ],
 )
-def test_the_probe_command_comes_from_the_test(given: tuple[str, ...], expected: tuple[str, ...]) -> None:
-    assert probe_command(container(*given)) == expected
+def test_the_probe_command_comes_from_the_test(arguments: tuple[str, ...], expected: tuple[str, ...]) -> None:
+    assert probe_command(container(*arguments)) == expected
 
 
 def test_a_shell_test_is_run_by_the_containers_own_shell() -> None:

@@ -110,10 +110,10 @@ def test_every_status_has_a_plan(status: Status) -> None:
 @given(walks)
 def test_a_plan_is_total_and_asks_for_nothing_twice(states: list[ContainerState]) -> None:
     for state in states:
-        asked = plan(state)
-        assert len(set(asked)) == len(asked)  # hashable, because effects are keys of tasks
-        assert all(effect.container_id == state.container_id for effect in asked)
-        assert plan(state) == asked
+        effects = plan(state)
+        assert len(set(effects)) == len(effects)  # hashable, because effects are keys of tasks
+        assert all(effect.container_id == state.container_id for effect in effects)
+        assert plan(state) == effects
 
 
 @given(walks)
@@ -160,10 +160,10 @@ def test_every_effect_has_an_outcome() -> None:
 def test_performing_plans_settles_a_container(states: list[ContainerState]) -> None:
     state = states[-1]
     for _ in range(20):
-        asked = plan(state)
-        if not asked:
+        effects = plan(state)
+        if not effects:
             break
-        first = asked[0]
+        first = effects[0]
         outcome = OUTCOMES.get(type(first))
         state = after(state, lives.START if outcome is None else report(outcome[0], state))
     assert not plan(state) or state.status is Status.RESTARTING

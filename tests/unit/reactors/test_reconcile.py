@@ -33,8 +33,8 @@ run_numbers = st.integers(1, 3)
 exec_ids = st.sampled_from(("", "", "e" * 64))
 
 
-def key(it: Running | Exit) -> tuple[str, str]:
-    return it.container_id, it.exec_id
+def key(process: Running | Exit) -> tuple[str, str]:
+    return process.container_id, process.exec_id
 
 
 running = st.lists(
@@ -46,7 +46,7 @@ exits = st.lists(
         Exit, container_id=st.sampled_from(IDS), run=run_numbers, exec_id=exec_ids, exit_code=st.integers(0, 255),
         finished_at_ns=st.just(1),
     ),
-    unique_by=lambda it: (it.container_id, it.exec_id, it.run),
+    unique_by=lambda process: (process.container_id, process.exec_id, process.run),
 )  # fmt: skip
 inventories = st.builds(lambda r, x: Inventory(running=tuple(r), exits=tuple(x)), running, exits)
 
@@ -69,8 +69,8 @@ def test_adopted_containers_have_a_process_and_lost_ones_do_not(
     states: list[ContainerState], inventory: Inventory
 ) -> None:
     by_id = {state.container_id: state for state in states}
-    pids = {(it.container_id, it.run): it.pid for it in inventory.running if not it.exec_id}
-    journal = {(it.container_id, it.run) for it in inventory.exits if not it.exec_id}
+    pids = {(process.container_id, process.run): process.pid for process in inventory.running if not process.exec_id}
+    journal = {(process.container_id, process.run) for process in inventory.exits if not process.exec_id}
     for finding in compare(states, inventory):
         this = finding.container_id, by_id[finding.container_id].run
         match finding.kind:
@@ -86,15 +86,15 @@ def test_adopted_containers_have_a_process_and_lost_ones_do_not(
 
 @given(containers, inventories)
 def test_a_running_container_is_adopted_lost_or_has_an_exit(states: list[ContainerState], inventory: Inventory) -> None:
-    found = {finding.container_id for finding in compare(states, inventory)}
-    journal = {(it.container_id, it.run) for it in inventory.exits if not it.exec_id}
+    affected = {finding.container_id for finding in compare(states, inventory)}
+    journal = {(process.container_id, process.run) for process in inventory.exits if not process.exec_id}
     for state in states:
         if state.alive:
-            assert (state.container_id in found) != (
+            assert (state.container_id in affected) != (
                 (state.container_id, state.run) in journal
                 and all(
-                    it.exec_id or (it.container_id, it.run) != (state.container_id, state.run)
-                    for it in inventory.running
+                    process.exec_id or (process.container_id, process.run) != (state.container_id, state.run)
+                    for process in inventory.running
                 )
             )
 

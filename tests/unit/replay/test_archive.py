@@ -57,11 +57,11 @@ def test_archived_history_gives_the_same_answers(
     both: tuple[Path, Path, dict[str, int]], command_line: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     unsealed, copied, marks = both
-    known = {"MARK": str(marks["web runs"]), "END": str(marks["end"])}
-    words = [known.get(word, word) for word in command_line]
+    positions = {"MARK": str(marks["web runs"]), "END": str(marks["end"])}
+    arguments = [positions.get(word, word) for word in command_line]
 
     def answer(path: Path) -> Any:
-        code = main(["--log", str(path), *words, "--json"])
+        code = main(["--log", str(path), *arguments, "--json"])
         out, complaint = capsys.readouterr()
         assert code == 0, complaint
         return [line for line in out.splitlines() if '"file_bytes"' not in line and '"size' not in line]
@@ -74,7 +74,7 @@ def test_the_log_records_its_archiving_and_verifies(
 ) -> None:
     _, copied, marks = both
     assert main(["--log", str(copied), "log", "--all", "--since", str(marks["end"])]) == 0
-    said = capsys.readouterr().out
-    assert "sealed, up to @12" in said
-    assert "the archive reactor" in said
+    output = capsys.readouterr().out
+    assert "sealed, up to @12" in output
+    assert "the archive reactor" in output
     assert main(["--log", str(copied), "verify"]) == 0

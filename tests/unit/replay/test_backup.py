@@ -104,9 +104,9 @@ async def test_verify_says_what_a_plain_copy_lacks(tmp_path: Path, capsys: pytes
         cut = len(before) // 2
         (copied / "events.db").write_bytes(before[:cut] + after[cut:])
         assert main(["--log", str(copied), "verify"]) == 1
-        said = " ".join(capsys.readouterr().out.split())
-        assert "events.db-wal is not beside the file" in said
-        assert "replay backup FOLDER" in said
+        output = " ".join(capsys.readouterr().out.split())
+        assert "events.db-wal is not beside the file" in output
+        assert "replay backup FOLDER" in output
         shutil.copy(log / "events.db-wal", copied / "events.db-wal")
         assert main(["--log", str(log), "verify"]) == 0
     with sqlite3.connect(log / "events.db") as database:

@@ -30,8 +30,8 @@ def test_each_field_is_blamed_on_the_event_that_set_it() -> None:
         {"name": "b", "limits": {"cpu": 1, "memory": 6}, "tags": ["x", "y"], "ends": [{"ip": "1"}, {"ip": "2"}]},
         {"name": "b", "limits": {"cpu": 1, "memory": 6}, "tags": ["x", "y"], "ends": [{"ip": "1"}, {"ip": "3"}]},
     )
-    found = {one.path: (one.value, one.recorded.position) for one in blame(story)}
-    assert found == {
+    fields = {attribution.path: (attribution.value, attribution.recorded.position) for attribution in blame(story)}
+    assert fields == {
         "name": ("b", 2),
         "limits.cpu": (1, 1),
         "limits.memory": (6, 2),
@@ -43,13 +43,15 @@ def test_each_field_is_blamed_on_the_event_that_set_it() -> None:
 
 def test_a_field_that_went_away_and_came_back_is_blamed_on_its_return() -> None:
     story = went({"a": {"b": 1}}, {"a": None}, {"a": {"b": 1}})
-    assert [(one.path, one.recorded.position) for one in blame(story)] == [("a.b", 3)]
+    assert [(attribution.path, attribution.recorded.position) for attribution in blame(story)] == [("a.b", 3)]
     assert blame(went({"a": 1}, {"a": None})) == []
 
 
 def test_blame_names_the_requester_and_ignores_case() -> None:
     story = went({}, {"host": {"Memory": 5}}, actors=("uid=7", "reactor:lifecycle"))
-    assert [(one.path, one.actor) for one in blame(story, "host.memory")] == [("host.Memory", "uid=7")]
+    assert [(attribution.path, attribution.actor) for attribution in blame(story, "host.memory")] == [
+        ("host.Memory", "uid=7")
+    ]
     story = went({}, {"host": {"Memory": 5}})
     assert bisect(story, predicate("host.memory=5")) is not None
 
@@ -68,8 +70,8 @@ def test_bisect_finds_the_first_event_after_which_it_holds(text: str, position: 
         {"status": "exited", "code": 137, "oom": True, "ends": []},
         {"status": "removed", "code": 137, "oom": True, "ends": []},
     )
-    found = bisect(states, predicate(text))
-    assert (found.recorded.position if found else None) == position
+    actual = bisect(states, predicate(text))
+    assert (actual.recorded.position if actual else None) == position
 
 
 @pytest.mark.parametrize("text", ["", "a b", "=5", "status~("])
@@ -92,8 +94,8 @@ def test_blame_names_who_and_when(replay: Replay) -> None:
 
 
 def test_bisect_answers_with_the_event_and_the_state(replay: Replay) -> None:
-    found = replay.json("bisect", "web", "status=running")
-    assert (found["event"]["name"], found["state"]["status"]) == ("container.started", "running")
+    actual = replay.json("bisect", "web", "status=running")
+    assert (actual["event"]["name"], actual["state"]["status"]) == ("container.started", "running")
     assert replay.json("bisect", "web", "gone")["event"]["name"] == "container.removed"
     assert "exited with 137" in replay("bisect", "job", "oom_killed")
     replay("bisect", "web", "exit_code=99")
@@ -103,12 +105,12 @@ def test_bisect_answers_with_the_event_and_the_state(replay: Replay) -> None:
 
 
 def test_stats_count_everything_once(replay: Replay) -> None:
-    told = replay.json("stats")
-    assert told["events"] == replay.marks["end"]
+    stats = replay.json("stats")
+    assert stats["events"] == replay.marks["end"]
     for counts in ("names", "actors", "days"):
-        assert sum(count for _, count in told[counts]) == told["events"]
-    containers = next(each for each in told["objects"] if each["kind"] == "container")
+        assert sum(count for _, count in stats[counts]) == stats["events"]
+    containers = next(row for row in stats["objects"] if row["kind"] == "container")
     assert (containers["ever"], containers["living"]) == (3, 2)
-    assert [name for name, _ in told["actors"] if name.startswith("uid=")] == ["uid=1000 exe=/usr/bin/docker"]
-    assert f"{told['events']} events" in replay("stats")
+    assert [name for name, _ in stats["actors"] if name.startswith("uid=")] == ["uid=1000 exe=/usr/bin/docker"]
+    assert f"{stats['events']} events" in replay("stats")
     assert WEB not in replay("stats")

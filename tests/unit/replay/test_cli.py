@@ -72,10 +72,10 @@ def test_log_filters_by_object_actor_name_time_and_number(replay: Replay) -> Non
 
 def test_show_finds_an_object_by_id_part_of_an_id_and_name_also_when_it_is_gone(replay: Replay) -> None:
     for word in (WEB, WEB[:6], "web", "/web", f"container:{WEB}", "container:web"):
-        shown = replay.json("show", word)
-        assert shown["stream"] == f"container:{WEB}"
-        assert shown["ended"] is True
-        assert [event["name"] for event in shown["events"]][-1] == "container.removed"
+        detail = replay.json("show", word)
+        assert detail["stream"] == f"container:{WEB}"
+        assert detail["ended"] is True
+        assert [event["name"] for event in detail["events"]][-1] == "container.removed"
     assert replay.json("show", "busybox")["state"]["platform"]["architecture"] == "amd64"
     assert replay.json("show", "backend")["stream"] == f"network:{BACKEND}"
     assert replay.json("show", "data")["stream"] == "volume:data"
@@ -308,10 +308,10 @@ def test_a_completion_is_printed(replay: Replay) -> None:
 
 def test_why_without_an_object_says_what_went_wrong(replay: Replay) -> None:
     """In a copy, the 24 hours end with the log, and the present is unknown."""
-    heading, *found = replay("why").splitlines()
+    heading, *lines = replay("why").splitlines()
     assert heading.startswith("The log ends on 14 November 2023 at ")
     assert heading.endswith("; before that:")
-    assert any("job ran out of memory" in line for line in found)
+    assert any("job ran out of memory" in line for line in lines)
 
 
 def test_the_proposed_command_names_the_same_log(replay: Replay) -> None:

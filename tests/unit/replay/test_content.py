@@ -88,6 +88,6 @@ async def test_discarded_content_that_was_never_used_is_explained(
         assert await engine.images.recover() == 0
 
     async with running_engine(tmp_path, prepare=orphaned) as engine:
-        told = [one.event for one in history(engine, "content")]
-        assert [sorted(event.blobs) for event in told] == [sorted((digest(b"one"), digest(b"two")))]
+        events = [recorded.event for recorded in history(engine, "content")]
+        assert [sorted(event.blobs) for event in events] == [sorted((digest(b"one"), digest(b"two")))]
         assert why(digest(b"one")).endswith("nothing used it: found by a start.")

@@ -8,31 +8,31 @@ from tests.support.models.incidents import NETWORKS, Incident, MemoryLog
 NAMES = {network_id: name for name, network_id in NETWORKS.items()}
 
 
-def told(it: Incident, first: int = 1) -> list[str]:
-    log = MemoryLog(it.memory.log)
-    return [each.text for each in failures(log, it.memory.log[first - 1 :], lambda key: NAMES[key])]
+def told(incident: Incident, first: int = 1) -> list[str]:
+    log = MemoryLog(incident.memory.log)
+    return [failure.text for failure in failures(log, incident.memory.log[first - 1 :], lambda key: NAMES[key])]
 
 
 def test_a_requested_end_is_not_a_failure() -> None:
-    it = Incident()
-    it.run()
-    it.stop()
-    it.exit(143, signal=15)
-    it.run("job")
-    it.exit(0, "job")
-    assert told(it) == []
+    incident = Incident()
+    incident.run()
+    incident.stop()
+    incident.exit(143, signal=15)
+    incident.run("job")
+    incident.exit(0, "job")
+    assert told(incident) == []
 
 
 def test_a_restart_loop_is_one_failure_and_a_later_one_another() -> None:
-    it = Incident()
-    it.run(policy="always")
+    incident = Incident()
+    incident.run(policy="always")
     for _ in range(5):
-        it.exit(1)
-        it.restarted_by_policy()
-        it.wait(1)
-    it.wait(3600)
-    it.exit(2)
-    assert told(it) == [
+        incident.exit(1)
+        incident.restarted_by_policy()
+        incident.wait(1)
+    incident.wait(3600)
+    incident.exit(2)
+    assert told(incident) == [
         "web failed at 04:01:15 UTC: its own program ended with exit code 2. Its restart policy will start it again.",
         "web failed at 03:01:14 UTC: its own program ended with exit code 1. It was restarted 5 times in 4 seconds, "
         "each time after exit code 1. Its restart policy started it again, and it has been running since 03:01:14 UTC. "
@@ -41,37 +41,37 @@ def test_a_restart_loop_is_one_failure_and_a_later_one_another() -> None:
 
 
 def test_a_loop_that_goes_on_is_listed_once() -> None:
-    it = Incident()
-    it.run(policy="always")
+    incident = Incident()
+    incident.run(policy="always")
     for _ in range(5):
-        it.wait(1)
-        it.exit(1)
-        it.restarted_by_policy()
-    assert len(told(it)) == 1
+        incident.wait(1)
+        incident.exit(1)
+        incident.restarted_by_policy()
+    assert len(told(incident)) == 1
 
 
 def test_containers_that_ended_with_the_host_are_named_in_one_sentence() -> None:
-    it = Incident()
+    incident = Incident()
     for name in ("web", "db"):
-        it.run(name)
-    seen = it.now
-    it.wait(600)
-    it.engine_starts(boot="boot-2", seen_at=seen)
+        incident.run(name)
+    seen = incident.now
+    incident.wait(600)
+    incident.engine_starts(boot="boot-2", seen_at=seen)
     for name in ("web", "db"):
-        it.exit(255, name, lost=True, signal=None)
-    it.start("db")
-    it.wait(5)
-    it.stop(name="db")
-    it.exit(0, "db")
-    assert told(it) == ["The host went down at 03:02:10 UTC without a shutdown. db, web ended with it."]
+        incident.exit(255, name, lost=True, signal=None)
+    incident.start("db")
+    incident.wait(5)
+    incident.stop(name="db")
+    incident.exit(0, "db")
+    assert told(incident) == ["The host went down at 03:02:10 UTC without a shutdown. db, web ended with it."]
 
 
 def test_failures_before_the_part_that_is_reported_are_left_out() -> None:
-    it = Incident()
-    it.run()
-    it.exit(1)
-    first = len(it.memory.log) + 1
-    it.start()
-    it.wait(1)
-    it.exit(2)
-    assert told(it, first) == ["web failed at 03:01:11 UTC: its own program ended with exit code 2."]
+    incident = Incident()
+    incident.run()
+    incident.exit(1)
+    first = len(incident.memory.log) + 1
+    incident.start()
+    incident.wait(1)
+    incident.exit(2)
+    assert told(incident, first) == ["web failed at 03:01:11 UTC: its own program ended with exit code 2."]

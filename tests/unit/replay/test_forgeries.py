@@ -118,9 +118,9 @@ def rewritten(directory: Path, change: Callable[[list[Commit]], list[Commit]], *
     old = segments(directory)[index]
     file = SegmentFile(directory / FOLDER / old.name)
     commits = [commit for place in file.index.blocks for commit in file.commits(place)]
-    data, made = encode(change(commits), file.index.blocks[0].chain_hash)
+    data, block = encode(change(commits), file.index.blocks[0].chain_hash)
     forged = SegmentEntry(
-        first=made.first, last=made.last, events=made.events, size=len(data), chain_hash=old.chain_hash,
+        first=block.first, last=block.last, events=block.events, size=len(data), chain_hash=old.chain_hash,
         digest=hashlib.sha256(data).digest(), thinned=old.thinned,
     )  # fmt: skip
     (directory / FOLDER / forged.name).write_bytes(data)
@@ -130,21 +130,23 @@ def rewritten(directory: Path, change: Callable[[list[Commit]], list[Commit]], *
 
 def without(position: int) -> Callable[[list[Commit]], list[Commit]]:
     """Remove only the row, and keep its hash, as retention does."""
-    return lambda commits: [each._replace(rows=[row for row in each.rows if row[0] != position]) for each in commits]
+    return lambda commits: [
+        commit._replace(rows=[row for row in commit.rows if row[0] != position]) for commit in commits
+    ]
 
 
 def edited(commits: list[Commit]) -> list[Commit]:
     return [
-        each._replace(rows=[(*row[:4], row[4].replace(b"uid=1000", b"uid=1001")) for row in each.rows])
-        for each in commits
+        first._replace(rows=[(*row[:4], row[4].replace(b"uid=1000", b"uid=1001")) for row in first.rows])
+        for first in commits
     ]
 
 
 def swapped(commits: list[Commit]) -> list[Commit]:
     """Exchange two events of one commit."""
-    at = next(index for index, each in enumerate(commits) if len(each.rows) > 1)
-    one, two, *others = commits[at].rows
-    rows = [(one[0], *two[1:]), (two[0], *one[1:]), *others]
+    at = next(index for index, commit in enumerate(commits) if len(commit.rows) > 1)
+    item, two, *others = commits[at].rows
+    rows = [(item[0], *two[1:]), (two[0], *item[1:]), *others]
     return [*commits[:at], commits[at]._replace(rows=rows), *commits[at + 1 :]]
 
 
@@ -159,9 +161,9 @@ def test_a_rewritten_segment_is_detected(log: Path, attack: Any) -> None:
 def test_rows_removed_without_a_record_of_retention_are_detected(log: Path) -> None:
     """With the engine's own worker, and an updated manifest."""
     head = head_of(log)
-    made = worker.thin(log / "events.db", 1, Level.LIVES)
-    assert made.events < made.last
-    name(log, made)
+    created = worker.thin(log / "events.db", 1, Level.LIVES)
+    assert created.events < created.last
+    name(log, created)
     result = checked(log, head)
     assert kinds(result) == {"manifest", "removed"}
     assert "records the removal of 0" in " ".join(finding.message for finding in result.findings)
@@ -250,9 +252,9 @@ def test_a_forged_state_snapshot_is_ignored_and_reported(
         changed(log, "UPDATE segment_states SET digest=? WHERE first=?", digest, segment.first)
         path = log / FOLDER / msgspec.structs.replace(segment, states=digest).states_name
     path.write_bytes(data)
-    said = names_at(log, segment.last + 1, capsys)
-    assert "web" in said
-    assert "bad" not in said
+    output = names_at(log, segment.last + 1, capsys)
+    assert "web" in output
+    assert "bad" not in output
     assert kinds(checked(log)) == {"manifest" if corrected else "states"}
 
 

@@ -43,16 +43,18 @@ def test_without_a_stop_the_container_runs_on_and_its_removal_is_refused(replay:
     (refused,) = answer["refused"]
     assert refused["recorded"]["name"] == "container.remove_requested"
     assert refused["message"].startswith('cannot remove container "web": container is running')
-    assert next((each["kind"], each["stream"]) for each in answer["changes"]) == ("added", f"container:{WEB}")
+    assert next((change["kind"], change["stream"]) for change in answer["changes"]) == ("added", f"container:{WEB}")
     assert "What would have been refused" in replay("fork", "--without", f"@{stop['position']}")
 
 
 def test_without_a_container_the_others_have_its_address_and_its_requests_have_no_object(replay: Replay) -> None:
     created = next(event for event in replay.lines("log") if event["name"] == "container.created")
     answer = replay.json("fork", "--without", str(created["position"]))
-    assert {each["message"] for each in answer["refused"]} == {f"No such container: {WEB}"}
-    given = [each["data"] for each in answer["would"] if each["name"] == "network.endpoint_allocated"]
-    assert [(each["endpoint"]["container_id"], each["endpoint"]["ipv4_address"]) for each in given] == [
+    assert {refusal["message"] for refusal in answer["refused"]} == {f"No such container: {WEB}"}
+    allocations = [event["data"] for event in answer["would"] if event["name"] == "network.endpoint_allocated"]
+    assert [
+        (allocation["endpoint"]["container_id"], allocation["endpoint"]["ipv4_address"]) for allocation in allocations
+    ] == [
         (JOB, "172.17.0.2"),
         (LONE, "172.17.0.3"),
     ]
@@ -74,24 +76,24 @@ def test_with_a_restart_policy_the_container_that_ran_out_of_memory_is_started_a
 
 def test_commands_run_in_order_and_are_refused_with_dockers_messages(replay: Replay) -> None:
     all_asked = ("rm lone", "stop lone", "rename lone alone", "rm alone", "pause alone", "update --pids-limit 7 job")
-    answer = replay.json("fork", *(word for asked in all_asked for word in ("--what-if", asked)))
-    assert [(each["wish"], each["message"][:38]) for each in answer["refused"]] == [
+    answer = replay.json("fork", *(word for command_line in all_asked for word in ("--what-if", command_line)))
+    assert [(refusal["wish"], refusal["message"][:38]) for refusal in answer["refused"]] == [
         ("rm lone", 'cannot remove container "lone": contai'),
         ("pause alone", f"No such container: {LONE}"[:38]),
     ]
     assert names(answer["would"])[:3] == ["container.stop_requested", "container.exited", "container.stopped"]
     assert names(answer["would"])[-1] == "container.updated"
-    assert ("removed", f"container:{LONE}") in [(each["kind"], each["stream"]) for each in answer["changes"]]
+    assert ("removed", f"container:{LONE}") in [(change["kind"], change["stream"]) for change in answer["changes"]]
     assert changed(answer, f"container:{JOB}")["host.PidsLimit"] == (None, 7)
 
 
 def test_a_network_that_is_used_stays_and_a_container_can_join_another(replay: Replay) -> None:
     all_asked = ("network rm backend", "network connect bridge job", "network rm bridge", "volume rm data")
-    answer = replay.json("fork", *(word for asked in all_asked for word in ("--what-if", asked)))
-    messages = [each["message"] for each in answer["refused"]]
+    answer = replay.json("fork", *(word for command_line in all_asked for word in ("--what-if", command_line)))
+    messages = [refusal["message"] for refusal in answer["refused"]]
     assert messages == [messages[0]]
     assert "has active endpoints" in messages[0]
-    assert [(each["kind"], each["label"]) for each in answer["changes"]] == [
+    assert [(change["kind"], change["label"]) for change in answer["changes"]] == [
         ("removed", "network backend (d2d2d2d2d2d2)"),
         ("removed", "volume data"),
     ]
@@ -133,13 +135,13 @@ def test_nothing_is_written(replay: Replay) -> None:
 
 def states(world: StateAt) -> dict[str, Any]:
     """Return all existing objects, without the position of the next address."""
-    found = {}
+    objects = {}
     for kind in ("container", "image", "network", "volume"):
         for state in world.living(kind):
-            found[f"{kind}:{getattr(state, 'name', '') or plain(state)[f'{kind}_id']}"] = {
+            objects[f"{kind}:{getattr(state, 'name', '') or plain(state)[f'{kind}_id']}"] = {
                 key: value for key, value in plain(state).items() if key != "cursors"
             }
-    return found
+    return objects
 
 
 def test_the_host_model_reproduces_a_recorded_history(tmp_path: Path) -> None:
@@ -171,10 +173,10 @@ def test_the_host_model_reproduces_a_recorded_history(tmp_path: Path) -> None:
     with LogReader(log, CODEC) as reader:
         events = list(reader.events())
         real = states(state_at(reader, ALL_DECIDERS, reader.head))
-        for here, there in itertools.pairwise(events):
-            if (here.cause, here.time_ns) == (there.cause, there.time_ns):
+        for earlier, later in itertools.pairwise(events):
+            if (earlier.cause, earlier.time_ns) == (later.cause, later.time_ns):
                 continue  # within a transaction
-            world = state_at(reader, ALL_DECIDERS, here.position)
-            told = fork(world, (), time_ns=here.time_ns, rest=events[here.position :])
-            assert states(world) == real, here.position
-            assert not told.refused
+            world = state_at(reader, ALL_DECIDERS, earlier.position)
+            result = fork(world, (), time_ns=earlier.time_ns, rest=events[earlier.position :])
+            assert states(world) == real, earlier.position
+            assert not result.refused

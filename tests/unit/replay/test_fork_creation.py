@@ -77,16 +77,16 @@ def copied(data_root: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
 
 
 def what_if(*all_asked: str) -> tuple[str, ...]:
-    return "fork", *(word for asked in all_asked for word in ("--what-if", asked))
+    return "fork", *(word for command_line in all_asked for word in ("--what-if", command_line))
 
 
 def refusals(answer: dict[str, Any]) -> dict[str, str]:
-    return {each["wish"]: each["message"] for each in answer["refused"]}
+    return {refusal["wish"]: refusal["message"] for refusal in answer["refused"]}
 
 
 def said(answer: dict[str, Any], name: str) -> list[dict[str, Any]]:
     """Return the events with this name that occur only in the changed history."""
-    return [each["data"] for each in answer["would"] if each["name"] == name]
+    return [event["data"] for event in answer["would"] if event["name"] == name]
 
 
 def only(answer: dict[str, Any], name: str) -> dict[str, Any]:
@@ -107,11 +107,11 @@ def test_an_upgrade_is_planned_with_addresses_ports_and_volumes(here: Replay) ->
     assert created["mounts"][1]["anonymous"], "the image's own volume"
     assert [(port["host_port"], port["container_port"]) for port in started["ports"]] == [(80, 80), (80, 80)]
     assert started["endpoints"][0]["ipv4_address"].startswith("172.18.0.")
-    webs = [each["kind"] for each in answer["changes"] if each["label"].startswith("container web")]
+    webs = [change["kind"] for change in answer["changes"] if change["label"].startswith("container web")]
     assert sorted(webs) == ["added", "removed"]
-    told = here(*what_if(*UPGRADE))
-    assert "created as 'web' from app:v2" in told
-    assert "started, address 172.18.0.3, port 80 to 80/tcp  " in told, "a port of both families is told once"
+    output = here(*what_if(*UPGRADE))
+    assert "created as 'web' from app:v2" in output
+    assert "started, address 172.18.0.3, port 80 to 80/tcp  " in output, "a port of both families is told once"
 
 
 def test_fork_is_deterministic(here: Replay) -> None:
@@ -119,7 +119,7 @@ def test_fork_is_deterministic(here: Replay) -> None:
     all_asked = ("fork", f"@{at}", *what_if("run app:v2", "run app:v2")[1:])
     first, second = (here.json(*all_asked) for _ in range(2))
     assert first == second
-    names = [each["name"] for each in said(first, "container.created")]
+    names = [event["name"] for event in said(first, "container.created")]
     assert len(set(names)) == 2
     assert all("_" in name for name in names), "an adjective and a surname"
 
@@ -136,31 +136,31 @@ def test_stopping_all_containers_releases_their_resources(here: Replay) -> None:
     assert len(said(answer, "container.exited")) == 2
     assert len(said(answer, "network.endpoint_released")) == 2
     assert len(said(answer, "ports.released")) == 1
-    told = here(*what_if("stop web db", "network rm front"))
-    assert "What would have been refused" not in told
-    assert "- network front" in told
+    output = here(*what_if("stop web db", "network rm front"))
+    assert "What would have been refused" not in output
+    assert "- network front" in output
 
 
 def test_a_command_for_several_objects_continues_after_a_refusal(here: Replay) -> None:
     answer = here.json(*what_if("stop db", "rm web db"))
-    (asked,) = refusals(answer)
-    assert asked == "rm web"
+    (command_line,) = refusals(answer)
+    assert command_line == "rm web"
     assert only(answer, "container.removed") is not None
 
 
 def test_ports_and_mounts_are_read_as_the_cli_reads_them(here: Replay) -> None:
-    words = (
+    command_line = (
         "create --name all -p 8080:80 -p 127.0.0.1:5353:53/udp -p 9000-9001:90-91 -p [::1]:7000-7009:70 -p 71 "
         "-p target=72,published=7200 -v /etc/hosts:/hosts:ro -v /scratch -v named:/named "
         "--mount type=bind,source=/tmp,target=/t,readonly --mount src=other,dst=/o -m 64m --memory-swap -1 --cpus 1.5 "
         "--pids-limit 7 -l a=b -l c -w /w -u 1:2 --hostname box --stop-timeout 3 --entrypoint /x app:v2 sh -c 'a b'"
     )
-    answer = here.json(*what_if(words))
+    answer = here.json(*what_if(command_line))
     assert answer["refused"] == []
     created = only(answer, "container.created")
     host, config = created["host"], created["config"]
     bindings = {
-        port: [(each.get("HostIp", ""), each.get("HostPort", "")) for each in bound]
+        port: [(binding.get("HostIp", ""), binding.get("HostPort", "")) for binding in bound]
         for port, bound in host["PortBindings"].items()
     }
     assert bindings == {
@@ -172,7 +172,7 @@ def test_ports_and_mounts_are_read_as_the_cli_reads_them(here: Replay) -> None:
         "71/tcp": [("", "")],
         "72/tcp": [("", "7200")],
     }
-    mounts = {each["destination"]: (each["type"], each["name"], each["rw"]) for each in created["mounts"]}
+    mounts = {mount["destination"]: (mount["type"], mount["name"], mount["rw"]) for mount in created["mounts"]}
     assert mounts["/hosts"] == ("bind", "", False)
     assert mounts["/t"] == ("bind", "", False)
     assert mounts["/named"] == ("volume", "named", True)
@@ -197,16 +197,16 @@ def test_a_container_is_on_several_networks_or_in_anothers(here: Replay) -> None
     assert answer["refused"] == []
     settings = only(answer, "network.create_requested")["settings"]
     assert settings["pools"] == [{"subnet": "10.9.0.0/24", "gateway": "10.9.0.254", "ip_range": "", "auxiliary": {}}]
-    both, beside, alone, named = said(answer, "container.started")
-    assert {each["ipv4_address"] for each in both["endpoints"]} == {"172.18.0.3", "10.9.0.7"}
-    assert not beside.get("endpoints")
-    assert [each["ipv4_address"] for each in alone["endpoints"]] == [""]
-    assert [each["ipv4_address"] for each in named["endpoints"]] == ["10.9.0.8"]
+    both, sharing, alone, named = said(answer, "container.started")
+    assert {endpoint["ipv4_address"] for endpoint in both["endpoints"]} == {"172.18.0.3", "10.9.0.7"}
+    assert not sharing.get("endpoints")
+    assert [endpoint["ipv4_address"] for endpoint in alone["endpoints"]] == [""]
+    assert [endpoint["ipv4_address"] for endpoint in named["endpoints"]] == ["10.9.0.8"]
 
 
 def test_a_network_without_a_subnet_gets_the_next_free_one(here: Replay) -> None:
     answer = here.json(*what_if("network create one", "network rm front", "network create two"))
-    pools = [each["settings"]["pools"][0]["subnet"] for each in said(answer, "network.create_requested")]
+    pools = [event["settings"]["pools"][0]["subnet"] for event in said(answer, "network.create_requested")]
     assert pools == ["172.19.0.0/16", "172.20.0.0/16"]
     assert list(refusals(answer)) == ["network rm front"]
 
@@ -228,8 +228,8 @@ def test_an_image_gets_another_name_and_is_run_by_it(here: Replay) -> None:
 def test_an_unused_image_is_removed_with_its_unshared_content(here: Replay) -> None:
     answer = here.json(*what_if("rm -f db web", "rmi app:v2", "rmi busybox", "run -d app:v2"))
     assert refusals(answer) == {"run -d app:v2": "No such image: app:v2"}
-    assert [each["blobs"] for each in said(answer, "image.removed")] == [[digest(V2)], [digest(CONFIG)]]
-    assert [each["label"] for each in answer["changes"] if each["stream"].startswith("image:")] == [
+    assert [event["blobs"] for event in said(answer, "image.removed")] == [[digest(V2)], [digest(CONFIG)]]
+    assert [change["label"] for change in answer["changes"] if change["stream"].startswith("image:")] == [
         f"image {name} ({digest(config)[7:19]})"
         for config, name in sorted(((V2, "app:v2"), (CONFIG, "busybox:latest")), key=lambda pair: digest(pair[0]))
     ]
@@ -239,7 +239,7 @@ def test_an_unused_image_is_removed_with_its_unshared_content(here: Replay) -> N
 
 
 @pytest.mark.parametrize(
-    ("asked", "message"),
+    ("command_line", "message"),
     [
         ("run -d --name web app:v2", 'Conflict. The container name "/web" is already in use by container'),
         ("run -d --name late nope", "No such image: nope:latest"),
@@ -266,25 +266,25 @@ def test_an_unused_image_is_removed_with_its_unshared_content(here: Replay) -> N
         ("rmi nope", "No such image: nope:latest"),
     ],
 )
-def test_a_refusal_has_the_engines_message_and_creates_nothing(here: Replay, asked: str, message: str) -> None:
-    answer = here.json(*what_if(asked))
+def test_a_refusal_has_the_engines_message_and_creates_nothing(here: Replay, command_line: str, message: str) -> None:
+    answer = here.json(*what_if(command_line))
     assert [key for key in ("would", "would_not", "changes") if answer[key]] == []
-    assert message in refusals(answer)[asked]
+    assert message in refusals(answer)[command_line]
 
 
 def test_a_port_that_is_taken_refuses_the_start_and_leaves_the_container_as_docker_does(here: Replay) -> None:
-    asked = "run -d --name web2 -p 80:80 app:v2"
-    answer = here.json(*what_if(asked))
-    assert "Bind for 0.0.0.0:80 failed: port is already allocated" in refusals(answer)[asked]
+    command_line = "run -d --name web2 -p 80:80 app:v2"
+    answer = here.json(*what_if(command_line))
+    assert "Bind for 0.0.0.0:80 failed: port is already allocated" in refusals(answer)[command_line]
     assert only(answer, "container.start_failed")["exit_code"] == 128
     assert said(answer, "network.endpoint_allocated") == said(answer, "ports.reserved") == []
-    assert [(each["kind"], each["stream"].partition(":")[0]) for each in answer["changes"]] == [
+    assert [(change["kind"], change["stream"].partition(":")[0]) for change in answer["changes"]] == [
         ("added", "container"),
         ("added", "volume"),
     ]
-    gone = here.json(*what_if(asked.replace("-d", "-d --rm")))
-    assert gone["changes"] == []
-    assert len(gone["refused"]) == 1
+    removed = here.json(*what_if(command_line.replace("-d", "-d --rm")))
+    assert removed["changes"] == []
+    assert len(removed["refused"]) == 1
     again = here.json(*what_if("create --name late -p 80:80 app:v2", "start late"))
     assert "port is already allocated" in refusals(again)["start late"]
     again = here.json(*what_if("create --name late -p 80:80 app:v2", "restart late"))
@@ -292,14 +292,14 @@ def test_a_port_that_is_taken_refuses_the_start_and_leaves_the_container_as_dock
 
 
 def test_the_network_of_a_stopped_container_cannot_be_joined(here: Replay) -> None:
-    asked = "run -d --network container:web app:v2"
-    answer = here.json(*what_if("stop web", asked))
-    words = "cannot join network namespace of a non running container: container web is exited"
-    assert refusals(answer) == {asked: words}
+    command_line = "run -d --network container:web app:v2"
+    answer = here.json(*what_if("stop web", command_line))
+    message = "cannot join network namespace of a non running container: container web is exited"
+    assert refusals(answer) == {command_line: message}
 
 
 @pytest.mark.parametrize(
-    ("asked", "complaint"),
+    ("command_line", "complaint"),
     [
         ("pull app:v3", "pull: what a registry would answer is not in the log"),
         ("build .", "build: what a build would make is not in the log"),
@@ -319,8 +319,8 @@ def test_the_network_of_a_stopped_container_cannot_be_joined(here: Replay) -> No
         ("network create --subnet 10.0.0.0/24 --gateway 10.0.1.1 back", "no matching subnet for gateway 10.0.1.1"),
     ],
 )
-def test_invalid_or_undecidable_commands_are_refused(here: Replay, asked: str, complaint: str) -> None:
-    assert here(*what_if(asked)) == ""
+def test_invalid_or_undecidable_commands_are_refused(here: Replay, command_line: str, complaint: str) -> None:
+    assert here(*what_if(command_line)) == ""
     assert here.code == 2
     assert complaint in here.complaint
 
@@ -329,18 +329,18 @@ def test_invalid_or_undecidable_commands_are_refused(here: Replay, asked: str, c
 
 
 def test_secrets_are_neither_shown_nor_kept(here: Replay) -> None:
-    asked = "run -d --name web -e TOKEN=hunter3 --env=OTHER=hunter4 app:v2"
-    for question in (what_if(asked), what_if("rm -f web", asked)):
-        for told in (here(*question), here(*question, "--json")):
+    command_line = "run -d --name web -e TOKEN=hunter3 --env=OTHER=hunter4 app:v2"
+    for question in (what_if(command_line), what_if("rm -f web", command_line)):
+        for output in (here(*question), here(*question, "--json")):
             assert here.code == 0
-            assert "hunter" not in told, "of the command's, and of the image's"
-    assert list(refusals(here.json(*what_if(asked)))) == ["run -d --name web -e TOKEN --env=OTHER app:v2"]
+            assert "hunter" not in output, "of the command's, and of the image's"
+    assert list(refusals(here.json(*what_if(command_line)))) == ["run -d --name web -e TOKEN --env=OTHER app:v2"]
 
 
 def test_without_the_images_configuration_the_answer_says_so(copied: Replay) -> None:
     answer = copied.json(*what_if("run -d --name app -p 8080:80 app:v2"))
     assert answer["refused"] == []
-    (web,) = (each for each in copied.json("at", "now", "ps") if each["name"] == "web")
+    (web,) = (row for row in copied.json("at", "now", "ps") if row["name"] == "web")
     volume = only(copied.json(*what_if("create -v site:/srv app:v2")), "container.created")["mounts"][0]
     assert volume["source"] == web["mounts"][0]["source"], "where the engine has it, not where the copy lies"
     (note,) = answer["notes"]
@@ -381,7 +381,7 @@ def test_the_data_root_is_left_as_it_is(here: Replay, data_root: Path) -> None:
 
 def test_later_events_are_replayed_after_the_new_container(here: Replay) -> None:
     """Later requests of users are repeated, and may be refused because of the new container."""
-    created = next(each for each in here.lines("log") if each["name"] == "container.created")
+    created = next(event for event in here.lines("log") if event["name"] == "container.created")
     answer = here.json("fork", f"@{created['position'] - 1}", *what_if("run -d --name db app:v2")[1:], "--until", "now")
-    (refused,) = [each for each in answer["refused"] if each["recorded"]["name"] == "container.created"]
+    (refused,) = [refusal for refusal in answer["refused"] if refusal["recorded"]["name"] == "container.created"]
     assert refused["message"].startswith('Conflict. The container name "/db" is already in use')

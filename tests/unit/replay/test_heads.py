@@ -32,8 +32,8 @@ class Asked:
         self._log, self._capsys = log, capsys
         self.complaint = ""
 
-    def __call__(self, *words: str) -> tuple[int, str]:
-        code = main(["--log", str(self._log), *words])
+    def __call__(self, *arguments: str) -> tuple[int, str]:
+        code = main(["--log", str(self._log), *arguments])
         out, self.complaint = self._capsys.readouterr()
         return code, out
 
@@ -67,12 +67,12 @@ def rewrite(log: Path) -> None:
 
 
 def test_a_head_kept_elsewhere_proves_a_rewrite(log: Path, ask: Asked, tmp_path: Path) -> None:
-    kept = tmp_path / "heads"
-    kept.write_text("# one a day\n" + ask("head")[1])
-    assert ask("verify", "--head", str(kept))[0] == 0
+    heads_file = tmp_path / "heads"
+    heads_file.write_text("# one a day\n" + ask("head")[1])
+    assert ask("verify", "--head", str(heads_file))[0] == 0
     rewrite(log)
     assert verify(log).whole, "without a witness it is another log, and a whole one"
-    code, out = ask("verify", "--head", str(kept))
+    code, out = ask("verify", "--head", str(heads_file))
     assert code == 1
     assert "rewritten" in out
 
@@ -147,10 +147,10 @@ def test_erasing_a_key_makes_values_unreadable_and_the_log_still_verifies(
 
     async def read(vault: Vault) -> bytes:
         with pytest.raises(DriverError, match="erased"):
-            vault.decrypt(gone)
-        return vault.decrypt(left)
+            vault.decrypt(removed)
+        return vault.decrypt(remaining)
 
-    gone, left = trio.run(within, seal)
+    removed, remaining = trio.run(within, seal)
     assert ishmaeld(["erase", owner.removeprefix("container:"), "--data-root", str(root)]) == 0
     assert trio.run(within, read) == b"PASSWORD=y"
     assert verify(log).whole

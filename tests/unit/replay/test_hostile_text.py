@@ -33,8 +33,10 @@ async def tell(directory: Path) -> dict[str, int]:
     cause = Cause(actor=ACTOR, correlation=HOSTILE)
     async with application.running():
         labels = {HOSTILE: HOSTILE}
-        made = volume.CreateVolume(name=HOSTILE, at=1, driver="local", options=labels, labels=labels, anonymous=False)
-        await application.execute(made, cause=cause)
+        command = volume.CreateVolume(
+            name=HOSTILE, at=1, driver="local", options=labels, labels=labels, anonymous=False
+        )
+        await application.execute(command, cause=cause)
         await application.execute(*story._create(story.WEB, "web", (HOSTILE,), 1), cause=cause)
         await application.execute(c.StartContainer(container_id=story.WEB, at=2), cause=cause)
         failed = c.ReportStartFailed(container_id=story.WEB, run=1, at=3, error=HOSTILE, exit_code=127)
@@ -55,10 +57,10 @@ def test_text_from_the_log_cannot_forge_lines_or_control_the_terminal(
     for options in ((), ("--json",)):
         if command_line[0] == "report" and options:
             continue
-        said = hostile(*command_line, *options) + hostile.complaint
-        assert said
-        assert all(line.isprintable() for line in said.split("\n")), said
-        assert not any(line.lstrip().startswith("1  2026-01-01  FORGED") for line in said.split("\n"))
+        output = hostile(*command_line, *options) + hostile.complaint
+        assert output
+        assert all(line.isprintable() for line in output.split("\n")), output
+        assert not any(line.lstrip().startswith("1  2026-01-01  FORGED") for line in output.split("\n"))
 
 
 def test_json_keeps_every_value(hostile: Replay) -> None:

@@ -29,168 +29,168 @@ def told(sentence: str) -> Callable[[Callable[[Incident], object]], Callable[[In
 
 
 @told("carol (as root) stopped web at 03:01:10 UTC.")
-def stop(it: Incident) -> None:
-    it.run()
-    it.stop()
-    it.wait(1)
-    it.exit(0)
+def stop(incident: Incident) -> None:
+    incident.run()
+    incident.stop()
+    incident.wait(1)
+    incident.exit(0)
 
 
 @told("carol (as root) stopped web at 03:01:10 UTC.")
-def stop_of_a_program_that_has_no_handler(it: Incident) -> None:
-    it.run()
-    it.stop()
-    it.exit(143, signal=15)
+def stop_of_a_program_that_has_no_handler(incident: Incident) -> None:
+    incident.run()
+    incident.stop()
+    incident.exit(143, signal=15)
 
 
 @told(
     "carol (as root) stopped web at 03:01:10 UTC. It did not end within 1 second of SIGTERM, so it was killed "
     "(exit code 137)."
 )
-def stop_that_had_to_be_enforced(it: Incident) -> None:
-    it.run()
-    it.stop(timeout_s=1)
-    it.wait(1)
-    it.overdue()
+def stop_that_had_to_be_enforced(incident: Incident) -> None:
+    incident.run()
+    incident.stop(timeout_s=1)
+    incident.wait(1)
+    incident.overdue()
 
 
 @told("carol (as root) stopped web at 03:01:10 UTC. It was given no time to end, so it was killed (exit code 137).")
-def stop_without_patience(it: Incident) -> None:
-    it.run()
-    it.stop(timeout_s=0)
-    it.overdue()
+def stop_without_patience(incident: Incident) -> None:
+    incident.run()
+    incident.stop(timeout_s=0)
+    incident.overdue()
 
 
 @told("carol (as root) stopped web at 03:01:10 UTC. Its program ended with exit code 3.")
-def stop_with_an_error_on_the_way(it: Incident) -> None:
-    it.run()
-    it.stop()
-    it.exit(3)
+def stop_with_an_error_on_the_way(incident: Incident) -> None:
+    incident.run()
+    incident.stop()
+    incident.exit(3)
 
 
 @told("carol (as root) stopped web at 03:01:10 UTC.")
-def stop_of_what_would_always_restart(it: Incident) -> None:
-    it.run(policy="always")
-    it.stop()
-    it.exit(0)
+def stop_of_what_would_always_restart(incident: Incident) -> None:
+    incident.run(policy="always")
+    incident.stop()
+    incident.exit(0)
 
 
 @told("root killed web at 03:01:10 UTC (exit code 137, SIGKILL).")
-def kill(it: Incident) -> None:
-    it.run()
-    it.kill(ROOT)
-    it.exit(137, signal=9)
+def kill(incident: Incident) -> None:
+    incident.run()
+    incident.kill(ROOT)
+    incident.exit(137, signal=9)
 
 
 @told("backup (with python3.11) killed web at 03:01:15 UTC (exit code 137, SIGKILL).")
-def kill_while_another_one_waits_for_its_stop(it: Incident) -> None:
-    it.run()
-    it.stop()
-    it.wait(5)
-    it.kill(SCRIPT)
-    it.exit(137, signal=9)
+def kill_while_another_one_waits_for_its_stop(incident: Incident) -> None:
+    incident.run()
+    incident.stop()
+    incident.wait(5)
+    incident.kill(SCRIPT)
+    incident.exit(137, signal=9)
 
 
 @told("root sent web SIGHUP at 03:01:10 UTC, and it ended (exit code 129).")
-def signal_that_ends_it(it: Incident) -> None:
-    it.run()
-    it.kill(ROOT, signal=1)
-    it.exit(129, signal=1)
+def signal_that_ends_it(incident: Incident) -> None:
+    incident.run()
+    incident.kill(ROOT, signal=1)
+    incident.exit(129, signal=1)
 
 
 @told("web failed at 03:02:10 UTC: its own program ended with exit code 3.")
-def signal_long_before_an_end_of_its_own(it: Incident) -> None:
-    it.run()
-    it.kill(ROOT, signal=1)
-    it.wait(60)
-    it.exit(3)
+def signal_long_before_an_end_of_its_own(incident: Incident) -> None:
+    incident.run()
+    incident.kill(ROOT, signal=1)
+    incident.wait(60)
+    incident.exit(3)
 
 
 @told("carol (as root) restarted web at 03:01:10 UTC. It has been running again since 03:01:12 UTC.")
-def restart_without_a_policy(it: Incident) -> None:
-    it.run()
-    it.restart()
-    it.wait(2)
-    it.exit(0)
-    it.restarted_by_policy()
+def restart_without_a_policy(incident: Incident) -> None:
+    incident.run()
+    incident.restart()
+    incident.wait(2)
+    incident.exit(0)
+    incident.restarted_by_policy()
 
 
 @told(
     "web has been running since 03:01:10 UTC; carol (as root) restarted it. Before, web finished at "
     "03:01:10 UTC: its program was done (exit code 0)."
 )
-def restart_of_what_had_ended(it: Incident) -> None:
-    it.run()
-    it.exit(0)
-    it.restart()
-    it.started()
+def restart_of_what_had_ended(incident: Incident) -> None:
+    incident.run()
+    incident.exit(0)
+    incident.restart()
+    incident.started()
 
 
 @told("carol (as root) removed web by force at 03:01:10 UTC while it was running.")
-def removal_by_force(it: Incident) -> None:
-    it.run()
-    it.remove(force=True)
-    it.exit(137, signal=9)
-    it.removed()
+def removal_by_force(incident: Incident) -> None:
+    incident.run()
+    incident.remove(force=True)
+    incident.exit(137, signal=9)
+    incident.removed()
 
 
 @told("web failed at 03:01:10 UTC: its own program ended with exit code 1. carol (as root) removed it at 03:02:10 UTC.")
-def removal_after_a_failure(it: Incident) -> None:
-    it.run()
-    it.exit(1)
-    it.wait(60)
-    it.remove()
-    it.removed()
+def removal_after_a_failure(incident: Incident) -> None:
+    incident.run()
+    incident.exit(1)
+    incident.wait(60)
+    incident.remove()
+    incident.removed()
 
 
 @told("carol (as root) paused web at 03:01:10 UTC: its processes are frozen.")
-def pause(it: Incident) -> None:
-    it.run()
-    it.pause()
+def pause(incident: Incident) -> None:
+    incident.run()
+    incident.pause()
 
 
 @told("root created web at 03:00:10 UTC; it was never started.")
-def creation_alone(it: Incident) -> None:
-    it.create()
+def creation_alone(incident: Incident) -> None:
+    incident.create()
 
 
 @told("web has been running since 03:00:10 UTC; root started it.")
-def nothing_at_all(it: Incident) -> None:
-    it.run()
+def nothing_at_all(incident: Incident) -> None:
+    incident.run()
 
 
 # -- the program -------------------------------------------------------------------------------------------------------
 
 
 @told("web finished at 03:01:10 UTC: its program was done (exit code 0).")
-def work_done(it: Incident) -> None:
-    it.run()
-    it.exit(0)
+def work_done(incident: Incident) -> None:
+    incident.run()
+    incident.exit(0)
 
 
 @told("web finished at 03:01:10 UTC: its program was done (exit code 0).")
-def work_done_and_removed_by_itself(it: Incident) -> None:
-    it.run(rm=True)
-    it.exit(0)
-    it.removed()
+def work_done_and_removed_by_itself(incident: Incident) -> None:
+    incident.run(rm=True)
+    incident.exit(0)
+    incident.removed()
 
 
 @told("web failed at 03:01:10 UTC: its own program ended with exit code 127, command not found.")
-def script_with_an_unknown_command(it: Incident) -> None:
-    it.run()
-    it.exit(127)
+def script_with_an_unknown_command(incident: Incident) -> None:
+    incident.run()
+    incident.exit(127)
 
 
 @told("web crashed at 03:01:10 UTC: a segmentation fault (SIGSEGV, exit code 139).")
-def crash(it: Incident) -> None:
-    it.run()
-    it.exit(139, signal=11)
+def crash(incident: Incident) -> None:
+    incident.run()
+    incident.exit(139, signal=11)
 
 
 @told("web failed at 03:01:10 UTC: a process inside it was killed, and its program ended with exit code 137.")
-def killed_child_of_a_shell(it: Incident) -> None:
-    it.run()
-    it.exit(137, signal=0)
+def killed_child_of_a_shell(incident: Incident) -> None:
+    incident.run()
+    incident.exit(137, signal=0)
 
 
 # -- restart policies --------------------------------------------------------------------------------------------------
@@ -200,47 +200,47 @@ def killed_child_of_a_shell(it: Incident) -> None:
     "web failed at 03:01:10 UTC: its own program ended with exit code 1. Its restart policy started it again, and it "
     "has been running since 03:01:10 UTC."
 )
-def one_restart_by_policy(it: Incident) -> None:
-    it.run(policy="always")
-    it.exit(1)
-    it.restarted_by_policy()
+def one_restart_by_policy(incident: Incident) -> None:
+    incident.run(policy="always")
+    incident.exit(1)
+    incident.restarted_by_policy()
 
 
 @told(
     "web failed at 03:01:28 UTC: its own program ended with exit code 1. It was restarted 18 times in 17 seconds, each "
     "time after exit code 1. Its restart policy will start it again."
 )
-def restart_loop(it: Incident) -> None:
-    it.run(policy="always")
+def restart_loop(incident: Incident) -> None:
+    incident.run(policy="always")
     for _ in range(18):
-        it.exit(1)
-        it.restarted_by_policy(delay_s=0.5)
-        it.wait(0.5)
-    it.exit(1)
+        incident.exit(1)
+        incident.restarted_by_policy(delay_s=0.5)
+        incident.wait(0.5)
+    incident.exit(1)
 
 
 @told(
     "web failed at 03:01:13 UTC: its own program ended with exit code 3. It was restarted 3 times in 2 seconds, each "
     "time after exit code 3. Then its restart policy gave up."
 )
-def restart_policy_that_gave_up(it: Incident) -> None:
-    it.run(policy="on-failure", retries=3)
+def restart_policy_that_gave_up(incident: Incident) -> None:
+    incident.run(policy="on-failure", retries=3)
     for _ in range(3):
-        it.exit(3)
-        it.restarted_by_policy(delay_s=0.5)
-        it.wait(0.5)
-    it.exit(3)
+        incident.exit(3)
+        incident.restarted_by_policy(delay_s=0.5)
+        incident.wait(0.5)
+    incident.exit(3)
 
 
 @told(
     "carol (as root) stopped web at 03:01:11 UTC while it waited to be started again. Before, web failed at 03:01:10 "
     "UTC: its own program ended with exit code 1."
 )
-def stop_between_two_restarts(it: Incident) -> None:
-    it.run(policy="always")
-    it.exit(1)
-    it.wait(1)
-    it.stop()
+def stop_between_two_restarts(incident: Incident) -> None:
+    incident.run(policy="always")
+    incident.exit(1)
+    incident.wait(1)
+    incident.stop()
 
 
 # -- memory ------------------------------------------------------------------------------------------------------------
@@ -250,172 +250,172 @@ def stop_between_two_restarts(it: Incident) -> None:
     "web ran out of memory at 03:01:10 UTC: it used all of its limit of 64 MiB, and the kernel killed it "
     "(exit code 137)."
 )
-def out_of_memory(it: Incident) -> None:
-    it.run(memory=64 * MIB)
-    it.short_of_memory()
-    it.exit(137, signal=9, oom=True)
+def out_of_memory(incident: Incident) -> None:
+    incident.run(memory=64 * MIB)
+    incident.short_of_memory()
+    incident.exit(137, signal=9, oom=True)
 
 
 @told(
     "The host ran out of memory at 03:01:10 UTC, and the kernel killed web, which has no limit of its own "
     "(exit code 137)."
 )
-def out_of_memory_on_the_host(it: Incident) -> None:
-    it.run()
-    it.exit(137, signal=9, oom=True)
+def out_of_memory_on_the_host(incident: Incident) -> None:
+    incident.run()
+    incident.exit(137, signal=9, oom=True)
 
 
 @told(
     "web ran out of memory at 03:01:11 UTC: it used all of its limit of 64 MiB. The kernel killed a process in web, "
     "and its program ended with exit code 1."
 )
-def worker_out_of_memory(it: Incident) -> None:
-    it.run(memory=64 * MIB)
-    it.short_of_memory()
-    it.wait(1)
-    it.exit(1, oom=True)
+def worker_out_of_memory(incident: Incident) -> None:
+    incident.run(memory=64 * MIB)
+    incident.short_of_memory()
+    incident.wait(1)
+    incident.exit(1, oom=True)
 
 
 @told("web is running, but the kernel killed a process in it for lack of memory (its limit is 64 MiB) at 03:01:10 UTC.")
-def worker_out_of_memory_that_is_started_again(it: Incident) -> None:
-    it.run(memory=64 * MIB)
-    it.short_of_memory(2)
+def worker_out_of_memory_that_is_started_again(incident: Incident) -> None:
+    incident.run(memory=64 * MIB)
+    incident.short_of_memory(2)
 
 
 @told("carol (as root) stopped web at 04:01:10 UTC.")
-def stop_long_after_a_worker_ran_out_of_memory(it: Incident) -> None:
-    it.run(memory=64 * MIB)
-    it.short_of_memory()
-    it.wait(3600)
-    it.stop()
-    it.exit(0, oom=True)
+def stop_long_after_a_worker_ran_out_of_memory(incident: Incident) -> None:
+    incident.run(memory=64 * MIB)
+    incident.short_of_memory()
+    incident.wait(3600)
+    incident.stop()
+    incident.exit(0, oom=True)
 
 
 # -- signals from outside the engine -----------------------------------------------------------------------------------
 
 
 @told("A process on the host killed web at 03:01:10 UTC with SIGKILL, outside the engine (exit code 137).")
-def kill_from_the_host(it: Incident) -> None:
-    it.run()
-    it.exit(137, signal=9)
+def kill_from_the_host(incident: Incident) -> None:
+    incident.run()
+    incident.exit(137, signal=9)
 
 
 @told("web was killed at 03:01:10 UTC (exit code 137), and not through the engine.")
-def kill_in_an_older_log(it: Incident) -> None:
-    it.run()
-    it.exit(137, signal=None)
+def kill_in_an_older_log(incident: Incident) -> None:
+    incident.run()
+    incident.exit(137, signal=None)
 
 
 @told(
     "web was ended by SIGTERM at 03:01:10 UTC (exit code 143): a process on the host or in the container sent it, not "
     "the engine."
 )
-def signal_from_elsewhere(it: Incident) -> None:
-    it.run()
-    it.exit(143, signal=15)
+def signal_from_elsewhere(incident: Incident) -> None:
+    incident.run()
+    incident.exit(143, signal=15)
 
 
 # -- engine and host ---------------------------------------------------------------------------------------------------
 
 
 @told("The host went down at 03:12:00 UTC without a shutdown, and web with it.")
-def power_cut(it: Incident) -> None:
-    it.run()
-    seen = it.now + (10 * 60 + 50) * 10**9
-    it.wait(1200)
-    it.engine_starts(boot="boot-2", seen_at=seen)
-    it.exit(255, lost=True, signal=None)
+def power_cut(incident: Incident) -> None:
+    incident.run()
+    seen = incident.now + (10 * 60 + 50) * 10**9
+    incident.wait(1200)
+    incident.engine_starts(boot="boot-2", seen_at=seen)
+    incident.exit(255, lost=True, signal=None)
 
 
 @told(
     "The host went down at 03:12:00 UTC without a shutdown, and web with it. Its restart policy started it again, and "
     "it has been running since 03:21:10 UTC."
 )
-def power_cut_and_return(it: Incident) -> None:
-    it.run(policy="unless-stopped")
-    seen = it.now + (10 * 60 + 50) * 10**9
-    it.wait(1200)
-    it.engine_starts(boot="boot-2", seen_at=seen)
-    it.exit(255, lost=True, signal=None)
-    it.restarted_by_policy()
+def power_cut_and_return(incident: Incident) -> None:
+    incident.run(policy="unless-stopped")
+    seen = incident.now + (10 * 60 + 50) * 10**9
+    incident.wait(1200)
+    incident.engine_starts(boot="boot-2", seen_at=seen)
+    incident.exit(255, lost=True, signal=None)
+    incident.restarted_by_policy()
 
 
 @told("The host was restarted at 03:01:10 UTC, and web ended with it.")
-def reboot_in_order(it: Incident) -> None:
-    it.run()
-    seen = it.now
-    it.engine_stops()
-    it.wait(60)
-    it.engine_starts(boot="boot-2", seen_at=seen)
-    it.exit(255, lost=True, signal=None)
+def reboot_in_order(incident: Incident) -> None:
+    incident.run()
+    seen = incident.now
+    incident.engine_stops()
+    incident.wait(60)
+    incident.engine_starts(boot="boot-2", seen_at=seen)
+    incident.exit(255, lost=True, signal=None)
 
 
 @told("The engine was stopped at 03:01:10 UTC, and web with it.")
-def stop_of_the_engine(it: Incident) -> None:
-    it.run()
-    it.stop("reactor:shutdown", shutdown=True)
-    it.exit(143, signal=15)
-    it.engine_stops()
+def stop_of_the_engine(incident: Incident) -> None:
+    incident.run()
+    incident.stop("reactor:shutdown", shutdown=True)
+    incident.exit(143, signal=15)
+    incident.engine_stops()
 
 
 @told("The host was shut down at 03:01:10 UTC, and web was stopped with it.")
-def shutdown_of_the_host(it: Incident) -> None:
-    it.run()
-    it.stop("reactor:shutdown", shutdown=True)
-    it.exit(0)
-    it.engine_stops()
-    it.wait(60)
-    it.engine_starts(boot="boot-2", seen_at=it.now)
+def shutdown_of_the_host(incident: Incident) -> None:
+    incident.run()
+    incident.stop("reactor:shutdown", shutdown=True)
+    incident.exit(0)
+    incident.engine_stops()
+    incident.wait(60)
+    incident.engine_starts(boot="boot-2", seen_at=incident.now)
 
 
 @told("web ended at 03:01:10 UTC because the engine's supervisor process had died. Its exit code is not known.")
-def loss_of_the_supervisor(it: Incident) -> None:
-    it.run()
-    it.supervisor_dies()
-    it.exit(255, lost=True, signal=None)
+def loss_of_the_supervisor(incident: Incident) -> None:
+    incident.run()
+    incident.supervisor_dies()
+    incident.exit(255, lost=True, signal=None)
 
 
 @told("web has been running since 03:00:10 UTC; root started it.")
-def crash_of_the_engine_alone(it: Incident) -> None:
-    it.run()
-    it.engine_starts()
+def crash_of_the_engine_alone(incident: Incident) -> None:
+    incident.run()
+    incident.engine_starts()
 
 
 @told(
     "web failed at 03:01:10 UTC: its own program ended with exit code 130, which usually means SIGINT in a program "
     "that it ran."
 )
-def exit_code_of_a_signal(it: Incident) -> None:
-    it.run()
-    it.exit(130)
+def exit_code_of_a_signal(incident: Incident) -> None:
+    incident.run()
+    incident.exit(130)
 
 
 def test_a_crash_during_a_stop_is_a_failure() -> None:
-    it = Incident()
-    it.run()
-    it.stop()
-    it.exit(139, signal=11)
-    assert it.why().failure
-    assert "segmentation fault" in it.why().verdict
-    assert "had asked it to stop" in it.why().verdict
+    incident = Incident()
+    incident.run()
+    incident.stop()
+    incident.exit(139, signal=11)
+    assert incident.why().failure
+    assert "segmentation fault" in incident.why().verdict
+    assert "had asked it to stop" in incident.why().verdict
 
 
 # -- starts that fail --------------------------------------------------------------------------------------------------
 
 
 @told("web could not be started at 03:00:10 UTC: port 8080 of the host is in use by another container.")
-def port_taken(it: Incident) -> None:
-    it.create()
-    it.start_fails(
+def port_taken(incident: Incident) -> None:
+    incident.create()
+    incident.start_fails(
         "driver failed programming external connectivity on endpoint web (b1b1): Bind for 0.0.0.0:8080 failed: port is "
         "already allocated"
     )
 
 
 @told("web could not be started at 03:00:10 UTC: its command 'ngnix' is not in the image.")
-def command_with_a_typing_error(it: Incident) -> None:
-    it.create()
-    it.start_fails(
+def command_with_a_typing_error(incident: Incident) -> None:
+    incident.create()
+    incident.start_fails(
         "failed to create task for container: failed to create shim task: OCI runtime create failed: runc create "
         'failed: unable to start container process: exec: "ngnix": executable file not found in $PATH: unknown',
         127,
@@ -423,9 +423,9 @@ def command_with_a_typing_error(it: Incident) -> None:
 
 
 @told("web could not be started at 03:00:10 UTC: its network shop does not exist any more.")
-def network_gone(it: Incident) -> None:
-    it.create()
-    it.start_fails("network shop not found")
+def network_gone(incident: Incident) -> None:
+    incident.create()
+    incident.start_fails("network shop not found")
 
 
 # -- health and networks -----------------------------------------------------------------------------------------------
@@ -435,26 +435,26 @@ def network_gone(it: Incident) -> None:
     "web is running, but it has been unhealthy since 03:01:10 UTC: 3 health checks in a row failed, the last said "
     "'db is gone'."
 )
-def unhealthy(it: Incident) -> None:
-    it.run()
-    it.health(fails=3, said="trying\ndb is gone\n")
+def unhealthy(incident: Incident) -> None:
+    incident.run()
+    incident.health(fails=3, said="trying\ndb is gone\n")
 
 
 @told("web is running, but carol (as root) disconnected it from network shop at 03:01:10 UTC.")
-def network_taken_away(it: Incident) -> None:
-    it.run()
-    it.disconnect()
+def network_taken_away(incident: Incident) -> None:
+    incident.run()
+    incident.disconnect()
 
 
 @told(
     "web is running, but carol (as root) disconnected it from network shop at 03:01:10 UTC; then it has been unhealthy "
     "since 03:01:40 UTC: its health check failed, the last took too long."
 )
-def network_taken_away_and_unhealthy(it: Incident) -> None:
-    it.run()
-    it.disconnect()
-    it.wait(30)
-    it.health(fails=1, code=-1)
+def network_taken_away_and_unhealthy(incident: Incident) -> None:
+    incident.run()
+    incident.disconnect()
+    incident.wait(30)
+    incident.health(fails=1, code=-1)
 
 
 @pytest.mark.parametrize("name", TABLE)
@@ -473,63 +473,63 @@ def changes(incident: Incident) -> list[str]:
 
 
 def test_a_lower_limit_explains_a_lack_of_memory() -> None:
-    it = Incident()
-    it.run(memory=512 * MIB)
-    it.limit(64 * MIB)
-    it.wait(30)
-    it.exit(137, signal=9, oom=True)
-    assert changes(it) == ["carol (as root) changed its memory limit to 64 MiB; it was 512 MiB"]
-    assert "its limit of 64 MiB" in it.why().verdict
+    incident = Incident()
+    incident.run(memory=512 * MIB)
+    incident.limit(64 * MIB)
+    incident.wait(30)
+    incident.exit(137, signal=9, oom=True)
+    assert changes(incident) == ["carol (as root) changed its memory limit to 64 MiB; it was 512 MiB"]
+    assert "its limit of 64 MiB" in incident.why().verdict
 
 
 def test_what_changed_while_it_ran_is_mentioned() -> None:
-    it = Incident()
-    it.run()
-    it.wait(3600)
-    it.limit(64 * MIB)
-    assert changes(it) == ["carol (as root) changed its memory limit to 64 MiB"]
-    it.wait(1)
-    it.limit(64 * MIB)
-    assert changes(it)[-1] == "carol (as root) changed its limits"
+    incident = Incident()
+    incident.run()
+    incident.wait(3600)
+    incident.limit(64 * MIB)
+    assert changes(incident) == ["carol (as root) changed its memory limit to 64 MiB"]
+    incident.wait(1)
+    incident.limit(64 * MIB)
+    assert changes(incident)[-1] == "carol (as root) changed its limits"
 
 
 def test_the_end_of_a_neighbour_and_what_people_did_inside_are_mentioned() -> None:
-    it = Incident()
-    it.run("db")
-    it.run("elsewhere", networks=("bridge",))
-    it.run()
-    it.exit(1, "elsewhere")
-    it.exit(1, "db")
-    it.wait(1)
-    it.exec("kill")
-    it.exit(143, signal=15)
-    assert changes(it) == ["db, on the same network, ended with exit code 1", "carol (as root) ran 'kill' in it"]
+    incident = Incident()
+    incident.run("db")
+    incident.run("elsewhere", networks=("bridge",))
+    incident.run()
+    incident.exit(1, "elsewhere")
+    incident.exit(1, "db")
+    incident.wait(1)
+    incident.exec("kill")
+    incident.exit(143, signal=15)
+    assert changes(incident) == ["db, on the same network, ended with exit code 1", "carol (as root) ran 'kill' in it"]
 
 
 def test_another_image_than_the_last_container_of_that_name_had_is_mentioned() -> None:
-    it = Incident()
-    it.run()
-    it.remove(force=True)
-    it.exit(137, signal=9)
-    it.removed()
-    it.run(by=CAROL, image="nginx:2")
-    it.exit(1)
-    assert changes(it) == ["carol (as root) replaced the container: image nginx:2 instead of nginx:1"]
+    incident = Incident()
+    incident.run()
+    incident.remove(force=True)
+    incident.exit(137, signal=9)
+    incident.removed()
+    incident.run(by=CAROL, image="nginx:2")
+    incident.exit(1)
+    assert changes(incident) == ["carol (as root) replaced the container: image nginx:2 instead of nginx:1"]
 
 
 def test_an_end_has_the_time_that_the_log_has() -> None:
     """The process ended 56 milliseconds before its end was recorded, in the second before."""
-    it = Incident()
-    it.run()
-    it.exit(1)
-    end = it.memory.log[-1]
+    incident = Incident()
+    incident.run()
+    incident.exit(1)
+    end = incident.memory.log[-1]
     while not isinstance(end.event, ContainerExited):
-        end = it.memory.log[end.position - 2]
+        end = incident.memory.log[end.position - 2]
     early = replace(end, event=replace(end.event, at=end.time_ns - 56_000_000))
-    it.memory.log[end.position - 1] = early
-    assert it.why().verdict.startswith("web failed at 03:01:10 UTC")
-    it.memory.log[end.position - 1] = replace(end, event=replace(end.event, at=end.time_ns - 30 * 10**9))
-    assert it.why().verdict.startswith("web failed at 03:00:40 UTC"), "no engine ran when it ended"
+    incident.memory.log[end.position - 1] = early
+    assert incident.why().verdict.startswith("web failed at 03:01:10 UTC")
+    incident.memory.log[end.position - 1] = replace(end, event=replace(end.event, at=end.time_ns - 30 * 10**9))
+    assert incident.why().verdict.startswith("web failed at 03:00:40 UTC"), "no engine ran when it ended"
 
 
 def test_a_containers_name_hides_no_change() -> None:

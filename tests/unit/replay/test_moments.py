@@ -60,14 +60,14 @@ AFTERNOON = datetime(2026, 12, 17, 15, 30, tzinfo=CET)
 )
 def test_a_time_is_that_of_the_readers_zone(text: str, expected: str) -> None:
     """A time of day means its last occurrence."""
-    found = parse_time(text, int(AFTERNOON.timestamp()) * SECOND, zone=CET)
-    assert f"{datetime.fromtimestamp(found // SECOND, CET):%d %H:%M}" == expected
+    actual = parse_time(text, int(AFTERNOON.timestamp()) * SECOND, zone=CET)
+    assert f"{datetime.fromtimestamp(actual // SECOND, CET):%d %H:%M}" == expected
 
 
 def test_a_time_of_day_may_have_a_fraction() -> None:
     now = int(AFTERNOON.timestamp()) * SECOND
-    whole, part = (parse_time(text, now, zone=CET) for text in ("03:00:04", "03:00:04.050"))
-    assert part - whole == 50_000_000
+    seconds, part = (parse_time(text, now, zone=CET) for text in ("03:00:04", "03:00:04.050"))
+    assert part - seconds == 50_000_000
 
 
 def test_a_night_is_a_range() -> None:
@@ -93,7 +93,7 @@ def test_the_future_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "words"),
+    ("seconds", "expected"),
     [
         (0, "Less than a second"),
         (1, "1 second"),
@@ -108,8 +108,8 @@ def test_the_future_is_refused(text: str) -> None:
         (800 * 86400, "2 years"),
     ],
 )
-def test_durations_are_formatted_as_by_docker(seconds: int, words: str) -> None:
-    assert human_duration(seconds * SECOND) == words
+def test_durations_are_formatted_as_by_docker(seconds: int, expected: str) -> None:
+    assert human_duration(seconds * SECOND) == expected
 
 
 def test_sizes_are_formatted_as_by_docker() -> None:

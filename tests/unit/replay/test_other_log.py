@@ -42,8 +42,8 @@ async def test_the_first_event_that_differs_is_named(
         leaves, first = connection.execute("SELECT leaves, first FROM chain WHERE last>=3 LIMIT 1").fetchone()
         connection.execute("UPDATE chain SET leaves=? WHERE first=?", (bytes(len(leaves)), first))
     assert main(["--log", one, "verify", "--against", other]) == 1
-    told = capsys.readouterr().out
-    assert f"the logs differ from @{first} on: counter:a" in told, told
+    output = capsys.readouterr().out
+    assert f"the logs differ from @{first} on: counter:a" in output, output
 
 
 def test_a_file_that_is_not_a_log_cannot_be_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -53,10 +53,10 @@ def test_the_page_shows_the_state_at_an_event_and_its_cause(report: Path, replay
     assert "web exited image busybox" in state
     assert "lone running image busybox · address 172.17.0.2" in state
     assert "bridge ready driver bridge · subnet 172.17.0.0/16" in state
-    told = browser.text("#event")
-    assert "web exited with 143, SIGTERM" in told
-    assert "who the engine asked by uid 1000, by /usr/bin/docker" in told
-    assert "asked to stop with SIGTERM" in told
+    output = browser.text("#event")
+    assert "web exited with 143, SIGTERM" in output
+    assert "who the engine asked by uid 1000, by /usr/bin/docker" in output
+    assert "asked to stop with SIGTERM" in output
 
 
 @needs_browser

@@ -66,7 +66,11 @@ def test_why_joins_what_the_swarm_saw_with_what_the_node_knows(replay: Replay, o
     assert "made it leave the swarm" in replay("why", "host4", *others)
     assert re.search(r"elected when node host1 \(\w+\) no longer answered", replay("why", "swarm"))
     assert "removed secret password" in replay("why", "password")
-    assert [one["text"].partition(":")[0] for one in replay.json("why", *others)] == ["swarm", "swarm", "host1"]
+    assert [explanation["text"].partition(":")[0] for explanation in replay.json("why", *others)] == [
+        "swarm",
+        "swarm",
+        "host1",
+    ]
 
 
 def test_at_shows_the_swarm_and_its_hosts_as_they_were(replay: Replay, others: list[str]) -> None:
@@ -86,9 +90,9 @@ def test_a_worker_says_where_the_log_of_the_swarm_is(replay: Replay, roots: list
 
 
 def test_verify_checks_all_logs_and_compares_the_managers(replay: Replay, others: list[str]) -> None:
-    told = replay("verify", *others)
-    assert (replay.code, told.count("whole:"), told.count("both logs are the same")) == (0, 7, 2)
-    assert "not compared" not in told
+    output = replay("verify", *others)
+    assert (replay.code, output.count("whole:"), output.count("both logs are the same")) == (0, 7, 2)
+    assert "not compared" not in output
     replay("export", *others)
     assert (replay.code, replay.complaint) == (2, "replay: export takes one --log\n")
 
@@ -128,9 +132,9 @@ def split_roots(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
 def test_a_leader_by_force_was_not_elected(replay: Replay, split_roots: list[Path]) -> None:
     replay.path = split_roots[2]
     assert "It went on alone, by `swarm init --force-new-cluster`." in replay("why", "swarm")
-    told = replay("why")
-    assert "made a new cluster by force" in told
-    assert "elected" not in told
+    output = replay("why")
+    assert "made a new cluster by force" in output
+    assert "elected" not in output
 
 
 def test_verify_names_the_logs_that_it_compares(replay: Replay, split_roots: list[Path]) -> None:
@@ -167,8 +171,8 @@ def test_why_blames_no_crash_for_a_partition_and_reports_a_stuck_update(replay: 
     roots = [host.disk for host in play(tmp_path, 3, bad_week).hosts]
     replay.path, others = roots[0], [f"--log={root}" for root in roots]
     for host in ("host2", "host3"):
-        told = " ".join(replay("why", host, *others).split())
-        assert "the logs do not show the cause" in told
-        assert "crashed" not in told
-    told = " ".join(replay("why", "web").split())
-    assert re.search(r"has 1 of 1 tasks running\. The update .* is not finished.*insufficient resources", told)
+        output = " ".join(replay("why", host, *others).split())
+        assert "the logs do not show the cause" in output
+        assert "crashed" not in output
+    output = " ".join(replay("why", "web").split())
+    assert re.search(r"has 1 of 1 tasks running\. The update .* is not finished.*insufficient resources", output)

@@ -53,22 +53,25 @@ def replay(roots: list[Path], capsys: pytest.CaptureFixture[str]) -> Replay:
 
 def places(replay: Replay, moment: str) -> dict[str, str]:
     names = {name: replay.json("at", moment, "inspect", name)["id"] for name in ("web", "big")}
-    tasks = [one for one in replay.json("at", moment, "tasks") if one["desired"] in ("ready", "running")]
+    tasks = [task for task in replay.json("at", moment, "tasks") if task["desired"] in ("ready", "running")]
     return {
-        f"{name}.{one['slot']}": one["node_id"] for one in tasks for name in names if names[name] == one["service_id"]
+        f"{name}.{task['slot']}": task["node_id"]
+        for task in tasks
+        for name in names
+        if names[name] == task["service_id"]
     }
 
 
 def test_what_if_predicts_the_drain(replay: Replay) -> None:
     """WIN-25."""
     moves = replay.json("fork", BEFORE, "--what-if", "node update --availability drain host2")["tasks"]
-    assert [one["would"] for one in moves] == ["not fit", "move", "move"]
+    assert [move["would"] for move in moves] == ["not fit", "move", "move"]
     assert "insufficient resources on 2 nodes" in moves[0]["detail"]
-    assert places(replay, BEFORE) | {one["task"]: one["after"] for one in moves} == places(replay, "now")
+    assert places(replay, BEFORE) | {move["task"]: move["after"] for move in moves} == places(replay, "now")
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("command_line", "pattern"),
     [
         ("service scale web=7", r"web\.7 +start +host"),
         ("service update --image app:v2 web", r"(with app:v2.*){6}"),
@@ -84,24 +87,24 @@ def test_what_if_predicts_the_drain(replay: Replay) -> None:
         ("service update --env-add A=1 web", "unrecognized arguments"),
     ],
 )
-def test_what_if_supports_other_changes(replay: Replay, words: str, told: str) -> None:
-    assert re.search(told, replay("fork", BEFORE, "--what-if", words) + replay.complaint, re.DOTALL)
+def test_what_if_supports_other_changes(replay: Replay, command_line: str, pattern: str) -> None:
+    assert re.search(pattern, replay("fork", BEFORE, "--what-if", command_line) + replay.complaint, re.DOTALL)
 
 
 def test_why_says_who_made_a_task_move(replay: Replay) -> None:
     before, now = places(replay, BEFORE), places(replay, "now")
-    told = replay.json("why", next(name for name in now if now[name] not in ("", before[name])))
-    assert "has been running on node host" in told["verdict"]
-    assert re.search(r"because its node is drained\. root set node host2 \S+ to drain", told["facts"]["replaces"])
-    former = re.search(r"\((\w+)\)", told["facts"]["replaces"])[1]
-    assert replay.json("why", former)["facts"]["replaced by"] == told["verdict"]
+    output = replay.json("why", next(name for name in now if now[name] not in ("", before[name])))
+    assert "has been running on node host" in output["verdict"]
+    assert re.search(r"because its node is drained\. root set node host2 \S+ to drain", output["facts"]["replaces"])
+    former = re.search(r"\((\w+)\)", output["facts"]["replaces"])[1]
+    assert replay.json("why", former)["facts"]["replaced by"] == output["verdict"]
     assert "add that one with --log" in replay("why", former)
 
 
 def test_why_follows_a_task_into_the_log_of_its_node(replay: Replay, roots: list[Path]) -> None:
-    told = replay.json("why", "bad.1", *(f"--log={root}" for root in roots))
-    assert re.search(r"failed on node .*non-zero exit \(3\).*does not replace it", told["verdict"])
-    assert told["facts"]["container"].startswith("bad.1.")
+    output = replay.json("why", "bad.1", *(f"--log={root}" for root in roots))
+    assert re.search(r"failed on node .*non-zero exit \(3\).*does not replace it", output["verdict"])
+    assert output["facts"]["container"].startswith("bad.1.")
 
 
 def test_a_service_that_lacks_tasks_says_why(replay: Replay) -> None:

@@ -145,11 +145,11 @@ def test_an_event_changed_together_with_its_leaf_is_found(copy: Path) -> None:
 
 
 def test_a_lost_tail_is_noticed_by_the_head_in_views_db_or_one_kept_elsewhere(copy: Path) -> None:
-    whole = verify(copy)
+    intact = verify(copy)
     tamper(copy, "DELETE FROM stored_events WHERE rowid > 50", "DELETE FROM chain WHERE first > 50")
     assert verify(copy).whole, "without a witness a shorter log is a log"
     assert kinds(verify(copy, views=copy.parent / "views.db")) == [(51, "tail")]
-    assert kinds(verify(copy, expect=[(EVENTS, whole.seal)])) == [(51, "tail")]
+    assert kinds(verify(copy, expect=[(EVENTS, intact.seal)])) == [(51, "tail")]
     assert kinds(verify(copy, expect=[(50, "00" * 32)])) == [(50, "changed")]
 
 
@@ -182,14 +182,14 @@ def event_bytes(path: Path) -> list[tuple[int, int]]:
         database.text_factory = bytes
         rows = database.execute("SELECT rowid, * FROM stored_events").fetchall()
     database.close()
-    found = []
+    offsets = []
     for position, stream, version, topic, state in rows:
         # SQLite stores the integer 1 in the record's header, without a byte.
         record = stream + (bytes([version]) if version > 1 else b"") + topic + state
         start = content.index(record)
         assert content.count(record) == 1
-        found += [(offset, position) for offset in range(start, start + len(record))]
-    return found
+        offsets += [(offset, position) for offset in range(start, start + len(record))]
+    return offsets
 
 
 def test_any_flipped_bit_of_a_stored_event_is_found_with_its_position(log: Path, tmp_path: Path) -> None:

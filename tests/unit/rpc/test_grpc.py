@@ -24,10 +24,10 @@ from engine.rpc.http2 import (
 @asynccontextmanager
 async def joined(**methods: Method) -> AsyncIterator[Caller]:
     """Yield a client of a server with these methods."""
-    ours, theirs = trio.testing.memory_stream_pair()
+    local_end, remote_end = trio.testing.memory_stream_pair()
     table = {f"/{name}": method for name, method in methods.items()}
-    server = Connection(theirs, grpc.server(table, lambda error: Status(grpc.INTERNAL, repr(error))))
-    client = Connection(ours)
+    server = Connection(remote_end, grpc.server(table, lambda error: Status(grpc.INTERNAL, repr(error))))
+    client = Connection(local_end)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.run)
         await nursery.start(client.run)
@@ -169,17 +169,17 @@ def test_repeated_metadata_that_is_not_ascii_is_quoted() -> None:
 
 async def test_nothing_empty_is_sent() -> None:
     """Inside another connection it would be an empty message, which ends BuildKit's sessions."""
-    ours, theirs = trio.testing.memory_stream_pair()
+    local_end, remote_end = trio.testing.memory_stream_pair()
     sizes: list[int] = []
 
     class Counting:
-        receive_some = ours.receive_some
+        receive_some = local_end.receive_some
 
         async def send_all(self, data: bytes) -> None:
             sizes.append(len(data))
-            await ours.send_all(data)
+            await local_end.send_all(data)
 
-    server = Connection(theirs, grpc.server({"/echo": echo}, lambda error: Status(grpc.INTERNAL, repr(error))))
+    server = Connection(remote_end, grpc.server({"/echo": echo}, lambda error: Status(grpc.INTERNAL, repr(error))))
     client = Connection(Counting())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.run)

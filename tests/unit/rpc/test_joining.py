@@ -17,14 +17,18 @@ FRAMES = st.builds(
 def meaning(frames: list[bytes]) -> list[object]:
     """Each byte of plain data with its stream, and the other frames."""
     return [
-        one for frame in frames for one in ([frame] if any(frame[3:5]) else [(frame[8], byte) for byte in frame[9:]])
+        piece
+        for frame in frames
+        for piece in ([frame] if any(frame[3:5]) else [(frame[8], byte) for byte in frame[9:]])
     ]
 
 
 @given(st.lists(FRAMES), st.integers(1, 200))
 def test_only_plain_data_of_one_stream_is_joined(frames: list[bytes], step: int) -> None:
     joiner, data = Joiner(0), b"".join(frames)
-    joined = [one for start in range(0, len(data), step) for one in joiner.frames(data[start : start + step], 16, 16)]
+    joined = [
+        piece for start in range(0, len(data), step) for piece in joiner.frames(data[start : start + step], 16, 16)
+    ]
     assert meaning(joined) == meaning(frames)
     assert all(int.from_bytes(frame[:3]) == len(frame) - 9 <= 16 for frame in joined)
 

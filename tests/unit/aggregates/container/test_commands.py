@@ -256,7 +256,7 @@ def test_a_report_about_a_container_that_never_was_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "command", "reason", "words"),
+    ("status", "command", "reason", "message"),
     [
         (S.CREATED, kill(), CONFLICT, f"cannot kill container: web: container {ID} is not running"),
         (S.CREATED, PAUSE, CONFLICT, f"container {ID} is not running"),
@@ -306,8 +306,8 @@ def test_a_report_about_a_container_that_never_was_is_refused() -> None:
         (S.REMOVED, START, Reason.NOT_FOUND, f"No such container: {ID}"),
     ],
 )
-def test_a_refusal_is_in_dockers_words(status: Status, command: Command, reason: Reason, words: str) -> None:
-    Story(DECIDER, ID, *history(*LIVES[status])).when(command).rejected(reason, words)
+def test_a_refusal_is_in_dockers_words(status: Status, command: Command, reason: Reason, message: str) -> None:
+    Story(DECIDER, ID, *history(*LIVES[status])).when(command).rejected(reason, message)
 
 
 # -- starts --------------------------------------------------------------------------------------------------------
@@ -343,8 +343,8 @@ def test_a_report_about_an_earlier_run_changes_nothing(report: Command) -> None:
     ],
 )
 def test_a_container_that_is_probed_starts_out_starting(check: HealthConfig | None, status: HealthStatus) -> None:
-    made = replace(create(), config=ContainerConfig(cmd=("x",), healthcheck=check))
-    assert live(made, START, started()).health.status is status
+    command = replace(create(), config=ContainerConfig(cmd=("x",), healthcheck=check))
+    assert live(command, START, started()).health.status is status
 
 
 # -- ends ----------------------------------------------------------------------------------------------------------
@@ -416,9 +416,9 @@ def test_a_signal_that_is_only_a_message_leaves_the_restart_policy_in_force() ->
 
 
 def test_a_container_with_a_stop_signal_of_its_own_is_ended_by_that() -> None:
-    made = replace(create(restart_policy=ALWAYS), config=ContainerConfig(cmd=("x",), stop_signal="SIGUSR1"))
-    assert live(made, START, started(), kill(10), exited()).status is S.EXITED
-    assert live(made, START, started(), kill(15), exited()).status is S.RESTARTING
+    command = replace(create(restart_policy=ALWAYS), config=ContainerConfig(cmd=("x",), stop_signal="SIGUSR1"))
+    assert live(command, START, started(), kill(10), exited()).status is S.EXITED
+    assert live(command, START, started(), kill(15), exited()).status is S.RESTARTING
 
 
 def test_only_sigkill_is_repeated_until_the_process_is_gone() -> None:
@@ -580,7 +580,7 @@ def test_a_restart_policy_needs_no_kernel() -> None:
 
 
 @pytest.mark.parametrize(
-    ("have", "given", "words"),
+    ("have", "fields", "message"),
     [
         ({"cpu_period": 9000}, {"nano_cpus": 10**9}, "Nano CPUs cannot be updated as CPU Period has already been set"),
         ({"cpu_quota": 9000}, {"nano_cpus": 10**9}, "Nano CPUs cannot be updated as CPU Quota has already been set"),
@@ -593,10 +593,10 @@ def test_a_restart_policy_needs_no_kernel() -> None:
         ),
     ],
 )
-def test_an_update_against_what_is_set_is_refused(have: dict, given: dict, words: str) -> None:
-    command = c.UpdateContainer(container_id=ID, resources=Resources(**given), restart_policy=None)
+def test_an_update_against_what_is_set_is_refused(have: dict, fields: dict, message: str) -> None:
+    command = c.UpdateContainer(container_id=ID, resources=Resources(**fields), restart_policy=None)
     Story(DECIDER, ID, *history(create(**have))).when(command).rejected(
-        CONFLICT, f"Cannot update container {ID}: {'Conflicting options: ' if 'CPU' in words else ''}{words}"
+        CONFLICT, f"Cannot update container {ID}: {'Conflicting options: ' if 'CPU' in message else ''}{message}"
     )
 
 
@@ -607,11 +607,11 @@ def test_an_update_of_nothing_is_nothing() -> None:
 
 @pytest.mark.parametrize("mode", ["host", "container:" + ID])
 def test_a_container_without_a_network_namespace_of_its_own_joins_no_network(mode: str) -> None:
-    words = (
+    message = (
         "container sharing network namespace with another container or host cannot be connected to any other network"
     )
-    made = replace(create(), host=HostConfig(network_mode=mode))
-    Story(DECIDER, ID, *history(made)).when(CONNECT).rejected(INVALID, words)
+    command = replace(create(), host=HostConfig(network_mode=mode))
+    Story(DECIDER, ID, *history(command)).when(CONNECT).rejected(INVALID, message)
 
 
 def test_a_running_container_joins_when_the_kernel_did() -> None:
@@ -671,14 +671,14 @@ def test_a_wish_follows_its_networks_name_until_the_container_has_been_there() -
     """NET-05: a container that was connected while stopped knows the network by its name. If the network is removed, a
     new one with the same name replaces it, and the container can be disconnected by that name."""
     stopped = live(*LIVES[S.EXITED])
-    (told,) = DECIDER.decide(stopped, c.ConnectContainer(container_id=ID, at=NOW, attachment=WISH))
-    assert told == e.ContainerConnected(attachment=NetworkAttachment(name=WISH.name))
+    (connected,) = DECIDER.decide(stopped, c.ConnectContainer(container_id=ID, at=NOW, attachment=WISH))
+    assert connected == e.ContainerConnected(attachment=NetworkAttachment(name=WISH.name))
     old = replace(stopped, networks=(replace(WISH, network_id="d9" * 32),))
-    assert DECIDER.evolve(old, told).networks == (NetworkAttachment(name=WISH.name),)
+    assert DECIDER.evolve(old, connected).networks == (NetworkAttachment(name=WISH.name),)
     for network_id in ("", WISH.network_id):
         leave = c.DisconnectContainer(container_id=ID, at=NOW, network_id=network_id, name=WISH.name)
-        (left,) = DECIDER.decide(old, leave)
-        assert DECIDER.evolve(old, left).networks == ()
+        (disconnected,) = DECIDER.decide(old, leave)
+        assert DECIDER.evolve(old, disconnected).networks == ()
 
 
 def test_leaving_a_network_twice_at_once_is_leaving_it_once() -> None:

@@ -46,7 +46,7 @@ def test_log_options_of_docker_are_taken(driver: str, options: dict[str, str]) -
 
 
 @pytest.mark.parametrize(
-    ("driver", "options", "words"),
+    ("driver", "options", "message"),
     [
         ("magic", {}, "logger: no log driver named 'magic' is registered"),
         ("etwlogs", {}, "logger: no log driver named 'etwlogs' is registered"),
@@ -110,11 +110,11 @@ def test_log_options_of_docker_are_taken(driver: str, options: dict[str, str]) -
         ("fluentd", {"fluentd-max-retries": "4294967295"}, "invalid fluentd-max-retries: value out of range"),
     ],
 )
-def test_log_options_are_refused_in_dockers_words(driver: str, options: dict[str, str], words: str) -> None:
+def test_log_options_are_refused_in_dockers_words(driver: str, options: dict[str, str], message: str) -> None:
     """LOG-03"""
     with pytest.raises(Rejected) as caught:
         check_log_options(LogConfig(type=driver, config=options))
-    assert (caught.value.reason, caught.value.message) == (Reason.INVALID, words)
+    assert (caught.value.reason, caught.value.message) == (Reason.INVALID, message)
 
 
 def test_a_bad_pattern_is_refused() -> None:
@@ -127,7 +127,7 @@ DEFAULT = LogConfig(type="syslog", config={"tag": "d", "cache-max-size": "1m"})
 
 
 @pytest.mark.parametrize(
-    ("own", "whole"),
+    ("configured", "merged"),
     [
         (LogConfig(), DEFAULT),
         (LogConfig(config={"tag": "own"}), LogConfig(type="syslog", config={"tag": "own", "cache-max-size": "1m"})),
@@ -136,10 +136,10 @@ DEFAULT = LogConfig(type="syslog", config={"tag": "d", "cache-max-size": "1m"})
     ],
 )
 def test_the_daemons_options_belong_to_its_driver_and_those_of_the_cache_to_all(
-    own: LogConfig, whole: LogConfig
+    configured: LogConfig, merged: LogConfig
 ) -> None:
     """LOG-03, LOG-06"""
-    assert with_daemon_defaults(own, DEFAULT) == whole
+    assert with_daemon_defaults(configured, DEFAULT) == merged
 
 
 def test_a_cache_is_kept_for_drivers_that_cannot_be_read_unless_it_is_switched_off() -> None:

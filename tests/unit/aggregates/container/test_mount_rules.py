@@ -20,21 +20,21 @@ def nobody(name: str) -> tuple[MountPoint, ...]:
 
 
 def points(config: dict | None = None, *, mounts_of=nobody, **host: Any) -> dict[str, MountPoint]:
-    found = mount_points(
+    mount_points_found = mount_points(
         ContainerConfig(**(config or {})), HostConfig(**host), new_name=lambda: NEW, mounts_of=mounts_of
     )
-    assert len({point.destination for point in found}) == len(found)
-    return {point.destination: point for point in found}
+    assert len({point.destination for point in mount_points_found}) == len(mount_points_found)
+    return {point.destination: point for point in mount_points_found}
 
 
-def bind(destination: str, source: str, **given: Any) -> MountPoint:
+def bind(destination: str, source: str, **fields: Any) -> MountPoint:
     defaults = {"type": "bind", "create_source": True, "propagation": "rprivate"}
-    return MountPoint(destination=destination, source=source, **(defaults | given))
+    return MountPoint(destination=destination, source=source, **(defaults | fields))
 
 
-def volume(destination: str, name: str, **given: Any) -> MountPoint:
+def volume(destination: str, name: str, **fields: Any) -> MountPoint:
     defaults = {"type": "volume", "driver": "local", "mode": "z", "copy_up": True}
-    return MountPoint(destination=destination, name=name, **(defaults | given))
+    return MountPoint(destination=destination, name=name, **(defaults | fields))
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_a_volume_driver_is_for_volumes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "words"),
+    ("spec", "message"),
     [
         (":/b", "invalid volume specification: ':/b'"),
         ("/a:", "invalid volume specification: '/a:'"),
@@ -117,10 +117,10 @@ def test_a_volume_driver_is_for_volumes() -> None:
         ),
     ],
 )
-def test_a_bind_is_refused_in_dockers_words(spec: str, words: str) -> None:
+def test_a_bind_is_refused_in_dockers_words(spec: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         parse_bind(spec, "", lambda: "made")
-    assert (caught.value.reason, caught.value.message) == (Reason.INVALID, words)
+    assert (caught.value.reason, caught.value.message) == (Reason.INVALID, message)
 
 
 def read(text: str) -> MountPoint:
@@ -167,7 +167,7 @@ def test_a_mount_is_read_as_docker_reads_it(text: str, point: MountPoint) -> Non
 
 
 @pytest.mark.parametrize(
-    ("kind", "fields", "words"),
+    ("kind", "fields", "message"),
     [
         ("image", '"Target": "/b"', "field Source must not be empty"),
         (
@@ -225,10 +225,10 @@ def test_a_mount_is_read_as_docker_reads_it(text: str, point: MountPoint) -> Non
         ("fish", '"Target": "/b"', "mount type unknown"),
     ],
 )
-def test_a_mount_is_refused_in_dockers_words(kind: str, fields: str, words: str) -> None:
+def test_a_mount_is_refused_in_dockers_words(kind: str, fields: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         read(f'{{"Type": "{kind}", {fields}}}')
-    assert caught.value.message == f'invalid mount config for type "{kind}": {words}'
+    assert caught.value.message == f'invalid mount config for type "{kind}": {message}'
 
 
 def test_a_volume_of_the_image_gets_a_volume_of_its_own() -> None:
@@ -239,9 +239,15 @@ def test_a_volume_of_the_image_gets_a_volume_of_its_own() -> None:
 
 def test_everything_wins_over_a_volume_of_the_image() -> None:
     config = {"volumes": {"/a": {}, "/b": {}, "/c": {}}}
-    found = points(config, binds=("/x:/a",), mounts=(Mount(type="tmpfs", target="/b"),), tmpfs={"/c": "size=1m"})
-    assert {path: point.type for path, point in found.items()} == {"/a": "bind", "/b": "tmpfs", "/c": "tmpfs"}
-    assert found["/c"].options == ("size=1m",)
+    mount_points_found = points(
+        config, binds=("/x:/a",), mounts=(Mount(type="tmpfs", target="/b"),), tmpfs={"/c": "size=1m"}
+    )
+    assert {path: point.type for path, point in mount_points_found.items()} == {
+        "/a": "bind",
+        "/b": "tmpfs",
+        "/c": "tmpfs",
+    }
+    assert mount_points_found["/c"].options == ("size=1m",)
 
 
 @pytest.mark.parametrize(
@@ -268,19 +274,21 @@ DONOR = (
     ("mode", "writable"), [("", True), (":rw", True), (":ro", False), (":z", True), (":ro,z", False)]
 )
 def test_the_mounts_of_another_container_come_without_its_tmpfs(mode: str, writable: bool) -> None:
-    found = points(volumes_from=(f"donor{mode}",), mounts_of=lambda name: DONOR if name == "donor" else nobody(name))
-    assert set(found) == {"/data", "/conf"}
-    assert (found["/data"].rw, found["/conf"].rw) == (writable, False)
-    assert not found["/data"].anonymous, "the volume belongs to the donor"
+    mount_points_found = points(
+        volumes_from=(f"donor{mode}",), mounts_of=lambda name: DONOR if name == "donor" else nobody(name)
+    )
+    assert set(mount_points_found) == {"/data", "/conf"}
+    assert (mount_points_found["/data"].rw, mount_points_found["/conf"].rw) == (writable, False)
+    assert not mount_points_found["/data"].anonymous, "the volume belongs to the donor"
 
 
 def test_a_mount_of_ones_own_wins_over_another_containers() -> None:
-    found = points(volumes_from=("donor",), binds=("/mine:/data",), mounts_of=lambda name: DONOR)
-    assert found["/data"].source == "/mine"
+    mount_points_found = points(volumes_from=("donor",), binds=("/mine:/data",), mounts_of=lambda name: DONOR)
+    assert mount_points_found["/data"].source == "/mine"
 
 
 @pytest.mark.parametrize(
-    ("spec", "words"),
+    ("spec", "message"),
     [
         ("", "volumes-from specification cannot be an empty string"),
         ("donor:fish", "invalid mode: fish"),
@@ -289,14 +297,14 @@ def test_a_mount_of_ones_own_wins_over_another_containers() -> None:
         ("stranger", "No such container: stranger"),
     ],
 )
-def test_volumes_from_is_refused_in_dockers_words(spec: str, words: str) -> None:
+def test_volumes_from_is_refused_in_dockers_words(spec: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         points(volumes_from=(spec,))
-    assert caught.value.message == words
+    assert caught.value.message == message
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "message"),
     [
         ("foo=1m", 'invalid tmpfs option ["foo" "1m"]'),
         ("size", 'invalid tmpfs option ["size"]'),
@@ -304,7 +312,7 @@ def test_volumes_from_is_refused_in_dockers_words(spec: str, words: str) -> None
         ("mode=700,ro=1", 'invalid tmpfs option ["ro" "1"]'),
     ],
 )
-def test_options_of_a_tmpfs_are_refused_in_dockers_words(options: str, words: str) -> None:
+def test_options_of_a_tmpfs_are_refused_in_dockers_words(options: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         points(tmpfs={"/t": options})
-    assert (caught.value.reason, caught.value.message) == (Reason.INVALID, words)
+    assert (caught.value.reason, caught.value.message) == (Reason.INVALID, message)

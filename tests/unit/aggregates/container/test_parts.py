@@ -27,7 +27,7 @@ SECOND = 1_000_000_000
 
 
 @pytest.mark.parametrize(
-    ("entrypoint", "cmd", "words"),
+    ("entrypoint", "cmd", "expected"),
     [
         (None, None, (("entry",), ("default",))),
         (None, ("mine",), (("entry",), ("mine",))),
@@ -37,9 +37,9 @@ SECOND = 1_000_000_000
         ((), ("mine",), ((), ("mine",))),
     ],
 )
-def test_a_command_is_the_users_over_the_images(entrypoint: tuple | None, cmd: tuple | None, words: tuple) -> None:
+def test_a_command_is_the_users_over_the_images(entrypoint: tuple | None, cmd: tuple | None, expected: tuple) -> None:
     merged = merge(ContainerConfig(entrypoint=entrypoint, cmd=cmd), IMAGE)
-    assert (merged.entrypoint, merged.cmd) == words
+    assert (merged.entrypoint, merged.cmd) == expected
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ def lacking(*limits: str) -> ResourceFacts:
 
 
 @pytest.mark.parametrize(
-    ("lack", "given", "left", "begin"),
+    ("lack", "fields", "remaining", "begin"),
     [
         ("memory", {"memory": 8 * MIB}, {"memory_swap": -1}, "Your kernel does not support memory limit capabilities"),
         (
@@ -48,8 +48,8 @@ def lacking(*limits: str) -> ResourceFacts:
             "Your kernel does not support Block I/O weight_device",
         ),
         *(
-            (f"blkio-{way}-{what}", {f"blkio_device_{way}_{what}": DEVICE}, {f"blkio_device_{way}_{what}": ()}, words)
-            for way, what, words in (
+            (f"blkio-{way}-{what}", {f"blkio_device_{way}_{what}": DEVICE}, {f"blkio_device_{way}_{what}": ()}, message)
+            for way, what, message in (
                 ("read", "bps", "Your kernel does not support BPS Block I/O read limit"),
                 ("write", "bps", "Your kernel does not support BPS Block I/O write limit"),
                 ("read", "iops", "Your kernel does not support IOPS Block read limit"),
@@ -59,19 +59,19 @@ def lacking(*limits: str) -> ResourceFacts:
     ],
 )
 def test_what_the_host_lacks_is_dropped_with_a_warning(
-    lack: str, given: dict[str, Any], left: dict[str, Any], begin: str
+    lack: str, fields: dict[str, Any], remaining: dict[str, Any], begin: str
 ) -> None:
-    resources, warnings = admitted(Resources(**given), lacking(lack))
-    assert resources == Resources(**left)
+    resources, warnings = admitted(Resources(**fields), lacking(lack))
+    assert resources == Resources(**remaining)
     assert len(warnings) == 1
     assert warnings[0].startswith(begin)
     assert warnings[0].endswith(".")
-    assert admitted(Resources(**given), lacking()) == (Resources(**given), ())
+    assert admitted(Resources(**fields), lacking()) == (Resources(**fields), ())
 
 
 def test_what_asks_for_nothing_is_dropped_in_silence() -> None:
-    given = Resources(oom_kill_disable=False, pids_limit=0, memory_swappiness=-1)
-    assert admitted(given, lacking(*ALL_LIMITS)) == (Resources(), ())
+    requested = Resources(oom_kill_disable=False, pids_limit=0, memory_swappiness=-1)
+    assert admitted(requested, lacking(*ALL_LIMITS)) == (Resources(), ())
 
 
 def test_an_oom_killer_switched_off_without_a_limit_is_warned_of() -> None:
@@ -85,10 +85,10 @@ def test_an_update_may_name_swap_alone() -> None:
 
 
 def test_an_update_can_not_change_everything() -> None:
-    given = Resources(memory=8 * MIB, pids_limit=3, cgroup_parent="/x", ulimits=(Ulimit(name="nofile"),))
-    assert not_updatable(given) == ("CgroupParent", "Ulimits")
+    requested = Resources(memory=8 * MIB, pids_limit=3, cgroup_parent="/x", ulimits=(Ulimit(name="nofile"),))
+    assert not_updatable(requested) == ("CgroupParent", "Ulimits")
 
 
-@pytest.mark.parametrize(("given", "text"), [((0, 1, 2), "0-2"), ((3, 1), "1,3"), ((4,), "4"), ((), "")])
-def test_available_numbers_are_told_as_ranges(given: tuple[int, ...], text: str) -> None:
-    assert ranges(given) == text
+@pytest.mark.parametrize(("numbers", "text"), [((0, 1, 2), "0-2"), ((3, 1), "1,3"), ((4,), "4"), ((), "")])
+def test_available_numbers_are_told_as_ranges(numbers: tuple[int, ...], text: str) -> None:
+    assert ranges(numbers) == text

@@ -37,7 +37,7 @@ def test_a_plain_container_is_legal() -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "words"),
+    ("config", "message"),
     [
         ({"hostname": "x" * 65}, f"invalid hostname: {'x' * 65}"),
         ({"working_dir": "srv"}, "the working directory 'srv' is invalid, it needs to be an absolute path"),
@@ -50,12 +50,12 @@ def test_a_plain_container_is_legal() -> None:
         ({"healthcheck": HealthConfig(test=("RUN", "x"))}, "Unknown healthcheck type 'RUN' (expected 'CMD')"),
     ],
 )
-def test_a_configuration_is_refused_in_dockers_words(config: dict, words: str) -> None:
-    assert refusal(config, {}) == (Reason.INVALID, words)
+def test_a_configuration_is_refused_in_dockers_words(config: dict, message: str) -> None:
+    assert refusal(config, {}) == (Reason.INVALID, message)
 
 
 @pytest.mark.parametrize(
-    ("host", "words"),
+    ("host", "message"),
     [
         ({"memory": 6 * MIB - 1}, "Minimum memory limit allowed is 6MB"),
         (
@@ -147,8 +147,8 @@ def test_a_configuration_is_refused_in_dockers_words(config: dict, words: str) -
         ),
     ],
 )
-def test_a_host_configuration_is_refused_in_dockers_words(host: dict, words: str) -> None:
-    assert refusal({}, host) == (Reason.INVALID, words)
+def test_a_host_configuration_is_refused_in_dockers_words(host: dict, message: str) -> None:
+    assert refusal({}, host) == (Reason.INVALID, message)
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ KIND = "the container type network mode"
 
 
 @pytest.mark.parametrize(
-    ("config", "host", "words"),
+    ("config", "host", "message"),
     [
         ({}, {"network_mode": "container:"}, "invalid container format container:<name|id>"),
         ({"hostname": "box"}, SHARED, "conflicting options: hostname and the network mode"),
@@ -202,8 +202,8 @@ KIND = "the container type network mode"
         ({"hostname": "box"}, {"uts_mode": "host"}, "conflicting options: hostname and the UTS mode"),
     ],
 )
-def test_what_does_not_go_with_a_shared_namespace(config: dict, host: dict, words: str) -> None:
-    assert refusal(config, host) == (Reason.INVALID, words)
+def test_what_does_not_go_with_a_shared_namespace(config: dict, host: dict, message: str) -> None:
+    assert refusal(config, host) == (Reason.INVALID, message)
 
 
 @pytest.mark.parametrize("name", ["", "no", "always", "unless-stopped", "on-failure"])
@@ -212,7 +212,7 @@ def test_the_restart_policies_of_docker_are_known(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "count", "words"),
+    ("name", "count", "message"),
     [
         ("always", 1, "maximum retry count can only be used with 'on-failure'"),
         ("no", -1, "maximum retry count can only be used with 'on-failure' and cannot be negative"),
@@ -220,10 +220,10 @@ def test_the_restart_policies_of_docker_are_known(name: str) -> None:
         ("sometimes", 0, "unknown policy 'sometimes'; use one of 'no', 'always', 'on-failure', or 'unless-stopped'"),
     ],
 )
-def test_a_restart_policy_is_refused_in_dockers_words(name: str, count: int, words: str) -> None:
+def test_a_restart_policy_is_refused_in_dockers_words(name: str, count: int, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         check_restart_policy(RestartPolicy(name=name, maximum_retry_count=count))
-    assert caught.value.message == f"invalid restart policy: {words}"
+    assert caught.value.message == f"invalid restart policy: {message}"
 
 
 def test_a_count_goes_with_on_failure() -> None:
@@ -242,8 +242,8 @@ def test_a_read_write_layer_can_be_limited_where_the_file_system_can() -> None:
     host = HostConfig(storage_opt={"SIZE": "20M"})
     check(ContainerConfig(), host, facts)
     assert (host.limit_bytes, HostConfig().limit_bytes) == (20 << 20, 0)
-    for options, words in (({"colour": "1"}, "Unknown option colour"), ({"size": "much"}, "invalid size: 'much'")):
-        with pytest.raises(Rejected, match=words):
+    for options, message in (({"colour": "1"}, "Unknown option colour"), ({"size": "much"}, "invalid size: 'much'")):
+        with pytest.raises(Rejected, match=message):
             check(ContainerConfig(), HostConfig(storage_opt=options), facts)
 
 

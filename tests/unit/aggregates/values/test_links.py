@@ -31,8 +31,8 @@ def test_what_is_no_link(text: str) -> None:
 
 def test_variables_tell_of_ports_and_environment() -> None:
     """CTR-44: tcp first, each port separately, without HOME and PATH."""
-    told = variables("/web/my-db", "172.17.0.2", ("PATH=/bin", "PASS=a=b", "FLAG"), ("53/udp", "5432/tcp"))
-    assert told == (
+    environment = variables("/web/my-db", "172.17.0.2", ("PATH=/bin", "PASS=a=b", "FLAG"), ("53/udp", "5432/tcp"))
+    assert environment == (
         "MY_DB_PORT=tcp://172.17.0.2:5432",
         "MY_DB_PORT_5432_TCP=tcp://172.17.0.2:5432",
         "MY_DB_PORT_5432_TCP_ADDR=172.17.0.2",
@@ -49,11 +49,11 @@ def test_variables_tell_of_ports_and_environment() -> None:
 
 def test_ports_in_a_row_are_told_as_a_range_too() -> None:
     """CTR-44."""
-    told = variables("/web/db", "10.0.0.1", (), ("82/tcp", "80/tcp", "81/tcp", "90/tcp"))
-    assert "DB_PORT=tcp://10.0.0.1:80" in told
-    assert "DB_PORT_80_TCP_START=tcp://10.0.0.1:80" in told
-    assert "DB_PORT_80_TCP_PORT_END=82" in told
-    assert not any("90_TCP_START" in variable for variable in told)
+    environment = variables("/web/db", "10.0.0.1", (), ("82/tcp", "80/tcp", "81/tcp", "90/tcp"))
+    assert "DB_PORT=tcp://10.0.0.1:80" in environment
+    assert "DB_PORT_80_TCP_START=tcp://10.0.0.1:80" in environment
+    assert "DB_PORT_80_TCP_PORT_END=82" in environment
+    assert not any("90_TCP_START" in variable for variable in environment)
 
 
 def test_without_ports_there_is_the_name() -> None:

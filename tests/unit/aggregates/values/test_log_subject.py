@@ -45,7 +45,7 @@ def test_a_tag_is_the_containers(text: str, filled: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         (
             "{{.Colour}}",
@@ -63,18 +63,18 @@ def test_a_tag_is_the_containers(text: str, filled: str) -> None:
         ("{{(.Name}}", "template: log-tag:1: unclosed left paren"),
     ],
 )
-def test_a_tag_that_can_not_be_filled_in_is_refused_in_gos_words(text: str, words: str) -> None:
+def test_a_tag_that_can_not_be_filled_in_is_refused_in_gos_words(text: str, message: str) -> None:
     """LOG-08"""
     with pytest.raises(TemplateError) as caught:
         tag(replace(WEB, config={"tag": text}))
-    assert str(caught.value) == words
+    assert str(caught.value) == message
 
 
 def test_attributes_are_the_labels_and_variables_that_were_asked_for() -> None:
     """LOG-01"""
-    asked = {"labels": "tier,none", "labels-regex": "^com[.]example", "env": "EMPTY,NONE", "env-regex": "^ST"}
-    found = attributes(replace(WEB, config=asked))
-    assert found == {"tier": "front", "com.example.app": "shop", "EMPTY": "", "STAGE": "prod"}
+    options = {"labels": "tier,none", "labels-regex": "^com[.]example", "env": "EMPTY,NONE", "env-regex": "^ST"}
+    actual = attributes(replace(WEB, config=options))
+    assert actual == {"tier": "front", "com.example.app": "shop", "EMPTY": "", "STAGE": "prod"}
     assert attributes(replace(WEB, config={"labels": "tier"}), lambda name: f"_{name}") == {"_tier": "front"}
     assert attributes(WEB) == {}
 

@@ -88,7 +88,7 @@ def test_a_manifest_for_a_registry_speaks_one_vocabulary(below: str, manifest: s
 
 
 @pytest.mark.parametrize(
-    ("wanted", "offered", "chosen"),
+    ("requested", "offered", "chosen"),
     [
         ("linux/amd64", ["linux/arm64", "linux/amd64"], 1),
         ("linux/amd64/v3", ["linux/amd64", "linux/amd64/v2"], 1),
@@ -99,9 +99,9 @@ def test_a_manifest_for_a_registry_speaks_one_vocabulary(below: str, manifest: s
         ("linux/amd64", [""], 0),
     ],
 )
-def test_the_best_platform_is_chosen(wanted: str, offered: list[str], chosen: int) -> None:
-    found = choose(index_of(*offered), parse(wanted, HOST))
-    assert int(found.descriptor.digest[7:], 16) == chosen
+def test_the_best_platform_is_chosen(requested: str, offered: list[str], chosen: int) -> None:
+    actual = choose(index_of(*offered), parse(requested, HOST))
+    assert int(actual.descriptor.digest[7:], 16) == chosen
 
 
 @pytest.mark.parametrize("offered", [["linux/arm64"], ["linux/amd64/v2"], ["windows/amd64"], []])
@@ -174,13 +174,13 @@ def test_what_is_no_image_configuration_is_refused(body: bytes) -> None:
 
 
 def test_platforms_have_one_spelling() -> None:
-    for text, said in (
+    for text, expected in (
         ("linux/aarch64/v8", "linux/arm64"), ("x86_64", "linux/amd64"), ("linux", "linux/amd64"),
         ("linux/armhf", "linux/arm/v7"), ("linux/arm", "linux/arm/v7"), ("Linux/AMD64/v1", "linux/amd64"),
     ):  # fmt: skip
-        assert str(parse(text, HOST)) == said
+        assert str(parse(text, HOST)) == expected
     for text in ("", "a/b/c/d", "linux//", "vax"):
         with pytest.raises(Rejected):
             parse(text, HOST)
-    assert [str(one) for one in fallbacks(parse("linux/arm/v6", HOST))] == ["linux/arm/v6", "linux/arm/v5"]
+    assert [str(platform) for platform in fallbacks(parse("linux/arm/v6", HOST))] == ["linux/arm/v6", "linux/arm/v5"]
     assert len(fallbacks(parse("linux/amd64/v999999999", HOST))) == 1

@@ -16,7 +16,7 @@ from engine.errors import Reason, Rejected
 SHA = "sha256:" + "0123456789abcdef" * 4
 
 
-@pytest.mark.parametrize("known", sorted(signal.Signals), ids=lambda known: known.name)
+@pytest.mark.parametrize("known", sorted(signal.Signals), ids=lambda known_signal: known_signal.name)
 def test_every_signal_of_the_system_is_known_by_name_and_number(known: signal.Signals) -> None:
     assert parse_signal(known.name) == known
     assert parse_signal(known.name.removeprefix("SIG").lower()) == known
@@ -54,7 +54,7 @@ def test_capabilities_are_in_the_kernels_order() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "whole", "familiar"),
+    ("text", "full", "familiar"),
     [
         ("alpine", "docker.io/library/alpine", "alpine"),
         ("alpine:3.20", "docker.io/library/alpine:3.20", "alpine:3.20"),
@@ -79,10 +79,10 @@ def test_capabilities_are_in_the_kernels_order() -> None:
         ("app:5000", "docker.io/library/app:5000", "app:5000"),
     ],
 )
-def test_a_reference_is_read_and_shown_as_docker_does(text: str, whole: str, familiar: str) -> None:
+def test_a_reference_is_read_and_shown_as_docker_does(text: str, full: str, familiar: str) -> None:
     reference = parse(text)
-    assert (str(reference), reference.familiar) == (whole, familiar)
-    assert parse(whole) == parse(familiar) == reference
+    assert (str(reference), reference.familiar) == (full, familiar)
+    assert parse(full) == parse(familiar) == reference
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def test_what_is_no_reference_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         (
             "0123456789abcdef" * 4,
@@ -127,10 +127,10 @@ def test_what_is_no_reference_is_refused(text: str) -> None:
         ("a" * 256, "repository name must not be more than 255 characters"),
     ],
 )
-def test_a_reference_is_refused_in_dockers_words(text: str, words: str) -> None:
+def test_a_reference_is_refused_in_dockers_words(text: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         parse(text)
-    assert caught.value.message == words
+    assert caught.value.message == message
 
 
 def test_latest_is_meant_where_nothing_is_said() -> None:

@@ -17,11 +17,11 @@ def test_no_pattern_takes_for_ever() -> None:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "text", "found"),
+    ("pattern", "text", "matches"),
     [("^/?web", "web1", True), ("(?i)WEB", "a-web", True), ("b$", "abc", False), ("[^a-c]", "ab", False)],
 )
-def test_what_matches_is_found_anywhere(pattern: str, text: str, found: bool) -> None:
-    assert (compiled(pattern).search(text) is not None) == found
+def test_what_matches_is_found_anywhere(pattern: str, text: str, matches: bool) -> None:
+    assert (compiled(pattern).search(text) is not None) == matches
 
 
 @pytest.mark.parametrize("pattern", ["(", "[", "a{1001}", r"\1", "(?=a)", "*", "x{1000}" * 99 + "{1000}", "\ud800"])

@@ -46,7 +46,7 @@ def test_any_text_is_a_port_range_or_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("", "invalid port '': value is empty"),
         ("http", "invalid port 'http': invalid syntax"),
@@ -56,10 +56,10 @@ def test_any_text_is_a_port_range_or_refused(text: str) -> None:
         ("８０", "invalid syntax"),
     ],
 )
-def test_what_is_no_port_is_refused(text: str, words: str) -> None:
+def test_what_is_no_port_is_refused(text: str, message: str) -> None:
     with pytest.raises(Rejected) as refused:
         ports.parse_port(text)
-    assert words in refused.value.message
+    assert message in refused.value.message
 
 
 def test_the_protocol_is_tcp_unless_said() -> None:
@@ -96,8 +96,8 @@ def test_addresses_ports_and_ranges_are_taken_as_given() -> None:
 def test_publish_all_gives_each_exposed_port_without_a_binding_an_ephemeral_one() -> None:
     bindings = {"80/tcp": [PortBinding(host_ip="0.0.0.0", host_port="8080")], "90/tcp": []}
     all_asked = ports.port_requests(["80", "443", "53/udp"], bindings, True)
-    wanted = {(asked.container_port, asked.protocol, asked.first_port) for asked in all_asked}
-    assert wanted == {(80, "tcp", 8080), (443, "tcp", 0), (53, "udp", 0), (90, "tcp", 0)}
+    expected = {(request.container_port, request.protocol, request.first_port) for request in all_asked}
+    assert expected == {(80, "tcp", 8080), (443, "tcp", 0), (53, "udp", 0), (90, "tcp", 0)}
 
 
 def test_exposing_alone_publishes_nothing() -> None:
@@ -105,7 +105,7 @@ def test_exposing_alone_publishes_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("bindings", "words"),
+    ("bindings", "message"),
     [
         ({"0/tcp": []}, 'invalid port specification: "0/tcp"'),
         ({"web": []}, "invalid JSON: invalid port 'web': invalid syntax"),
@@ -115,10 +115,10 @@ def test_exposing_alone_publishes_nothing() -> None:
         ({"80/tcp": [PortBinding(host_ip="localhost")]}, "invalid IP address"),
     ],
 )
-def test_wrong_bindings_are_refused_at_create(bindings: dict[str, list[PortBinding]], words: str) -> None:
+def test_wrong_bindings_are_refused_at_create(bindings: dict[str, list[PortBinding]], message: str) -> None:
     with pytest.raises(Rejected) as refused:
         ports.port_requests([], bindings)
-    assert words in refused.value.message
+    assert message in refused.value.message
     assert refused.value.reason is Reason.INVALID
 
 

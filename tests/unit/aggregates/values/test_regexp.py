@@ -19,13 +19,13 @@ SOURCES = ["a+", "(a)|(b)", "[^a ]+", "(.)(é)?", " +"]
 @given(TEXTS, st.lists(st.integers(0, 12), max_size=4))
 def test_results_are_those_of_the_standard_library(string: str, positions: list[int]) -> None:
     for source in SOURCES:
-        ours, theirs = regexp.compile(source), re.compile(source)
-        matches = [(match.start(), match.end(), match.groups()) for match in ours.finditer(string)]
-        assert matches == [(*match.span(), match.groups("")) for match in theirs.finditer(string)]
-        assert ours.sub("-", string) == theirs.sub("-", string)
+        compiled_here, reference = regexp.compile(source), re.compile(source)
+        matches = [(match.start(), match.end(), match.groups()) for match in compiled_here.finditer(string)]
+        assert matches == [(*match.span(), match.groups("")) for match in reference.finditer(string)]
+        assert compiled_here.sub("-", string) == reference.sub("-", string)
         text = regexp.Text(string)
         for position in positions:
-            match, expected = ours.match(text, position), theirs.match(string, position)
+            match, expected = compiled_here.match(text, position), reference.match(string, position)
             assert (match and (match[0], match.end())) == (expected and (expected[0], expected.end()))
     assert regexp.compile(" +").split(string, maxsplit=1) == re.split(" +", string, maxsplit=1)
 

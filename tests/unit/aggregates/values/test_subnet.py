@@ -23,14 +23,14 @@ cidrs = st.builds(
 
 
 def test_networks_take_the_default_pools_in_order_and_then_none_is_left() -> None:
-    taken: list[str] = []
+    subnets: list[str] = []
     for _ in range(31):
-        taken.append(subnet.choose_subnet(taken))
-    assert taken[:2] == ["172.17.0.0/16", "172.18.0.0/16"]
-    assert taken[14:16] == ["172.31.0.0/16", "192.168.0.0/20"]
-    assert taken[-1] == "192.168.240.0/20"
+        subnets.append(subnet.choose_subnet(subnets))
+    assert subnets[:2] == ["172.17.0.0/16", "172.18.0.0/16"]
+    assert subnets[14:16] == ["172.31.0.0/16", "192.168.0.0/20"]
+    assert subnets[-1] == "192.168.240.0/20"
     with pytest.raises(Rejected, match="all predefined address pools have been fully subnetted") as refused:
-        subnet.choose_subnet(taken)
+        subnet.choose_subnet(subnets)
     assert refused.value.reason is Reason.INVALID
 
 
@@ -62,7 +62,7 @@ def test_the_ipv6_pool_is_unique_local_and_pinned_to_the_host() -> None:
 def test_a_chosen_subnet_overlaps_nothing_and_is_the_first_that_does_not(taken: list[str]) -> None:
     pools = [AddressPool(base="172.16.0.0/12", size=20), AddressPool(base="192.168.0.0/16", size=24)]
     every = [net for pool in pools for net in ipaddress.ip_network(pool.base).subnets(new_prefix=pool.size)]
-    free = [net for net in every if not any(net.overlaps(ipaddress.ip_network(each)) for each in taken)]
+    free = [net for net in every if not any(net.overlaps(ipaddress.ip_network(other)) for other in taken)]
     if not free:
         with pytest.raises(Rejected):
             subnet.choose_subnet(taken, pools)
@@ -88,15 +88,15 @@ def test_an_overlapping_subnet_is_refused_in_dockers_words() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("10.0.0.1/24", "it should be 10.0.0.0/24"),
         ("10.0.0.0", "invalid CIDR address"),
         ("nonsense", "invalid CIDR address"),
     ],
 )
-def test_a_wrong_subnet_is_refused(text: str, words: str) -> None:
-    with pytest.raises(Rejected, match=words):
+def test_a_wrong_subnet_is_refused(text: str, message: str) -> None:
+    with pytest.raises(Rejected, match=message):
         subnet.parse_subnet(text)
 
 
@@ -116,9 +116,9 @@ def test_addresses_are_given_one_after_another_and_rest_before_they_are_given_ag
 
 
 def test_the_last_address_is_no_host_and_then_none_is_left() -> None:
-    taken = [f"10.1.0.{last}" for last in range(2, 7)]
+    used_addresses = [f"10.1.0.{last}" for last in range(2, 7)]
     with pytest.raises(Rejected, match="no available addresses on this pool") as refused:
-        subnet.next_address(FRONT, taken, "", "10.1.0.4")
+        subnet.next_address(FRONT, used_addresses, "", "10.1.0.4")
     assert refused.value.reason is Reason.UNAVAILABLE
 
 
@@ -130,7 +130,7 @@ def test_a_range_bounds_what_is_given_but_not_what_may_be_asked_for() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wanted", "reason", "words"),
+    ("address", "reason", "message"),
     [
         ("10.2.0.1", Reason.INVALID, "requested address is out of range"),
         ("fd00::1", Reason.INVALID, "requested address is out of range"),
@@ -141,9 +141,9 @@ def test_a_range_bounds_what_is_given_but_not_what_may_be_asked_for() -> None:
         ("10.1.0", Reason.INVALID, "invalid IPv4 address"),
     ],
 )
-def test_an_address_that_can_not_be_had_is_refused(wanted: str, reason: Reason, words: str) -> None:
-    with pytest.raises(Rejected, match=words) as refused:
-        subnet.next_address(FRONT, ["10.1.0.5"], wanted, "")
+def test_an_address_that_can_not_be_had_is_refused(address: str, reason: Reason, message: str) -> None:
+    with pytest.raises(Rejected, match=message) as refused:
+        subnet.next_address(FRONT, ["10.1.0.5"], address, "")
     assert refused.value.reason is reason
 
 
@@ -156,14 +156,14 @@ def test_the_smallest_subnets_still_have_addresses() -> None:
 @given(st.sets(st.integers(min_value=1, max_value=14)), st.integers(min_value=0, max_value=15))
 def test_a_given_address_is_free_and_the_next_after_the_cursor(used: set[int], cursor: int) -> None:
     pool = Pool(subnet="10.1.0.0/28", gateway="10.1.0.1")
-    taken = [f"10.1.0.{last}" for last in used]
+    used_addresses = [f"10.1.0.{last}" for last in used]
     free = [last for last in range(2, 15) if last not in used]
     if not free:
         with pytest.raises(Rejected):
-            subnet.next_address(pool, taken, "", f"10.1.0.{cursor}")
+            subnet.next_address(pool, used_addresses, "", f"10.1.0.{cursor}")
         return
     expected = next((last for last in free if last > cursor), free[0])
-    assert subnet.next_address(pool, taken, "", f"10.1.0.{cursor}") == f"10.1.0.{expected}"
+    assert subnet.next_address(pool, used_addresses, "", f"10.1.0.{cursor}") == f"10.1.0.{expected}"
 
 
 def test_every_wrong_part_of_an_ipam_configuration_is_named() -> None:

@@ -42,7 +42,7 @@ def test_templates_yield_what_go_yields(text: str, result: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("{{if 1}}", "unexpected EOF"),
         ("{{if 1}}{{else}}{{else}}{{end}}", "unexpected {{else}}"),
@@ -61,15 +61,17 @@ def test_templates_yield_what_go_yields(text: str, result: str) -> None:
         (r"{{/* \"\"}}", "unclosed action"),
     ],
 )
-def test_bad_and_endless_templates_are_refused(text: str, words: str) -> None:
-    with pytest.raises(TemplateError, match=words):
+def test_bad_and_endless_templates_are_refused(text: str, message: str) -> None:
+    with pytest.raises(TemplateError, match=message):
         expand(text)
 
 
 def test_any_text_yields_a_result_or_a_template_error() -> None:
-    words = """}}{{ }}{{ }}{{end if else range with $ $a := = , . .Slot .Labels ( ) | eq lt or len printf "%s" 2 nil"""
-    words += ' define template block break continue slice html urlquery "t"'
+    fragments = (
+        """}}{{ }}{{ }}{{end if else range with $ $a := = , . .Slot .Labels ( ) | eq lt or len printf "%s" 2 nil"""
+    )
+    fragments += ' define template block break continue slice html urlquery "t"'
     random = Random(1)
     for _ in range(5000):
         with contextlib.suppress(TemplateError):
-            expand("{{" + " ".join(random.choices(words.split(), k=random.randrange(7))) + "}}")
+            expand("{{" + " ".join(random.choices(fragments.split(), k=random.randrange(7))) + "}}")

@@ -275,7 +275,7 @@ async def test_denied_and_unknown_are_told_in_dockers_words() -> None:
     with serving(handle) as server:
         name = f"{server.address}/app"
         async with impatient() as client:
-            for tag, words in (
+            for tag, message in (
                 ("denied", f"pull access denied for {name}, repository does not exist or may require 'docker login': "
                            "denied: words of the registry"),
                 ("name_unknown", f"repository {name} not found: name unknown: words of the registry"),
@@ -284,7 +284,7 @@ async def test_denied_and_unknown_are_told_in_dockers_words() -> None:
             ):  # fmt: skip
                 with pytest.raises(DriverError) as refused:
                     await client.manifest(parse(f"{name}:{tag}"), None)
-                assert (refused.value.kind, refused.value.message) == (ErrorKind.NOT_FOUND, words)
+                assert (refused.value.kind, refused.value.message) == (ErrorKind.NOT_FOUND, message)
 
 
 async def test_the_hub_is_asked_through_its_mirror_without_its_password() -> None:
@@ -310,10 +310,10 @@ async def test_what_a_mirror_has_not_got_is_the_hubs_to_say(monkeypatch: pytest.
         answer(request, 403, b'{"errors":[{"code":"DENIED","message":"not for you"}]}')
 
     with serving(nothing) as mirror, serving(denied) as hub:
-        for address, words in (("127.0.0.1:1", "connection refused"), (hub.address, "pull access denied")):
+        for address, message in (("127.0.0.1:1", "connection refused"), (hub.address, "pull access denied")):
             monkeypatch.setattr(policies, "HUB_HOST", address)
             async with impatient(RegistryPolicy(mirrors=(f"http://{mirror.address}",))) as client:
-                with pytest.raises(DriverError, match=words):
+                with pytest.raises(DriverError, match=message):
                     await client.manifest(parse("alpine"), None)
 
 
@@ -325,9 +325,9 @@ async def test_a_registry_that_went_away_is_told_as_one_that_never_was_there() -
         with serving(handle) as registry:
             image = image_on(registry)
             assert await client.tags(image, None) == ("a",)
-        with pytest.raises(DriverError) as gone:
+        with pytest.raises(DriverError) as caught:
             await client.tags(image, None)
-    assert gone.value.message.startswith(f'Get "http://{registry.address}/v2/": dial tcp {registry.address}: ')
+    assert caught.value.message.startswith(f'Get "http://{registry.address}/v2/": dial tcp {registry.address}: ')
 
 
 async def test_tags_are_read_page_by_page() -> None:
@@ -363,12 +363,15 @@ def test_plain_http_is_for_registries_that_are_declared_insecure() -> None:
         ("reg.local:5000", True), ("reg.local:5001", False), ("10.1.2.3:443", True), ("11.1.2.3", False),
     ):  # fmt: skip
         assert is_insecure(policy, host) is insecure, host
-    assert [one.base for one in endpoints(policy, "docker.io")] == [
+    assert [endpoint.base for endpoint in endpoints(policy, "docker.io")] == [
         "https://mirror.example",
         "https://registry-1.docker.io",
     ]
-    assert [one.base for one in endpoints(policy, "10.1.2.3:80")] == ["https://10.1.2.3:80", "http://10.1.2.3:80"]
-    assert [one.base for one in endpoints(policy, "quay.io")] == ["https://quay.io"]
+    assert [endpoint.base for endpoint in endpoints(policy, "10.1.2.3:80")] == [
+        "https://10.1.2.3:80",
+        "http://10.1.2.3:80",
+    ]
+    assert [endpoint.base for endpoint in endpoints(policy, "quay.io")] == ["https://quay.io"]
 
 
 def test_a_client_certificate_without_its_key_is_told(tmp_path: Path) -> None:
@@ -397,14 +400,14 @@ def certificate(directory: Path) -> tuple[Path, Path]:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "registry.test")])
     now = datetime.datetime.now(datetime.UTC)
-    made = (
+    certificate = (
         x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
         .serial_number(1).not_valid_before(now - datetime.timedelta(1)).not_valid_after(now + datetime.timedelta(1))
         .add_extension(x509.SubjectAlternativeName([x509.DNSName("registry.test")]), critical=False)
         .sign(key, hashes.SHA256())
     )  # fmt: skip
     crt, pem = directory / "ca.crt", directory / "server.pem"
-    crt.write_bytes(made.public_bytes(serialization.Encoding.PEM))
+    crt.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
     pem.write_bytes(
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     )
@@ -424,8 +427,8 @@ async def test_tls_trusts_the_hosts_own_certs_d_and_nobody_else(tmp_path: Path) 
         async with RegistryClient(RegistryPolicy(certs_dir=str(tmp_path / "none"))) as client:
             with pytest.raises(DriverError) as refused:
                 await client.manifest(reference, None)
-        words = "tls: failed to verify certificate: x509: certificate signed by unknown authority"
-        assert refused.value.message == f'Get "https://{host}/v2/": {words}'
+        message = "tls: failed to verify certificate: x509: certificate signed by unknown authority"
+        assert refused.value.message == f'Get "https://{host}/v2/": {message}'
         async with RegistryClient(RegistryPolicy(certs_dir=str(tmp_path / "none"), insecure=(host,))) as client:
             assert (await client.manifest(reference, None)).body == MANIFEST
         trusted.mkdir(parents=True)
@@ -456,10 +459,10 @@ async def test_a_token_for_a_push_is_for_writing_and_for_a_mount_also_for_readin
         async with impatient() as client:
             assert await client.mount_blob(image_on(server), descriptor, "other/app", AHAB)
             await client.push_blob(image_on(server), descriptor, source, AHAB)
-    asked = [urllib.parse.urlsplit(path).query for path, _ in server.seen if path.startswith("/token")]
-    scopes = [urllib.parse.parse_qs(query)["scope"][0] for query in asked]
-    own = "repository:library/app:pull,push"
-    assert scopes == [f"{own} repository:other/app:pull", own]
+    queries = [urllib.parse.urlsplit(path).query for path, _ in server.seen if path.startswith("/token")]
+    scopes = [urllib.parse.parse_qs(query)["scope"][0] for query in queries]
+    scope = "repository:library/app:pull,push"
+    assert scopes == [f"{scope} repository:other/app:pull", scope]
 
 
 async def test_a_manifest_is_put_again_when_the_registry_was_busy() -> None:

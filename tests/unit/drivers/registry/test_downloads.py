@@ -48,11 +48,11 @@ async def test_a_refusal_is_told_with_what_the_server_said(status: int, fault: E
 async def test_what_is_no_url_or_nobody_serves_is_refused_in_words() -> None:
     """IMG-16."""
     async with impatient() as client:
-        for url, words in (
+        for url, message in (
             ("ftp://host/x", 'unsupported protocol scheme "ftp"'),
             ("file:///etc/passwd", 'unsupported protocol scheme "file"'),
             ("http:///x", "no Host in request URL"),
             (f"http://127.0.0.1:{free_port()}/x", "connect: connection refused"),
         ):
-            with pytest.raises(DriverError, match=words):
+            with pytest.raises(DriverError, match=message):
                 await read(client, url)

@@ -23,10 +23,10 @@ async def test_a_search_asks_for_the_term_and_gives_what_was_found() -> None:
 
     with serving(handle) as server:
         async with impatient() as client:
-            found = await client.search(server.address, "a b&c", 25, AHAB)
+            actual = await client.search(server.address, "a b&c", 25, AHAB)
         assert [path for path, _ in server.seen] == ["/v1/search?q=a+b%26c&n=25"]
         assert "Authorization" not in server.seen[0][1], "nobody asked for it"
-    assert found == (
+    assert actual == (
         SearchResult(name="white/whale", description="big", star_count=7, is_official=False, is_automated=True),
     )
 
@@ -47,18 +47,18 @@ async def test_credentials_go_to_who_demands_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "body", "words"),
+    ("status", "body", "message"),
     [
         (404, b"{}", "unexpected status code 404"),
         (200, b"<html>", "error decoding registry search results"),
         (200, b'{"results": [{"star_count": "many"}]}', "error decoding registry search results"),
     ],
 )
-async def test_what_is_no_answer_is_refused(status: int, body: bytes, words: str) -> None:
+async def test_what_is_no_answer_is_refused(status: int, body: bytes, message: str) -> None:
     """IMG-17."""
     with serving(lambda request: answer(request, status, body)) as server:
         async with impatient() as client:
-            with pytest.raises(DriverError, match=words) as refused:
+            with pytest.raises(DriverError, match=message) as refused:
                 await client.search(server.address, "whale", 1, None)
     assert refused.value.kind is ErrorKind.SYSTEM
 

@@ -30,21 +30,21 @@ class ResumingRegistry:
 
     def __call__(self, request: Any) -> None:
         length = int(request.headers.get("Content-Length") or 0)
-        taken = min(length, self.breaks.pop(0)) if self.breaks and request.command == "PATCH" else length
-        body = request.rfile.read(taken)
-        self.asked.append((request.command, request.headers.get("Content-Range", ""), taken))
+        accepted = min(length, self.breaks.pop(0)) if self.breaks and request.command == "PATCH" else length
+        body = request.rfile.read(accepted)
+        self.asked.append((request.command, request.headers.get("Content-Range", ""), accepted))
         place = {"Location": f"/v2/library/app/blobs/uploads/1?n={len(self.asked)}"}
         if request.command == "POST":
             self.has = b""
             return answer(request, 202, **place)
         if request.command == "GET":
-            told = {"Range": f"0-{max(len(self.has) - 1, 0)}", **place}
-            return answer(request, 204, **told) if self.states else answer(request, 404)
+            headers = {"Range": f"0-{max(len(self.has) - 1, 0)}", **place}
+            return answer(request, 204, **headers) if self.states else answer(request, 404)
         if request.command == "PATCH" and request.headers.get("Content-Range") and self.refuses:
             self.refuses -= 1
             return answer(request, 416)
         self.has += body
-        if taken < length:
+        if accepted < length:
             request.close_connection = True
             return None
         return answer(request, 202 if request.command == "PATCH" else 201, **place)
@@ -69,7 +69,7 @@ async def test_a_broken_upload_goes_on_from_what_the_registry_has() -> None:
     registry = ResumingRegistry([2_000_000, 1_000_000, 500_000, 500_000, 500_000, 500_000])
     await upload_large(registry)
     assert registry.has == LARGE
-    sent = sum(taken for method, _, taken in registry.asked if method in ("PATCH", "PUT"))
+    sent = sum(accepted for method, _, accepted in registry.asked if method in ("PATCH", "PUT"))
     assert sent == len(LARGE), "no byte twice"
     ranges = [span for method, span, _ in registry.asked if method == "PATCH"]
     assert ranges[:3] == ["", f"2000000-{len(LARGE) - 1}", f"3000000-{len(LARGE) - 1}"]

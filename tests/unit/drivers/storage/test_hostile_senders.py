@@ -42,11 +42,11 @@ async def trees(tmp_path: Path) -> AsyncIterator[LinuxBuildTrees]:
 
 
 def entry(path: str, mode: int = stat.S_IFREG | 0o644, link: str = "", **fields: object) -> bytes:
-    found = Entry()
-    found.path, found.mode, found.link = os.fsencode(path), mode, os.fsencode(link)
+    built = Entry()
+    built.path, built.mode, built.link = os.fsencode(path), mode, os.fsencode(link)
     for name, value in fields.items():
-        setattr(found, name, value)
-    return packets.framed(packets.STAT, entry=packets.encoded(found))
+        setattr(built, name, value)
+    return packets.framed(packets.STAT, entry=packets.encoded(built))
 
 
 def context(*stats: bytes, files: int = 1) -> list[bytes]:
@@ -97,9 +97,9 @@ async def test_a_sender_can_not_say_what_a_files_digest_is(trees: LinuxBuildTree
 async def test_random_packets_fail_their_own_transfer(trees: LinuxBuildTrees, tmp_path: Path) -> None:
     """BLD-08: with changed bytes, and packets that are lost, duplicated or out of order."""
     chance = random.Random(22)
-    whole = context(entry("f", size=4), entry("d", FOLDER), entry("d/g", size=4), entry("l", LINK, "f"), files=4)
+    intact = context(entry("f", size=4), entry("d", FOLDER), entry("d/g", size=4), entry("l", LINK, "f"), files=4)
     for number in range(60):
-        sent = [bytearray(message) for message in whole]
+        sent = [bytearray(message) for message in intact]
         for _ in range(chance.randint(1, 3)):
             place = chance.randrange(len(sent))
             match chance.randrange(4):

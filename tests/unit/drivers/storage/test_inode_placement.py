@@ -128,10 +128,10 @@ def test_removing_a_tree_reports_each_inode(tmp_path: Path) -> None:
     (tmp_path / "tree" / "below" / "file").touch()
     (tmp_path / "tree" / "link").symlink_to("/")
     expected = sorted(os.lstat(path).st_ino for path in (tmp_path / "tree").rglob("*"))
-    told: list[int] = []
+    counts: list[int] = []
     directory = os.open(tmp_path, os.O_RDONLY)
-    remove_tree(directory, b"tree", told.append)
+    remove_tree(directory, b"tree", counts.append)
     os.close(directory)
-    assert sorted(told) == expected
-    assert len(told) == 3
+    assert sorted(counts) == expected
+    assert len(counts) == 3
     assert not os.listdir(tmp_path)

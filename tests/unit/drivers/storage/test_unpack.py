@@ -117,9 +117,9 @@ def test_every_kind_of_file_keeps_its_attributes(tmp_path: Path) -> None:
     )
     root = tmp_path / "root"
     unpacker = unpack(entries, root)
-    found = os.stat(root / "f")
-    assert (stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid) == (0o4751, 3_000_000_000, 7)
-    assert (found.st_mtime_ns, found.st_nlink) == (1_000_000_005, 2)
+    file_stat = os.stat(root / "f")
+    assert (stat.S_IMODE(file_stat.st_mode), file_stat.st_uid, file_stat.st_gid) == (0o4751, 3_000_000_000, 7)
+    assert (file_stat.st_mtime_ns, file_stat.st_nlink) == (1_000_000_005, 2)
     assert os.listxattr(root / "f") == ["user.note"]
     assert (stat.S_IMODE(os.stat(root / "d").st_mode), os.stat(root / "d").st_mtime) == (0o3777, 42)
     assert os.stat(root / "null").st_rdev == os.makedev(1, 3)
@@ -174,9 +174,9 @@ def test_sparse_files_of_gnu_tar_are_unpacked_complete_and_sparse(tmp_path: Path
     (source / "after").write_text("next")
     packed = subprocess.run(["tar", "-S", "-C", source, "-c", *how, "sparse", "after"], capture_output=True, check=True)
     unpack(packed.stdout, tmp_path / "root", step=10_007)
-    made = tmp_path / "root/sparse"
-    assert made.read_bytes() == (source / "sparse").read_bytes()
-    assert os.stat(made).st_blocks * 512 < 2_000_000
+    unpacked = tmp_path / "root/sparse"
+    assert unpacked.read_bytes() == (source / "sparse").read_bytes()
+    assert os.stat(unpacked).st_blocks * 512 < 2_000_000
     assert (tmp_path / "root/after").read_text() == "next"
 
 
@@ -227,14 +227,14 @@ def test_a_damaged_archive_is_refused(data: bytes, tmp_path: Path) -> None:
 
 def test_random_damage_never_ends_in_anything_but_a_refusal(tmp_path: Path) -> None:
     """A small fuzz test: after any change of the bytes, the result is files, a refusal or an error of the kernel."""
-    whole = archive(
+    intact = archive(
         ("d", DIR), ("d/f", {"data": b"x" * 700, "pax_headers": {"SCHILY.xattr.user.a": "b"}}),
         ("l", {**LINK, "linkname": "d"}), ("l/g", {}), ("n" * 150, {}),
         ("h", {"type": tarfile.LNKTYPE, "linkname": "d/f"}),
     )  # fmt: skip
     rng = random.Random(7)
     for number in range(300):
-        data = bytearray(whole)
+        data = bytearray(intact)
         for _ in range(rng.randrange(1, 6)):
             data[rng.randrange(len(data))] = rng.randrange(256)
         try:
@@ -245,13 +245,13 @@ def test_random_damage_never_ends_in_anything_but_a_refusal(tmp_path: Path) -> N
 
 def test_an_archive_without_its_last_padding_is_accepted(tmp_path: Path) -> None:
     """BLD-01: the docker CLI sends such a context if the Dockerfile is outside of it."""
-    whole = archive(("a", {}), ("b", {}), data=b"text")
-    end = whole.rindex(b"text") + len(b"text")
+    intact = archive(("a", {}), ("b", {}), data=b"text")
+    end = intact.rindex(b"text") + len(b"text")
     for step in (65_536, 7):
-        unpack(whole[:end], tmp_path / str(step), Rules(layer=False), step)
+        unpack(intact[:end], tmp_path / str(step), Rules(layer=False), step)
         assert (tmp_path / str(step) / "b").read_bytes() == b"text"
     with pytest.raises(TarError):
-        unpack(whole[: end - 1], tmp_path / "cut")
+        unpack(intact[: end - 1], tmp_path / "cut")
 
 
 def test_a_sparse_map_of_more_than_a_mebibyte_is_refused(tmp_path: Path) -> None:

@@ -79,10 +79,10 @@ async def engine_of(
 
 async def refusal_of(engine: TestEngine, stub: Stub) -> str:
     """Return the error of the pull: a status before the stream, or the error at its end."""
-    status, told = await engine.ask("POST", pull(f"{stub.address}/library/app", "1"))
+    status, answer = await engine.ask("POST", pull(f"{stub.address}/library/app", "1"))
     if status != 200:
-        return str(told["message"])
-    last = told if isinstance(told, dict) else json.loads(told.splitlines()[-1])
+        return str(answer["message"])
+    last = answer if isinstance(answer, dict) else json.loads(answer.splitlines()[-1])
     assert last["errorDetail"]["message"] == last["error"]
     return str(last["error"])
 
@@ -157,7 +157,7 @@ def gone(request: Any, body: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("handle", "words"),
+    ("handle", "message"),
     [
         (wrong_digest, f"filesystem layer verification failed for digest {LAYER['digest']}"),
         (short, "unexpected EOF"),
@@ -168,11 +168,11 @@ def gone(request: Any, body: bytes) -> None:
     ],
 )
 async def test_an_unavailable_layer_fails_the_pull(
-    tmp_path: Path, handle: Callable[[Any, bytes], None], words: str
+    tmp_path: Path, handle: Callable[[Any, bytes], None], message: str
 ) -> None:
     """IMG-04, IMG-05."""
     async with engine_of(tmp_path, GOOD, of_layer(handle)) as (engine, stub):
-        assert words in await refusal_of(engine, stub)
+        assert message in await refusal_of(engine, stub)
         others = sum(len(blob) for blob in GOOD.blobs.values()) - LAYER["size"] + len(GOOD.manifest)
         # Sockets buffer more than the client reads before it closes the connection.
         assert stub.sent < others + ATTEMPTS * (LAYER["size"] + (8 << 20)) + (64 << 10)
@@ -209,7 +209,7 @@ def promised_otherwise(request: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("handle", "words"),
+    ("handle", "message"),
     [
         (huge, "longer than 4194304 bytes"),
         (schema1, "schema"),
@@ -220,22 +220,22 @@ def promised_otherwise(request: Any) -> None:
     ],
 )
 async def test_an_invalid_manifest_is_refused_before_anything_is_fetched(
-    tmp_path: Path, handle: Callable[[Any], None], words: str
+    tmp_path: Path, handle: Callable[[Any], None], message: str
 ) -> None:
     """IMG-04."""
     async with engine_of(tmp_path, GOOD, of_manifest(handle)) as (engine, stub):
-        told = await refusal_of(engine, stub)
-        assert words in told, told
+        answer = await refusal_of(engine, stub)
+        assert message in answer, answer
         assert stub.sent < 4 * (8 << 20), "a manifest ends at its limit"
         await check_store(engine)
 
 
 async def test_a_refused_token_is_reported_and_not_requested_endlessly(tmp_path: Path) -> None:
     """IMG-03."""
-    asked: list[str] = []
+    paths: list[str] = []
 
     def instead(request: Any, stub: Stub) -> bool:
-        asked.append(request.path)
+        paths.append(request.path)
         if request.path.startswith("/token"):
             answer(request, 403, b'{"details":"not for you"}')
         else:
@@ -245,7 +245,7 @@ async def test_a_refused_token_is_reported_and_not_requested_endlessly(tmp_path:
 
     async with engine_of(tmp_path, GOOD, instead) as (engine, stub):
         assert "not for you" in await refusal_of(engine, stub)
-        assert len(asked) == 2
+        assert len(paths) == 2
         await check_store(engine)
 
 
@@ -268,15 +268,15 @@ def bad_layers() -> Iterator[tuple[str, bytes, str]]:
     yield "noise", b"\xff" * 10_240, "invalid tar header"
 
 
-@pytest.mark.parametrize(("layer", "words"), [pytest.param(*rest, id=name) for name, *rest in bad_layers()])
-async def test_a_layer_that_is_hostile_or_damaged_is_refused(tmp_path: Path, layer: bytes, words: str) -> None:
+@pytest.mark.parametrize(("layer", "message"), [pytest.param(*rest, id=name) for name, *rest in bad_layers()])
+async def test_a_layer_that_is_hostile_or_damaged_is_refused(tmp_path: Path, layer: bytes, message: str) -> None:
     """IMG-22: its digests are right, but its content is invalid."""
     image = image_of(layer_of({"bin": None}), layer)
     async with engine_of(tmp_path / "engine", image, as_it_is) as (engine, stub):
-        told = await refusal_of(engine, stub)
-        assert words in told, told
+        answer = await refusal_of(engine, stub)
+        assert message in answer, answer
         await check_store(engine)
-    assert [each.name for each in tmp_path.iterdir()] == ["engine"]
+    assert [path.name for path in tmp_path.iterdir()] == ["engine"]
 
 
 async def test_data_after_the_end_of_a_layer_is_read_and_not_kept(tmp_path: Path) -> None:

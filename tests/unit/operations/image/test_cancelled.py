@@ -43,8 +43,8 @@ async def build(engine: TestEngine, nursery: trio.Nursery) -> Operation:
     await nursery.start(builder.run, 0)
     builds = await builder.load()
     context = layer_of({"Dockerfile": b"FROM scratch\nCOPY f /f\nCOPY f /g\n", "f": b"text"})
-    wish = ArchiveBuild(options={"filename": "Dockerfile"}, names=(NAME,))
-    return lambda: builds.build_archive(wish, once(context), ignore, CAUSE)
+    request = ArchiveBuild(options={"filename": "Dockerfile"}, names=(NAME,))
+    return lambda: builds.build_archive(request, once(context), ignore, CAUSE)
 
 
 async def commit(engine: TestEngine, _: trio.Nursery) -> Operation:

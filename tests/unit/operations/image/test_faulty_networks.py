@@ -61,27 +61,31 @@ async def test_a_pull_completes_or_reports_an_error_and_the_next_succeeds(
     registry: TestRegistry, tmp_path: Path, seed: str
 ) -> None:
     """IMG-05, IMG-30."""
-    told: list[str] = []
+    outcomes: list[str] = []
     with faulty_proxy(registry.address, seed, rate=0.6) as proxy:
         async with RegistryClient(RegistryPolicy(), backoff_s=(0.0,) * 4, silence_s=1.5) as client:
             async with running_engine(tmp_path, registry_port=client) as engine:
 
-                async def one(number: int) -> None:
-                    told.append(await outcome_of(engine, f"{proxy.address}/app", number))
+                async def pull_one(number: int) -> None:
+                    outcomes.append(await outcome_of(engine, f"{proxy.address}/app", number))
 
                 with trio.fail_after(120):
                     async with trio.open_nursery() as nursery:
                         for number in range(PULLS):
-                            nursery.start_soon(one, number)
+                            nursery.start_soon(pull_one, number)
                 await check_store(engine)
                 proxy.rate = 0
                 proxy.cut()
                 for number in range(PULLS):
-                    assert not (last := await outcome_of(engine, f"{proxy.address}/app", number)), (seed, told, last)
+                    assert not (last := await outcome_of(engine, f"{proxy.address}/app", number)), (
+                        seed,
+                        outcomes,
+                        last,
+                    )
                 await check_store(engine)
                 for number, image in enumerate(IMAGES):
-                    status, shown = await engine.ask("GET", f"/images/{proxy.address}/app:{number}/json")
-                    assert (status, shown["Id"]) == (200, image.image_id)
+                    status, inspected = await engine.ask("GET", f"/images/{proxy.address}/app:{number}/json")
+                    assert (status, inspected["Id"]) == (200, image.image_id)
                 assert engine.reactor_context.application.live(TRANSFER) == (), "no lease is left of what is whole"
                 assert (await engine.storage.layers.inventory()).partial == ()
 

@@ -41,8 +41,8 @@ def multi(registry: MemoryRegistry, tag: str = "latest", **more: TestImage) -> s
 
 
 async def listed(engine: TestEngine, query: str = "") -> list[Any]:
-    _, found = await engine.ask("GET", f"/images/json?{query}")
-    return list(found)
+    _, listed = await engine.ask("GET", f"/images/json?{query}")
+    return list(listed)
 
 
 async def both(engine: TestEngine) -> None:
@@ -63,22 +63,22 @@ async def test_a_name_stays_with_the_platform_that_runs_here(tmp_path: Path) -> 
         assert (entry["Id"], entry["RepoTags"]) == (AMD64.image_id, ["multi:latest"])
         assert entry["RepoDigests"] == [f"multi@{index}"]
         assert entry["Descriptor"]["digest"] == index
-        told = {each["ImageData"]["Platform"]["architecture"]: each for each in entry["Manifests"]}
+        manifests = {manifest["ImageData"]["Platform"]["architecture"]: manifest for manifest in entry["Manifests"]}
         for architecture, image in (("amd64", AMD64), ("arm64", ARM64)):
-            each = told[architecture]
-            assert (each["ID"], each["Kind"], each["Available"]) == (digest(image.manifest), "image", True)
+            manifest = manifests[architecture]
+            assert (manifest["ID"], manifest["Kind"], manifest["Available"]) == (digest(image.manifest), "image", True)
             blobs = len(image.manifest) + sum(len(blob) for blob in image.blobs.values())
-            unpacked = each["ImageData"]["Size"]["Unpacked"]
-            assert each["Size"] == {"Content": blobs, "Total": blobs + unpacked}
-        assert {one["Id"] for one in await listed(engine, "all=1")} == {AMD64.image_id, ARM64.image_id}
+            unpacked = manifest["ImageData"]["Size"]["Unpacked"]
+            assert manifest["Size"] == {"Content": blobs, "Total": blobs + unpacked}
+        assert {row["Id"] for row in await listed(engine, "all=1")} == {AMD64.image_id, ARM64.image_id}
         assert await listed(engine, 'filters={"dangling":["true"]}') == []
-        _, shown = await engine.ask("GET", f"/images/multi/json?platform={ARM}")
-        assert (shown["Id"], shown["Architecture"]) == (ARM64.image_id, "arm64")
-        assert shown["Descriptor"]["digest"] == digest(ARM64.manifest)
-        assert shown["Descriptor"]["platform"] == {"os": "linux", "architecture": "arm64"}
+        _, inspected = await engine.ask("GET", f"/images/multi/json?platform={ARM}")
+        assert (inspected["Id"], inspected["Architecture"]) == (ARM64.image_id, "arm64")
+        assert inspected["Descriptor"]["digest"] == digest(ARM64.manifest)
+        assert inspected["Descriptor"]["platform"] == {"os": "linux", "architecture": "arm64"}
         assert (await engine.ask("GET", f"/images/multi/history?platform={ARM}"))[1][0]["Id"] == ARM64.image_id
-        _, shown = await engine.ask("GET", "/images/multi/json?manifests=1")
-        assert [each["Available"] for each in shown["Manifests"]] == [True, True]
+        _, inspected = await engine.ask("GET", "/images/multi/json?manifests=1")
+        assert [manifest["Available"] for manifest in inspected["Manifests"]] == [True, True]
 
 
 async def test_the_platform_that_runs_here_takes_the_name_when_it_comes(tmp_path: Path) -> None:
@@ -88,9 +88,9 @@ async def test_the_platform_that_runs_here_takes_the_name_when_it_comes(tmp_path
     async with running_engine(tmp_path, registry_port=registry) as engine:
         for tag in ("latest", index):
             await engine.lines("POST", pull("multi", tag, platform="linux/arm64"))
-            assert [one["Id"] for one in await listed(engine)] == [ARM64.image_id]
+            assert [row["Id"] for row in await listed(engine)] == [ARM64.image_id]
             await engine.lines("POST", pull("multi", tag))
-            assert [one["Id"] for one in await listed(engine)] == [AMD64.image_id]
+            assert [row["Id"] for row in await listed(engine)] == [AMD64.image_id]
             await engine.ask("DELETE", f"/images/{AMD64.image_id}?force=1")
             assert await listed(engine, "all=1") == []
             assert (await engine.storage.layers.inventory()).blobs == ()
@@ -106,8 +106,8 @@ async def test_a_removal_and_a_prune_take_the_parts_with_the_name(tmp_path: Path
         assert pruned["ImagesDeleted"] is None
         await engine.ask("POST", "/images/multi/tag?repo=other")
         await engine.ask("DELETE", "/images/multi")
-        _, shown = await engine.ask("GET", f"/images/other/json?platform={ARM}")
-        assert shown["Id"] == ARM64.image_id
+        _, inspected = await engine.ask("GET", f"/images/other/json?platform={ARM}")
+        assert inspected["Id"] == ARM64.image_id
         _, records = await engine.ask("DELETE", "/images/other")
         assert {"Deleted": AMD64.image_id} in records
         assert {"Deleted": ARM64.image_id} in records
@@ -136,7 +136,7 @@ async def test_single_platforms_are_removed_and_the_name_stays_with_the_others(t
         assert (entry["Id"], entry["RepoTags"]) == (ARM64.image_id, ["multi:latest"])
         assert (entry["RepoDigests"], entry["Descriptor"]["digest"]) == ([f"multi@{index}"], index)
         await engine.lines("POST", pull("multi"))
-        assert [one["Id"] for one in await listed(engine)] == [AMD64.image_id]
+        assert [row["Id"] for row in await listed(engine)] == [AMD64.image_id]
         _, records = await engine.ask("DELETE", f"/images/multi?force=1&platforms={ARM}&platforms={amd}")
         assert {"Untagged": "multi:latest"} in records
         assert await listed(engine, "all=1") == []
@@ -158,8 +158,8 @@ async def test_a_complete_index_is_pushed_with_all_its_images(tmp_path: Path) ->
         for image in (AMD64, ARM64):
             assert registry.manifests[f"{REPOSITORY}:{digest(image.manifest)}"] == (image.media_type, image.manifest)
         assert registry.holdings[REPOSITORY] == {*AMD64.blobs, *ARM64.blobs}
-        _, shown = await engine.ask("GET", f"/images/{REPOSITORY}/json")
-        assert f"{REPOSITORY}@{index}" in shown["RepoDigests"]
+        _, inspected = await engine.ask("GET", f"/images/{REPOSITORY}/json")
+        assert f"{REPOSITORY}@{index}" in inspected["RepoDigests"]
 
 
 async def test_an_incomplete_index_pushes_one_image_with_a_notice(tmp_path: Path) -> None:
@@ -197,8 +197,8 @@ async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Pat
         await engine.lines("POST", pull("multi", platform="linux/arm64"))
         await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
         assert (await push(engine))[-1]["aux"]["Digest"] == index
-        _, shown = await engine.ask("GET", "/images/multi/json?platform=" + ARM.replace("arm64", "amd64"))
-        assert shown["Id"] == AMD64.image_id
+        _, inspected = await engine.ask("GET", "/images/multi/json?platform=" + ARM.replace("arm64", "amd64"))
+        assert inspected["Id"] == AMD64.image_id
 
 
 async def test_a_tag_that_stands_for_a_newer_index_leaves_the_old_parts_dangling(tmp_path: Path) -> None:
@@ -210,12 +210,12 @@ async def test_a_tag_that_stands_for_a_newer_index_leaves_the_old_parts_dangling
         await both(engine)
         registry.push_index(NAME, "latest", {"linux/amd64": newer, "linux/arm64": ARM64})
         await engine.lines("POST", pull("multi"))
-        rows = {one["Id"]: one["RepoTags"] for one in await listed(engine)}
+        rows = {row["Id"]: row["RepoTags"] for row in await listed(engine)}
         assert rows == {newer.image_id: ["multi:latest"], AMD64.image_id: []}
         _, pruned = await engine.ask("POST", "/images/prune")
         assert {"Deleted": AMD64.image_id} in pruned["ImagesDeleted"]
-        _, shown = await engine.ask("GET", f"/images/multi/json?platform={ARM}")
-        assert shown["Id"] == ARM64.image_id
+        _, inspected = await engine.ask("GET", f"/images/multi/json?platform={ARM}")
+        assert inspected["Id"] == ARM64.image_id
 
 
 async def saved(engine: TestEngine, query: str) -> bytes:
@@ -238,17 +238,17 @@ async def test_an_index_is_saved_loaded_and_pushed_with_the_digest_it_had(tmp_pa
         await both(engine)
         archive = await saved(engine, "names=multi")
         assert await saved(engine, "names=multi") == archive
-        found = members(archive)
-        (entry,) = json.loads(found["index.json"])["manifests"]
+        files = members(archive)
+        (entry,) = json.loads(files["index.json"])["manifests"]
         assert (entry["digest"], entry["annotations"]["io.containerd.image.name"]) == (index, f"{NAME}:latest")
-        (table,) = json.loads(found["manifest.json"])
+        (table,) = json.loads(files["manifest.json"])
         assert (table["Config"][13:], table["RepoTags"]) == (AMD64.image_id[7:], ["multi:latest"])
     async with running_engine(tmp_path / "two", registry_port=registry) as engine:
         lines = await engine.lines("POST", "/images/load", archive)
         assert [line["stream"] for line in lines] == ["Loaded image: multi:latest\n"]
         (row,) = await listed(engine, "manifests=1")
         assert (row["Id"], row["Descriptor"]["digest"]) == (AMD64.image_id, index)
-        assert [one["Available"] for one in row["Manifests"]] == [True, True, False]
+        assert [manifest["Available"] for manifest in row["Manifests"]] == [True, True, False]
         await engine.lines("POST", pull("multi", platform="linux/s390x"))
         await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
         assert (await push(engine))[-1]["aux"]["Digest"] == index
@@ -258,25 +258,25 @@ async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """IMG-14, IMG-15: one as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()
     index = multi(registry)
-    mine = ARM.replace("arm64", "amd64")
+    native = ARM.replace("arm64", "amd64")
     async with running_engine(tmp_path / "one", registry_port=registry) as engine:
         await both(engine)
         everything = await saved(engine, "names=multi")
         archive = await saved(engine, f"names=multi&platform={ARM}")
         (entry,) = json.loads(members(archive)["index.json"])["manifests"]
         assert entry["digest"] == digest(ARM64.manifest)
-        two = members(await saved(engine, f"names=multi&platform={ARM}&platform={mine}"))
+        two = members(await saved(engine, f"names=multi&platform={ARM}&platform={native}"))
         (entry,) = json.loads(two["index.json"])["manifests"]
         assert entry["digest"] == index
         missing = ARM.replace("arm64", "s390x")
         assert (await engine.ask("GET", f"/images/get?names=multi&platform={missing}"))[0] == 404
-        assert (await engine.ask("GET", f"/v1.51/images/get?names=multi&platform={ARM}&platform={mine}"))[0] == 400
+        assert (await engine.ask("GET", f"/v1.51/images/get?names=multi&platform={ARM}&platform={native}"))[0] == 400
     async with running_engine(tmp_path / "two", registry_port=registry) as engine:
-        lines = await engine.lines("POST", f"/images/load?platform={mine}", archive)
+        lines = await engine.lines("POST", f"/images/load?platform={native}", archive)
         assert "not for linux/amd64" in lines[-1]["error"]
         assert await listed(engine, "all=1") == []
         assert "error" not in (await engine.lines("POST", f"/images/load?platform={ARM}", everything))[-1]
-        assert [one["Id"] for one in await listed(engine, "all=1")] == [ARM64.image_id]
+        assert [row["Id"] for row in await listed(engine, "all=1")] == [ARM64.image_id]
 
 
 def test_an_archive_whose_indexes_multiply_each_other_is_refused(tmp_path: Path) -> None:
@@ -284,11 +284,11 @@ def test_an_archive_whose_indexes_multiply_each_other_is_refused(tmp_path: Path)
         entry = {"mediaType": media_type, "digest": digest(body), "size": len(body)}
         return json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [entry] * 400}).encode()
 
-    image, found = on("amd64", BASE), []
+    image, collected = on("amd64", BASE), []
     inner = repeating(image.manifest, image.media_type)
     files = {"oci-layout": b"{}", "index.json": repeating(inner, OCI_INDEX), "a": inner, "b": image.manifest}
     for name, body in (files | image.blobs).items():
         (tmp_path / name).write_bytes(body)
-        found.append({"name": name, "file": tmp_path / name, "digest": digest(body), "size": len(body)})
+        collected.append({"name": name, "file": tmp_path / name, "digest": digest(body), "size": len(body)})
     with pytest.raises(Rejected, match="too often"):
-        find_images(Archive(found))
+        find_images(Archive(collected))

@@ -44,11 +44,11 @@ async def test_a_docker_archive_is_loaded_with_its_names(tmp_path: Path, wrap: o
             {"stream": "Loaded image: busybox:1.36\n"},
             {"stream": "Loaded image: mine:v1\n"},
         ]
-        _, shown = await engine.ask("GET", "/images/mine:v1/json")
-        assert shown["Id"] == image.image_id
-        assert shown["RepoTags"] == ["busybox:1.36", "mine:v1"]
-        assert shown["RootFS"]["Layers"] == image.diff_ids
-        tree = Path(shown["GraphDriver"]["Data"]["UpperDir"])
+        _, inspected = await engine.ask("GET", "/images/mine:v1/json")
+        assert inspected["Id"] == image.image_id
+        assert inspected["RepoTags"] == ["busybox:1.36", "mine:v1"]
+        assert inspected["RootFS"]["Layers"] == image.diff_ids
+        tree = Path(inspected["GraphDriver"]["Data"]["UpperDir"])
         assert (tree / "etc/motd").read_bytes() == b"hello\n"
         assert engine.reactor_context.application.live(TRANSFER) == ()
         assert await engine.images.collect() == 0, "nothing is left that is not the image's"
@@ -82,7 +82,7 @@ async def test_an_invalid_archive_is_refused_and_leaves_nothing(tmp_path: Path, 
         assert lines[-1]["error"] == lines[-1]["errorDetail"]["message"] != "", "told in the stream, as dockerd does"
         inventory = await engine.storage.layers.inventory()
         assert (inventory.blobs, inventory.layers) == ((), ())
-        events = [one.event for one in engine.reactor_context.application.read(0, 100)]
+        events = [recorded.event for recorded in engine.reactor_context.application.read(0, 100)]
         assert isinstance(events[-1], TransferFailed)
 
 
@@ -101,10 +101,10 @@ async def test_an_archive_may_come_in_chunks(tmp_path: Path, wrap: Callable[[byt
     """IMG-15: the docker CLI sends it this way, because it does not know the length."""
     body = wrap(image_of(BASE, layer_of({"noise": os.urandom(700_000)})).docker_archive("mine:v1"))
     async with running_engine(tmp_path) as engine:
-        status, _, told = await engine.served.ask(
+        status, _, answer = await engine.served.ask(
             "POST", "/images/load", body=iter([body[at : at + 30_001] for at in range(0, len(body), 30_001)])
         )
-        assert (status, json.loads(told)) == (200, {"stream": "Loaded image: mine:v1\n"})
+        assert (status, json.loads(answer)) == (200, {"stream": "Loaded image: mine:v1\n"})
 
 
 @pytest.mark.parametrize("chunked", [True, False])
@@ -127,8 +127,8 @@ async def test_a_client_that_leaves_in_the_middle_of_its_archive_leaves_nothing(
             return read_all(sock)
 
     async with running_engine(tmp_path) as engine:
-        told = await in_thread(lambda: talk(engine.served.path))
-        assert told.startswith(b"HTTP/1.1 400 ") == polite
+        answer = await in_thread(lambda: talk(engine.served.path))
+        assert answer.startswith(b"HTTP/1.1 400 ") == polite
         await engine.until(
             lambda: isinstance([*engine.reactor_context.application.read(0, 100)][-1].event, TransferFailed)
         )
@@ -142,7 +142,7 @@ async def test_a_client_that_leaves_in_the_middle_of_its_archive_leaves_nothing(
 async def test_a_saved_image_loads_elsewhere_with_the_same_digests(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     image = image_of(BASE, TOP)
-    found = registry.push("docker.io/library/alpine", "3", image)
+    manifest_digest = registry.push("docker.io/library/alpine", "3", image)
     async with running_engine(tmp_path / "one", registry_port=registry) as engine:
         await engine.lines("POST", "/images/create?fromImage=alpine&tag=3")
         await engine.ask("POST", "/images/alpine:3/tag?repo=mine&tag=v1")
@@ -152,7 +152,7 @@ async def test_a_saved_image_loads_elsewhere_with_the_same_digests(tmp_path: Pat
         status, answer = await engine.ask("GET", "/images/nothing/get")
         assert (status, answer["message"]) == (404, "No such image: nothing:latest")
     names = tarfile.TarFile(fileobj=io.BytesIO(archive)).getnames()
-    assert {"index.json", "manifest.json", "oci-layout", f"blobs/sha256/{found[7:]}"} <= set(names)
+    assert {"index.json", "manifest.json", "oci-layout", f"blobs/sha256/{manifest_digest[7:]}"} <= set(names)
     async with running_engine(tmp_path / "two") as engine:
         lines = await engine.lines("POST", "/images/load", archive, headers=TAR)
         assert sorted(line["stream"] for line in lines) == [
@@ -165,7 +165,7 @@ async def test_a_saved_image_loads_elsewhere_with_the_same_digests(tmp_path: Pat
             digest(image.blobs[entry["digest"]]) for entry in json.loads(image.manifest)["layers"]
         ]
         _, again = await engine.ask("GET", "/images/mine:v1/get")
-        assert f"blobs/sha256/{found[7:]}" in tarfile.TarFile(fileobj=io.BytesIO(again)).getnames()
+        assert f"blobs/sha256/{manifest_digest[7:]}" in tarfile.TarFile(fileobj=io.BytesIO(again)).getnames()
 
 
 async def test_an_import_becomes_an_image_with_the_changes_asked_for(tmp_path: Path) -> None:
@@ -178,12 +178,12 @@ async def test_an_import_becomes_an_image_with_the_changes_asked_for(tmp_path: P
         )  # fmt: skip
         lines = await engine.lines("POST", f"/images/create?{query}", BASE, headers=TAR)
         identifier = lines[-1]["status"]
-        _, shown = await engine.ask("GET", "/images/mine:v1/json")
-        assert shown["Id"] == identifier
-        assert shown["Config"] == {"Cmd": ["/bin/sh"], "Env": ["A=1"]}
-        assert shown["Comment"] == "from a tar"
-        assert shown["RootFS"]["Layers"] == [digest(BASE)]
-        assert Path(shown["GraphDriver"]["Data"]["UpperDir"], "bin/sh").stat().st_size == 50_002
+        _, inspected = await engine.ask("GET", "/images/mine:v1/json")
+        assert inspected["Id"] == identifier
+        assert inspected["Config"] == {"Cmd": ["/bin/sh"], "Env": ["A=1"]}
+        assert inspected["Comment"] == "from a tar"
+        assert inspected["RootFS"]["Layers"] == [digest(BASE)]
+        assert Path(inspected["GraphDriver"]["Data"]["UpperDir"], "bin/sh").stat().st_size == 50_002
         bad = urllib.parse.urlencode({"fromSrc": "-", "changes": "RUN make"})
         status, answer = await engine.ask("POST", f"/images/create?{bad}", BASE, headers=TAR)
         assert (status, answer["message"]) == (400, "RUN is not a valid change command")
@@ -192,7 +192,7 @@ async def test_an_import_becomes_an_image_with_the_changes_asked_for(tmp_path: P
 async def test_complete_layers_survive_a_crash_during_a_load(tmp_path: Path) -> None:
     """IMG-26: they are leased, and the lease ends with the load that has brought all of them."""
     image = image_of(BASE, TOP)
-    chain = chain_ids([DiffID(each) for each in image.diff_ids])
+    chain = chain_ids([DiffID(diff_id) for diff_id in image.diff_ids])
 
     async def cut_off(engine: TestEngine) -> None:
         begin = BeginTransfer(transfer_id="t1", at=1, kind="load", reference="")

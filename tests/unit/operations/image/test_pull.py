@@ -50,31 +50,31 @@ async def test_a_pull_reports_each_layer_and_tags_the_image(tmp_path: Path) -> N
     async with running_engine(tmp_path, registry_port=registry) as engine:
         lines = await engine.lines("POST", pull("alpine", "3.20"))
         base, top = (name[7:19] for name in [digest(blob) for blob in _layer_blobs(image)])
-        told = words(lines)
-        assert told[0] == ("3.20", "Pulling from library/alpine")
+        progress = words(lines)
+        assert progress[0] == ("3.20", "Pulling from library/alpine")
         for layer in (base, top):
-            said = [status for identifier, status in told if identifier == layer]
-            assert said[0] == "Pulling fs layer"
-            assert said[-3:] == ["Download complete", "Extracting", "Pull complete"] or said[-2:] == [
+            statuses = [status for identifier, status in progress if identifier == layer]
+            assert statuses[0] == "Pulling fs layer"
+            assert statuses[-3:] == ["Download complete", "Extracting", "Pull complete"] or statuses[-2:] == [
                 "Download complete",
                 "Pull complete",
             ]
-            assert "Verifying Checksum" in said
-        assert told[-2:] == [
+            assert "Verifying Checksum" in statuses
+        assert progress[-2:] == [
             ("", f"Digest: {manifest_digest}"),
             ("", "Status: Downloaded newer image for alpine:3.20"),
         ]
-        status, shown = await engine.ask("GET", "/images/alpine:3.20/json")
+        status, inspected = await engine.ask("GET", "/images/alpine:3.20/json")
         assert status == 200
-        assert shown["Id"] == image.image_id
-        assert shown["RepoTags"] == ["alpine:3.20"]
-        assert shown["RepoDigests"] == [f"alpine@{manifest_digest}"]
-        assert shown["RootFS"]["Layers"] == image.diff_ids
-        assert shown["Config"]["Cmd"] == ["/bin/sh"]
-        tree = engine.data_root / "layers" / shown["GraphDriver"]["Data"]["UpperDir"].rpartition("/layers/")[2]
+        assert inspected["Id"] == image.image_id
+        assert inspected["RepoTags"] == ["alpine:3.20"]
+        assert inspected["RepoDigests"] == [f"alpine@{manifest_digest}"]
+        assert inspected["RootFS"]["Layers"] == image.diff_ids
+        assert inspected["Config"]["Cmd"] == ["/bin/sh"]
+        tree = engine.data_root / "layers" / inspected["GraphDriver"]["Data"]["UpperDir"].rpartition("/layers/")[2]
         assert (tree / "etc/motd").read_bytes() == b"hello\n"
-        told = [type(one.event).__name__ for one in history(engine, "transfer")]
-        assert told == ["TransferBegun", "ContentLeased", "ContentLeased", "TransferDone"]
+        progress = [type(recorded.event).__name__ for recorded in history(engine, "transfer")]
+        assert progress == ["TransferBegun", "ContentLeased", "ContentLeased", "TransferDone"]
         transfer = engine.reactor_context.application.state(TRANSFER, history(engine, "transfer")[0].key)
         assert (transfer.blobs, transfer.layers) == (frozenset(), frozenset()), "the image keeps them now"
 
@@ -100,25 +100,25 @@ async def test_layers_that_are_here_already_are_not_fetched_again(tmp_path: Path
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await engine.lines("POST", pull("alpine", "1"))
         registry.begun.clear()
-        told = words(await engine.lines("POST", pull("alpine", "2")))
+        progress = words(await engine.lines("POST", pull("alpine", "2")))
         base = digest(_layer_blobs(first)[0])
-        assert (base[7:19], "Already exists") in told
+        assert (base[7:19], "Already exists") in progress
         assert base not in [name for name, _ in registry.begun]
 
 
 async def test_an_index_gives_the_image_of_the_wanted_platform(tmp_path: Path) -> None:
     """IMG-04."""
     registry = MemoryRegistry()
-    mine, other = image_of(BASE), _for_architecture("arm64")
-    index = registry.push_index("docker.io/library/multi", "latest", {"linux/amd64": mine, "linux/arm64": other})
+    native, other = image_of(BASE), _for_architecture("arm64")
+    index = registry.push_index("docker.io/library/multi", "latest", {"linux/amd64": native, "linux/arm64": other})
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await engine.lines("POST", pull("multi"))
-        _, shown = await engine.ask("GET", "/images/multi/json")
-        assert shown["Id"] == mine.image_id
-        assert shown["RepoDigests"] == [f"multi@{index}"]
+        _, inspected = await engine.ask("GET", "/images/multi/json")
+        assert inspected["Id"] == native.image_id
+        assert inspected["RepoDigests"] == [f"multi@{index}"]
         await engine.lines("POST", pull("multi", platform="linux/arm64"))
-        _, shown = await engine.ask("GET", f"/images/{other.image_id}/json")
-        assert shown["Architecture"] == "arm64"
+        _, inspected = await engine.ask("GET", f"/images/{other.image_id}/json")
+        assert inspected["Architecture"] == "arm64"
         status, answer = await engine.ask("POST", pull("multi", platform="linux/s390x"))
         assert status == 404
         assert "no matching manifest for linux/s390x" in answer["message"]
@@ -127,13 +127,13 @@ async def test_an_index_gives_the_image_of_the_wanted_platform(tmp_path: Path) -
 async def test_a_pull_by_digest_keeps_the_digest_and_gives_no_tag(tmp_path: Path) -> None:
     """IMG-29."""
     registry = MemoryRegistry()
-    found = registry.push("docker.io/library/alpine", "latest", image_of(BASE))
+    manifest_digest = registry.push("docker.io/library/alpine", "latest", image_of(BASE))
     async with running_engine(tmp_path, registry_port=registry) as engine:
-        lines = await engine.lines("POST", pull("alpine", found))
-        assert lines[-1]["status"] == f"Status: Downloaded newer image for alpine@{found}"
+        lines = await engine.lines("POST", pull("alpine", manifest_digest))
+        assert lines[-1]["status"] == f"Status: Downloaded newer image for alpine@{manifest_digest}"
         _, images = await engine.ask("GET", "/images/json")
-        assert [(one["RepoTags"], one["RepoDigests"]) for one in images] == [([], [f"alpine@{found}"])]
-        status, _ = await engine.ask("GET", f"/images/alpine@{found}/json")
+        assert [(row["RepoTags"], row["RepoDigests"]) for row in images] == [([], [f"alpine@{manifest_digest}"])]
+        status, _ = await engine.ask("GET", f"/images/alpine@{manifest_digest}/json")
         assert status == 200
 
 
@@ -146,7 +146,7 @@ async def test_without_a_tag_every_tag_is_pulled(tmp_path: Path) -> None:
         lines = await engine.lines("POST", pull("127.0.0.1:5000/app", ""))
         assert lines[-1]["status"] == "Status: Downloaded newer image for 127.0.0.1:5000/app"
         _, images = await engine.ask("GET", "/images/json")
-        tags = sorted(tag for one in images for tag in one["RepoTags"])
+        tags = sorted(tag for row in images for tag in row["RepoTags"])
         assert tags == ["127.0.0.1:5000/app:one", "127.0.0.1:5000/app:two"]
 
 
@@ -207,8 +207,8 @@ async def test_only_layers_beyond_the_download_limit_wait(tmp_path: Path) -> Non
     registry = MemoryRegistry()
     registry.push("docker.io/library/alpine", "latest", image_of(*(layer_of({f"{n}": b""}) for n in range(4))))
     async with running_engine(tmp_path, registry_port=registry) as engine:
-        told = words(await engine.lines("POST", pull("alpine")))
-        assert [status for _, status in told].count("Waiting") == 1, "three are fetched at a time"
+        progress = words(await engine.lines("POST", pull("alpine")))
+        assert [status for _, status in progress].count("Waiting") == 1, "three are fetched at a time"
 
 
 async def test_a_client_that_leaves_ends_its_download_but_not_one_that_another_waits_for(tmp_path: Path) -> None:
@@ -237,7 +237,11 @@ async def test_a_client_that_leaves_ends_its_download_but_not_one_that_another_w
                 gate.set()
         assert engine.reactor_context.views.images.lookup("alpine") is not None
         assert [name for name, _ in registry.begun].count(layer) == 1
-        outcomes = [one.event for one in history(engine, "transfer") if not type(one.event).__name__.endswith("Begun")]
+        outcomes = [
+            recorded.event
+            for recorded in history(engine, "transfer")
+            if not type(recorded.event).__name__.endswith("Begun")
+        ]
         assert [type(event) for event in outcomes].count(TransferDone) == 1
         interrupted = [event for event in outcomes if isinstance(event, TransferInterrupted)]
         assert "cancelled by the client" in {event.error for event in interrupted}
@@ -270,8 +274,8 @@ async def test_a_tag_moves_to_the_newer_image(tmp_path: Path) -> None:
         lines = await engine.lines("POST", pull("alpine"))
         assert lines[-1]["status"] == "Status: Downloaded newer image for alpine:latest"
         _, images = await engine.ask("GET", "/images/json")
-        assert [one["RepoTags"] for one in images if one["Id"] == newer.image_id] == [["alpine:latest"]]
-        assert [one["RepoTags"] for one in images if one["Id"] != newer.image_id] == [[]]
+        assert [row["RepoTags"] for row in images if row["Id"] == newer.image_id] == [["alpine:latest"]]
+        assert [row["RepoTags"] for row in images if row["Id"] != newer.image_id] == [[]]
 
 
 async def test_a_restart_fails_open_transfers_finishes_removals_and_collects_orphans(tmp_path: Path) -> None:
@@ -320,8 +324,8 @@ class StuckRegistry(MemoryRegistry):
 
     stuck = True
 
-    async def blob(self, reference: Any, wanted: Any, credentials: Any, offset: int = 0) -> Any:
-        async with aclosing(super().blob(reference, wanted, credentials, offset)) as chunks:
+    async def blob(self, reference: Any, blob_digest: Any, credentials: Any, offset: int = 0) -> Any:
+        async with aclosing(super().blob(reference, blob_digest, credentials, offset)) as chunks:
             async for chunk in chunks:
                 if offset and self.stuck:
                     await trio.sleep_forever()
@@ -361,7 +365,9 @@ async def test_an_interrupted_pull_resumes_after_a_restart(tmp_path: Path) -> No
         inventory = await engine.storage.layers.inventory()
         assert inventory.partial == ()
         assert len(inventory.blobs) == 3
-        released = [one.event for one in history(engine, "transfer") if isinstance(one.event, LeaseReleased)]
+        released = [
+            recorded.event for recorded in history(engine, "transfer") if isinstance(recorded.event, LeaseReleased)
+        ]
         assert [event.reason for event in released] == ["a later pull of docker.io/library/alpine:latest has ended"]
         assert engine.reactor_context.application.live(TRANSFER) == ()
 
@@ -409,9 +415,9 @@ async def test_an_expired_lease_is_released_with_its_content(tmp_path: Path) -> 
         kept_until = engine.reactor_context.application.state(TRANSFER, transfer_id).kept_until
         hour_ns = 3600 * 10**9
         assert kept_until - engine.reactor_context.clock.now_ns() > 23 * hour_ns
-        for moment, left in ((kept_until - hour_ns, 1), (kept_until, 0)):
+        for moment, remaining in ((kept_until - hour_ns, 1), (kept_until, 0)):
             await engine.images.expire(moment)
-            assert len((await engine.storage.layers.inventory()).blobs) == left
+            assert len((await engine.storage.layers.inventory()).blobs) == remaining
         assert engine.reactor_context.application.live(TRANSFER) == ()
 
 

@@ -32,10 +32,10 @@ class PausingRegistry(MemoryRegistry):
         self.push("docker.io/library/app", "latest", IMAGE)
         self.resumed = trio.Event()
 
-    async def blob(self, reference: Any, wanted: Any, credentials: Any, offset: int = 0) -> AsyncIterator[bytes]:
-        data = self.blobs[wanted][offset:]
+    async def blob(self, reference: Any, blob_digest: Any, credentials: Any, offset: int = 0) -> AsyncIterator[bytes]:
+        data = self.blobs[blob_digest][offset:]
         yield data[: 5 << 20]
-        if wanted == BLOB:
+        if blob_digest == BLOB:
             await self.resumed.wait()
         yield data[5 << 20 :]
 

@@ -29,31 +29,31 @@ async def push(engine: TestEngine, name: str = REPOSITORY, tag: str = "latest") 
 
 
 async def load(engine: TestEngine, image: TestImage, *tags: str) -> None:
-    told = await engine.lines("POST", "/images/load", image.docker_archive(*tags))
-    assert "error" not in told[-1]
+    progress = await engine.lines("POST", "/images/load", image.docker_archive(*tags))
+    assert "error" not in progress[-1]
 
 
 async def test_a_pulled_image_is_pushed_with_the_digests_it_came_with(tmp_path: Path) -> None:
     """IMG-07."""
     registry = MemoryRegistry()
     image = image_of(BASE, TOP, oci=True, compress="zstd")
-    found = registry.push("docker.io/library/alpine", "latest", image)
+    manifest_digest = registry.push("docker.io/library/alpine", "latest", image)
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await engine.lines("POST", pull("alpine"))
         await engine.ask("POST", f"/images/alpine/tag?repo={REPOSITORY}")
         lines = await push(engine)
-        told = words(lines)
-        assert told[0] == ("", f"The push refers to repository [{REPOSITORY}]")
+        progress = words(lines)
+        assert progress[0] == ("", f"The push refers to repository [{REPOSITORY}]")
         top, base = (name[7:19] for name in reversed(image.diff_ids))
-        assert told[1:3] == [(top, "Preparing"), (base, "Preparing")]
-        assert {(top, "Pushed"), (base, "Pushed"), (base, "Pushing")} <= set(told)
+        assert progress[1:3] == [(top, "Preparing"), (base, "Preparing")]
+        assert {(top, "Pushed"), (base, "Pushed"), (base, "Pushing")} <= set(progress)
         size = len(image.manifest)
-        assert lines[-2]["status"] == f"latest: digest: {found} size: {size}"
-        assert lines[-1]["aux"] == {"Tag": "latest", "Digest": found, "Size": size}
+        assert lines[-2]["status"] == f"latest: digest: {manifest_digest} size: {size}"
+        assert lines[-1]["aux"] == {"Tag": "latest", "Digest": manifest_digest, "Size": size}
         assert registry.manifests[f"{REPOSITORY}:latest"] == (image.media_type, image.manifest)
         assert registry.holdings[REPOSITORY] == set(image.blobs)
-        _, shown = await engine.ask("GET", f"/images/{REPOSITORY}/json")
-        assert sorted(shown["RepoDigests"]) == [f"{REPOSITORY}@{found}", f"alpine@{found}"]
+        _, inspected = await engine.ask("GET", f"/images/{REPOSITORY}/json")
+        assert sorted(inspected["RepoDigests"]) == [f"{REPOSITORY}@{manifest_digest}", f"alpine@{manifest_digest}"]
         again = words(await push(engine))
         assert [status for name, status in again if name == base] == ["Preparing", "Layer already exists"]
 
@@ -76,12 +76,12 @@ async def test_a_loaded_archives_layers_are_compressed_once_and_remembered(tmp_p
         assert {entry["mediaType"] for entry in manifest["layers"]} == {
             "application/vnd.docker.image.rootfs.diff.tar.gzip"
         }
-        kept = {entry["digest"] for entry in manifest["layers"]}
-        assert set((await engine.storage.layers.inventory()).blobs) == {*before.blobs, *kept}
+        digests = {entry["digest"] for entry in manifest["layers"]}
+        assert set((await engine.storage.layers.inventory()).blobs) == {*before.blobs, *digests}
         again = await push(engine)
         assert [line.get("status") for line in again].count("Layer already exists") == 2
         assert registry.manifests[f"{REPOSITORY}:latest"] == (kind, body)
-        made = {name: os.stat(engine.storage.blobs.path(Digest(name))).st_ino for name in kept}
+        inodes = {name: os.stat(engine.storage.blobs.path(Digest(name))).st_ino for name in digests}
     async with running_engine(tmp_path, registry_port=registry) as engine:
         assert await engine.images.collect() == 0
         await load(engine, image_of(BASE, Cmd=["/other"]), "127.0.0.1:5001/other:latest")
@@ -89,7 +89,7 @@ async def test_a_loaded_archives_layers_are_compressed_once_and_remembered(tmp_p
         for repository in ("127.0.0.1:5001/app", "127.0.0.1:5001/other"):
             assert "aux" in (await push(engine, repository))[-1]
         assert registry.manifests["127.0.0.1:5001/app:latest"] == (kind, body)
-        assert {name: os.stat(engine.storage.blobs.path(Digest(name))).st_ino for name in kept} == made
+        assert {name: os.stat(engine.storage.blobs.path(Digest(name))).st_ino for name in digests} == inodes
         for name in (image.image_id, image_of(BASE, Cmd=["/other"]).image_id):
             assert (await engine.ask("DELETE", f"/images/{name}?force=1"))[0] == 200
         assert (await engine.storage.layers.inventory()).blobs == ()
@@ -99,14 +99,14 @@ async def test_a_saved_and_loaded_image_is_pushed_with_the_digests_it_came_with(
     """IMG-07: also if the registry had uncompressed layers."""
     registry = MemoryRegistry()
     image = image_of(BASE, TOP, oci=True, compress="none")
-    found = registry.push("127.0.0.1:5000/app", "latest", image)
+    manifest_digest = registry.push("127.0.0.1:5000/app", "latest", image)
     async with running_engine(tmp_path / "one", registry_port=registry) as engine:
         await engine.lines("POST", pull(REPOSITORY))
         _, archive = await engine.ask("GET", f"/images/{REPOSITORY}/get")
     registry = MemoryRegistry()
     async with running_engine(tmp_path / "two", registry_port=registry) as engine:
         await engine.lines("POST", "/images/load", archive)
-        assert (await push(engine))[-1]["aux"]["Digest"] == found
+        assert (await push(engine))[-1]["aux"]["Digest"] == manifest_digest
     assert registry.holdings[REPOSITORY] == set(image.blobs)
 
 
@@ -165,8 +165,8 @@ async def test_a_refused_manifest_fails_the_push_and_no_digest_is_recorded(tmp_p
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await load(engine, image_of(TOP), f"{REPOSITORY}:latest")
         assert (await push(engine))[-1]["error"] == "denied: requested access to the resource is denied"
-        _, shown = await engine.ask("GET", f"/images/{REPOSITORY}/json")
-        assert not shown.get("RepoDigests")
+        _, inspected = await engine.ask("GET", f"/images/{REPOSITORY}/json")
+        assert not inspected.get("RepoDigests")
 
 
 async def test_a_client_that_leaves_ends_its_push_and_what_was_compressed_stays(tmp_path: Path) -> None:
@@ -186,9 +186,9 @@ async def test_a_client_that_leaves_ends_its_push_and_what_was_compressed_stays(
         assert isinstance(outcome, TransferFailed)
         assert outcome.error == "cancelled by the client"
         after = set((await engine.storage.layers.inventory()).blobs)
-        kept = [blob.digest for state in engine.reactor_context.views.images for blob in state.compressed.values()]
-        assert after == {*before.blobs, *kept}
-        assert len(kept) == 1
+        digests = [blob.digest for state in engine.reactor_context.views.images for blob in state.compressed.values()]
+        assert after == {*before.blobs, *digests}
+        assert len(digests) == 1
         assert f"{REPOSITORY}:latest" not in registry.manifests
 
 
@@ -200,10 +200,10 @@ async def test_pushes_at_once_compress_a_layer_once_and_send_it_to_a_repository_
         await load(engine, image, f"{REPOSITORY}:latest", f"{REPOSITORY}:v2", "127.0.0.1:5001/app:latest")
         before = await engine.storage.layers.inventory()
         gates = registry.gates = _FirstGate()
-        told: dict[str, list[dict[str, Any]]] = {}
+        progress: dict[str, list[dict[str, Any]]] = {}
 
         async def pushing(name: str, tag: str) -> None:
-            told[f"{name}:{tag}"] = await push(engine, name, tag)
+            progress[f"{name}:{tag}"] = await push(engine, name, tag)
 
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
@@ -215,7 +215,7 @@ async def test_pushes_at_once_compress_a_layer_once_and_send_it_to_a_repository_
                 gates.event.set()
         layer = short(image.diff_ids[0])
         assert [name for name, _ in registry.begun].count(blob) == 2
-        second = [status for name, status in words(told[f"{REPOSITORY}:v2"]) if name == layer]
+        second = [status for name, status in words(progress[f"{REPOSITORY}:v2"]) if name == layer]
         assert second[-1] == "Layer already exists"
         assert "Pushing" not in second
         assert registry.manifests[f"{REPOSITORY}:latest"] == registry.manifests[f"{REPOSITORY}:v2"]
@@ -231,25 +231,25 @@ async def test_a_waiting_push_uploads_the_layer_of_a_cancelled_one(tmp_path: Pat
         connection = Client(engine.served.path)
         await in_thread(lambda: connection.request("POST", f"/images/{REPOSITORY}/push?tag=latest"))
         await engine.until(lambda: gates.asked)
-        told: list[dict[str, Any]] = []
+        progress: list[dict[str, Any]] = []
 
         async def pushing() -> None:
-            told.extend(await push(engine, REPOSITORY, "v2"))
+            progress.extend(await push(engine, REPOSITORY, "v2"))
 
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(pushing)
                 await engine.until(lambda: len(engine.reactor_context.application.live(TRANSFER)) == 2)
                 connection.close()
-        assert "aux" in told[-1]
-        assert "Pushed" in [line.get("status") for line in told]
+        assert "aux" in progress[-1]
+        assert "Pushed" in [line.get("status") for line in progress]
 
 
 async def test_at_most_five_layers_are_uploaded_at_a_time(tmp_path: Path) -> None:
     """IMG-05."""
     registry = MemoryRegistry()
     image = image_of(*(layer_of({f"f{number}": b"x"}) for number in range(7)))
-    found = registry.push("docker.io/library/many", "latest", image)
+    manifest_digest = registry.push("docker.io/library/many", "latest", image)
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await engine.lines("POST", pull("many"))
         await engine.ask("POST", f"/images/many/tag?repo={REPOSITORY}")
@@ -267,8 +267,8 @@ async def test_at_most_five_layers_are_uploaded_at_a_time(tmp_path: Path) -> Non
                 assert len(registry.begun) == 5
                 gates.event.set()
         assert [line.get("status") for line in lines].count("Waiting") == 2
-        assert lines[-1]["aux"]["Digest"] == found
-        assert digest(registry.manifests[f"{REPOSITORY}:latest"][1]) == found
+        assert lines[-1]["aux"]["Digest"] == manifest_digest
+        assert digest(registry.manifests[f"{REPOSITORY}:latest"][1]) == manifest_digest
 
 
 class _EveryGate(dict[str, trio.Event]):
