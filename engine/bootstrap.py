@@ -167,7 +167,7 @@ async def _serve(
         run_forever(nursery, "disk watch", engine.watch_disk)
         run_forever(nursery, "memory", memory.tidy)
         run_forever(nursery, "watchdog", systemd.feed_watchdog)
-        await Bulkhead("signals").keep_up(partial(process.handle_signals, signals, reload, config.exec_root))
+        await Bulkhead("signals").supervise(partial(process.handle_signals, signals, reload, config.exec_root))
         systemd.notify(systemd.STOPPING)
         engine.leave_clients_attached()
         nursery.cancel_scope.cancel()

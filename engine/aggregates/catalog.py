@@ -1,4 +1,4 @@
-"""All aggregates: a tuple of deciders for a node's own log. swarm/catalog.py has the one for a cluster's.
+"""All aggregates: a tuple of deciders for a node's own log. swarm_catalog.py has the one for a cluster's.
 
 A decider is the key to the states of its streams: `state(CONTAINER, id)` is a `ContainerState`.
 """

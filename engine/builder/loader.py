@@ -115,5 +115,6 @@ class BuilderLoader:
         async def until_done() -> None:
             await retry_until_done(clean_up, "cannot clean up after a build")
 
-        # `wanted`: a sweep that is asked for while one runs must follow it, because that one may have looked too early
-        self._tasks.begin(key, until_done, wanted=lambda: True)
+        # `is_needed`: a sweep that is asked for while one runs must follow it, because that one may have looked too
+        # early
+        self._tasks.start(key, until_done, is_needed=lambda: True)

@@ -23,20 +23,20 @@ RETRY_S_MIN, RETRY_S_MAX = 0.1, 30.0
 LOGGED_AGAIN_AT = frozenset(10**power for power in range(1, 10))
 
 
-def run_forever(nursery: trio.Nursery, part: str, work: Callable[[], Awaitable[None]]) -> None:
-    """Start a task that runs as long as the nursery. See `Bulkhead.keep_up`."""
-    nursery.start_soon(Bulkhead(part).keep_up, work, name=part)
+def run_forever(nursery: trio.Nursery, name: str, work: Callable[[], Awaitable[None]]) -> None:
+    """Start a task that runs as long as the nursery. See `Bulkhead.supervise`."""
+    nursery.start_soon(Bulkhead(name).supervise, work, name=name)
 
 
 class Bulkhead:
     """Contains the failures of one component of the engine.
 
     Args:
-        part: The component's name in log messages.
+        name: The component's name in log messages.
     """
 
-    def __init__(self, part: str) -> None:
-        self._part = part
+    def __init__(self, name: str) -> None:
+        self._name = name
         self._seen: Counter[str] = Counter()
 
     @contextmanager
@@ -47,18 +47,18 @@ class Bulkhead:
         except* Exception as errors:  # Cancelled is not an Exception and passes, also from a group with other errors.
             self.report(errors)
 
-    async def keep_up(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def supervise(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` until it returns, and restart it after each unexpected error.
 
         The delay before a restart grows from 0.1 s to 30 s. It starts at 0.1 s again after a run of more than 30 s.
         """
         delay_s = RETRY_S_MIN
         while True:
-            began = trio.current_time()
+            started_at = trio.current_time()
             with self.contain():
                 await work()
                 return
-            if trio.current_time() - began > RETRY_S_MAX:
+            if trio.current_time() - started_at > RETRY_S_MAX:
                 delay_s = RETRY_S_MIN
             await trio.sleep(delay_s)
             delay_s = min(2 * delay_s, RETRY_S_MAX)
@@ -77,11 +77,11 @@ class Bulkhead:
         self._seen[cause] += 1
         count = self._seen[cause]
         if count == 1 and isinstance(failure, DriverError) and failure.kind is ErrorKind.DISK_FULL:
-            logger.error("%s: %s", self._part, failure.message)
+            logger.error("%s: %s", self._name, failure.message)
         elif count == 1:
-            logger.error("%s: unexpected error, continuing", self._part, exc_info=failure)
+            logger.error("%s: unexpected error, continuing", self._name, exc_info=failure)
         elif count in LOGGED_AGAIN_AT:
-            logger.error("%s: %s, for the %dth time", self._part, cause, count)
+            logger.error("%s: %s, for the %dth time", self._name, cause, count)
 
 
 def _leaves(group: BaseExceptionGroup[Exception]) -> Iterator[Exception]:

@@ -27,15 +27,16 @@ class KeyedTasks:
         self._running: dict[Hashable, trio.Event] = {}
         self._requested_again: set[Hashable] = set()
 
-    def begin(
-        self, key: Hashable, work: Callable[[], Awaitable[None]], wanted: Callable[[], bool] | None = None
+    def start(
+        self, key: Hashable, work: Callable[[], Awaitable[None]], is_needed: Callable[[], bool] | None = None
     ) -> None:
         """Start a task, unless one with this key is running.
 
         Args:
             key: Identifies the task.
             work: What the task does.
-            wanted: Returns whether the task is still required. As long as it is, a failed task is repeated with delays
+            is_needed: Returns whether the task is still required. As long as it is, a failed task is repeated with
+            delays
                 from 0.1 s to 30 s, and a task that was requested again while it ran is repeated once, because it may
                 have used an older state. Without it, the task runs once.
         """
@@ -43,7 +44,7 @@ class KeyedTasks:
             self._requested_again.add(key)
             return
         self._running[key] = trio.Event()
-        self._nursery.start_soon(self._run, key, work, wanted, name=f"work {key!r}")
+        self._nursery.start_soon(self._run, key, work, is_needed, name=f"work {key!r}")
 
     def __contains__(self, key: Hashable) -> bool:
         """Whether the task is running."""
@@ -55,19 +56,21 @@ class KeyedTasks:
         if event is not None:
             await event.wait()
 
-    async def _run(self, key: Hashable, work: Callable[[], Awaitable[None]], wanted: Callable[[], bool] | None) -> None:
+    async def _run(
+        self, key: Hashable, work: Callable[[], Awaitable[None]], is_needed: Callable[[], bool] | None
+    ) -> None:
         delay_s = RETRY_S_MIN
         try:
-            while wanted is None or wanted():
+            while is_needed is None or is_needed():
                 self._requested_again.discard(key)
                 done = await self._try(key, work)
-                if wanted is None or (done and key not in self._requested_again):
+                if is_needed is None or (done and key not in self._requested_again):
                     return
                 if not done:
                     await trio.sleep(delay_s)
                     delay_s = min(2 * delay_s, RETRY_S_MAX)
         except Exception:
-            # `wanted` failed, so it is unknown whether to continue. The next event of the stream requests the task
+            # `is_needed` failed, so it is unknown whether to continue. The next event of the stream requests the task
             # again.
             logger.exception("task %r was abandoned", key)
         finally:
@@ -113,17 +116,17 @@ async def log_failure(work: Callable[[], Awaitable[object]], log_prefix: str) ->
     return True
 
 
-class Turns:
+class KeyedLocks:
     """Locks by name. A lock exists only while a task holds it or waits for it."""
 
     def __init__(self) -> None:
         self._locks: dict[Hashable, trio.Lock] = {}
 
-    def taken(self, name: Hashable) -> bool:
+    def is_held(self, name: Hashable) -> bool:
         return name in self._locks
 
     @asynccontextmanager
-    async def turn(self, name: Hashable) -> AsyncIterator[None]:
+    async def hold(self, name: Hashable) -> AsyncIterator[None]:
         """Hold the lock with this name. Waiters get it in the order of their arrival.
 
         The wait has no deadline, because the holder has one. It can be cancelled.

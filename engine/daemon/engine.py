@@ -306,7 +306,7 @@ class Engine:
         """
         if not self.damage:
             self.conditions.add_check(partial(checks.certificates, self.reactor_context, validities))
-            await Bulkhead("conditions").keep_up(self.conditions.run)
+            await Bulkhead("conditions").supervise(self.conditions.run)
 
     async def watch_disk(self) -> None:
         """Record when the disk runs full, until cancelled. A read-only engine records nothing."""

@@ -125,7 +125,7 @@ async def follow_log(
             with bulkhead.contain():
                 handle(recorded)
 
-    await bulkhead.keep_up(follow)
+    await bulkhead.supervise(follow)
 
 
 async def follow_states(

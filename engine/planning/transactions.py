@@ -105,7 +105,7 @@ def add_gateway(
     )
 
 
-def carrier(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:
+def default_route_network(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:
     """Return the network that has a container's default route and published ports: by priority, then by name.
 
     An internal or overlay network is never chosen.
@@ -121,7 +121,7 @@ def carrier(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) -> Netwo
 def _reserve_ports(
     state: ContainerState, networks: Iterable[tuple[NetworkAttachment, NetworkState]], ephemeral: EphemeralRange
 ) -> ReservePorts:
-    network = carrier(networks)
+    network = default_route_network(networks)
     settings = network.settings if network is not None else NetworkSettings(name="", driver="")
     requests = port_requests(
         state.config.exposed_ports or {},
@@ -198,12 +198,12 @@ def allocate(
 
 def release(state: ContainerState, find_network: FindNetwork) -> tuple[Command, ...]:
     """Release all addresses and ports of a container that does not run."""
-    network_ids = held(state, find_network)
+    network_ids = occupied_networks(state, find_network)
     networks = [ReleaseEndpoint(network_id=network_id, container_id=state.container_id) for network_id in network_ids]
     return (*networks, ReleasePorts(container_id=state.container_id))
 
 
-def held(state: ContainerState, find_network: FindNetwork) -> tuple[NetworkID, ...]:
+def occupied_networks(state: ContainerState, find_network: FindNetwork) -> tuple[NetworkID, ...]:
     """Return the networks on which a container may have an endpoint: joined, requested, or being connected."""
     ids = [endpoint.network_id for endpoint in state.endpoints]
     for attachment in (*state.networks, *state.connecting):

@@ -49,7 +49,7 @@ class VolumeReactor:
 
             def handle(recorded: Recorded) -> None:
                 for name in self._mounts.with_device(self._context.container(recorded.key)):
-                    tasks.begin(("release", name, recorded.position), partial(self._mounts.release, name))
+                    tasks.start(("release", name, recorded.position), partial(self._mounts.release, name))
 
             topics = (ContainerExited.NAME, ContainerStartFailed.NAME)
             await follow_log(self._context, NAME, after, *topics, handle=handle)
@@ -61,9 +61,9 @@ class VolumeReactor:
 
         match state.status:
             case VolumeStatus.READY if not state.references:
-                tasks.begin(("make", state.name, state.created_at), partial(self._create, state), is_unchanged)
+                tasks.start(("make", state.name, state.created_at), partial(self._create, state), is_unchanged)
             case VolumeStatus.REMOVING:
-                tasks.begin(("remove", state.name), partial(self._remove, tasks, state, correlation), is_unchanged)
+                tasks.start(("remove", state.name), partial(self._remove, tasks, state, correlation), is_unchanged)
 
     async def _create(self, state: VolumeState) -> None:
         is_gone = partial(self._context.views.volumes.is_gone, state.name)

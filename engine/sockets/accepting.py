@@ -42,4 +42,4 @@ async def accept_forever(
             else:
                 on_connection(stream)
 
-    await bulkhead.keep_up(accept)
+    await bulkhead.supervise(accept)

@@ -12,7 +12,7 @@ from typing import Any, TextIO, TypeVar
 
 from msgspec.structs import replace
 
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.clock import SECOND_NS, Clock
 from engine.printable import printable_json
 from replay.cli import render

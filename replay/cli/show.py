@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from replay.cli import render
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation

@@ -172,7 +172,7 @@ class HostModel:
         engine_state = self._branch.engine_state
         endpoints = tuple(
             network.endpoints[state.container_id]
-            for network_id in transactions.held(state, self._branch.find_network)
+            for network_id in transactions.occupied_networks(state, self._branch.find_network)
             if (network := self._branch.find_network(network_id)) is not None
             and state.container_id in network.endpoints
         )
@@ -189,7 +189,7 @@ class HostModel:
                 pid=recorded.pid if recorded is not None else 0,
                 endpoints=endpoints,
                 ports=tuple(ports),
-                carrier=recorded.carrier if recorded is not None else "",
+                port_endpoint=recorded.port_endpoint if recorded is not None else "",
             ),
         )
 

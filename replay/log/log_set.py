@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
 from engine.aggregates.swarm.membership import MembershipJoined
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.aggregates.system.daemon import DaemonStarted
 from engine.aggregates.values.ids import short
 from engine.eventlog.codec import EventCodec, LogError

@@ -10,7 +10,6 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Decider, Recorded
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.network.network import NetworkState
-from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from engine.aggregates.swarm.config import ConfigState
 from engine.aggregates.swarm.network import SwarmNetworkState
 from engine.aggregates.swarm.node import NodeState
@@ -18,6 +17,7 @@ from engine.aggregates.swarm.secret import SecretState
 from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.swarm.volume import ClusterVolumeState
+from engine.aggregates.swarm_catalog import SWARM_DECIDERS
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.volume import VolumeState
 from engine.eventlog.archive import states

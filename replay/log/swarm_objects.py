@@ -7,8 +7,8 @@ from typing import TypeVar
 
 from engine.aggregates.decider import Decider
 from engine.aggregates.swarm import node, task
-from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from engine.aggregates.swarm.service import ServiceCreated
+from engine.aggregates.swarm_catalog import SWARM_DECIDERS
 from engine.aggregates.system.names import NameKind
 from engine.aggregates.values.ids import short
 from replay.log.names import owner_of

@@ -226,7 +226,7 @@ def _of_engine(event: Event) -> str:
             return f"no longer so: {event.condition.cause}"
         case drift.DriftFound():
             return "differs from the log: " + "; ".join(difference.sentence for difference in event.differences)
-        case drift.DriftMended():
+        case drift.DriftRepaired():
             return f"repaired: {event.difference.sentence}"
         case drift.DriftLeft():
             return f"not repaired: {event.difference.sentence} ({event.error.partition(chr(10))[0]})"

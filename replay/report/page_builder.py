@@ -14,7 +14,7 @@ from itertools import repeat
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Recorded
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from replay.explain.explanation import Failure
 from replay.explain.failures.overview import failures_in
 from replay.log.log_set import SWARM, Source

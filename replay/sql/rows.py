@@ -17,7 +17,7 @@ from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image import image
 from engine.aggregates.swarm import task
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.aggregates.system.refusal import RequestRefused
 from engine.clock import SECOND_NS
 from replay.explain.container.runs import end_request, history_of

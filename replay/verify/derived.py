@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from engine.aggregates.decider import Decider, Recorded
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.eventlog.archive import states
 from engine.eventlog.archive.segment import Row
 from engine.eventlog.archive.store import SegmentEntry

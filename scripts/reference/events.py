@@ -1,5 +1,6 @@
-"""Generates docs/reference/events.md from the event classes: `python -m scripts.reference.events` (`--check` only
-compares).
+"""Generates docs/reference/events.md from the event classes.
+
+Run `python -m scripts.reference.events`; with `--check` it only compares.
 
 Owns: the page. A test fails if the page in the tree is outdated.
 """
@@ -18,7 +19,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.decider import Decider, Event
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 
 PAGE = Path("docs/reference/events.md")
 

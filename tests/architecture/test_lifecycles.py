@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from scripts.reference import lifecycles
 from scripts.reference.lifecycles import CONTAINER, OTHERS, Lifecycle
 

@@ -15,7 +15,7 @@ import trio
 import trio.testing
 import zstandard
 
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.aggregates.values.image import manifest
 from engine.aggregates.values.image.platform import Platform
 from engine.drivers.interfaces.network import NameRecord

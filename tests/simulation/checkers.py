@@ -273,8 +273,8 @@ def _network(world: StateAt, machine: Machine) -> Iterator[str]:
     ports = {port: state for state in _alive(world).values() for port in state.ports}
     yield from (f"port {port.host_port} is published for nobody" for port in machine.published.keys() - ports.keys())
     for port, state in ports.items():
-        if state.carrier and machine.published.get(port, state.carrier) != state.carrier:
-            yield f"port {port.host_port} leads to {machine.published[port][:7]}, and not to {state.carrier[:7]}"
+        if state.port_endpoint and machine.published.get(port, state.port_endpoint) != state.port_endpoint:
+            yield f"port {port.host_port} leads to {machine.published[port][:7]}, and not to {state.port_endpoint[:7]}"
     if any(not namespace.members for namespace in machine.living_namespaces()):
         yield "a network namespace is held by nobody's process"
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from engine.aggregates.decider import Cause, Command, Decider, Event, Recorded
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.errors import Reason, Rejected
 from engine.eventlog.codec import EventCodec
 

@@ -55,7 +55,7 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     runtime: str
     selinux: SecurityLabels | None = None
     links: tuple[Link, ...] = ()
-    fills: bool = True
+    needs_copy_up: bool = True
     """False when the container has no volumes that must be filled from the image."""
 
 
@@ -85,7 +85,7 @@ class ReportStarted(ContainerCommand, frozen=True, kw_only=True):
     pid: int
     endpoints: tuple[Endpoint, ...]
     ports: tuple[PublishedPort, ...]
-    carrier: str = ""
+    port_endpoint: str = ""
 
 
 class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):
@@ -262,10 +262,10 @@ class RequireRunning(ContainerCommand, frozen=True, kw_only=True):
     It protects changes of objects that belong to a running container.
 
     Attributes:
-        called: The name that the client used, for the error message.
+        requested_name: The name that the client used, for the error message.
     """
 
-    called: str
+    requested_name: str
 
 
 class RenameContainer(ContainerCommand, frozen=True, kw_only=True):
@@ -343,7 +343,7 @@ class ReportPortsMoved(ContainerCommand, frozen=True, kw_only=True):
     """See `ContainerPortsMoved`."""
 
     run: int
-    carrier: str = ""
+    port_endpoint: str = ""
     ports: tuple[PublishedPort, ...] = ()
 
 

@@ -123,7 +123,7 @@ def _create(state: ContainerState, command: c.CreateContainer) -> Events:
             runtime=command.runtime,
             selinux=command.selinux,
             links=command.links,
-            fills=command.fills,
+            needs_copy_up=command.needs_copy_up,
         ),
     )
 
@@ -228,7 +228,7 @@ def _require_running(state: ContainerState, command: c.RequireRunning) -> Events
         case Status.RUNNING:
             return ()
         case Status.PAUSED | Status.PAUSING:
-            _conflict(f"Container {command.called} is paused, unpause the container before exec")
+            _conflict(f"Container {command.requested_name} is paused, unpause the container before exec")
         case Status.RESTARTING:
             _conflict(f"Container {state.container_id} is restarting, wait until the container is running")
         case _:

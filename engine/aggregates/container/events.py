@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
+import msgspec
+
 from engine.aggregates.decider import Event, Retention
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
@@ -37,7 +39,7 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     runtime: str = "native"
     selinux: SecurityLabels | None = None
     links: tuple[Link, ...] = ()
-    fills: bool = True
+    needs_copy_up: bool = msgspec.field(default=True, name="fills")
     """Whether to fill the container's volumes from its image, as far as they have `copy_up`. Events without this field
     come from an engine that filled volumes at the first start."""
 
@@ -73,7 +75,8 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
     """The process runs.
 
     Attributes:
-        carrier: The endpoint that published ports lead to. In older logs it is "", which means the endpoint with the
+        port_endpoint: The endpoint that published ports lead to. In older logs it is "", which means the endpoint with
+        the
             default route.
     """
 
@@ -83,7 +86,7 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
     pid: int
     endpoints: tuple[Endpoint, ...] = ()
     ports: tuple[PublishedPort, ...] = ()
-    carrier: str = ""
+    port_endpoint: str = msgspec.field(default="", name="carrier")
 
 
 class ContainerStartFailed(Event, frozen=True, kw_only=True):
@@ -365,11 +368,11 @@ class ContainerPortsMoved(Event, frozen=True, kw_only=True):
     """The published ports have followed the default route.
 
     Attributes:
-        carrier: The endpoint that they lead to now; "" if none is published.
+        port_endpoint: The endpoint that they lead to now; "" if none is published.
     """
 
     NAME: ClassVar[str] = "container.ports_moved"
-    carrier: str
+    port_endpoint: str = msgspec.field(name="carrier")
     ports: tuple[PublishedPort, ...]
 
 

@@ -64,7 +64,7 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
                     pid=command.pid,
                     endpoints=command.endpoints,
                     ports=command.ports,
-                    carrier=command.carrier,
+                    port_endpoint=command.port_endpoint,
                 ),
             )
         case c.ReportStartFailed():
@@ -128,10 +128,10 @@ def _network_report(state: ContainerState, command: NetworkReport) -> Events:
                 return ()
             return (e.ContainerDisconnected(network_id=command.network_id),)
         case c.ReportPortsMoved():
-            is_unchanged = (command.carrier, command.ports) == (state.carrier, state.ports)
+            is_unchanged = (command.port_endpoint, command.ports) == (state.port_endpoint, state.ports)
             if is_unchanged or not state.alive or command.run != state.run:
                 return ()
-            return (e.ContainerPortsMoved(carrier=command.carrier, ports=command.ports),)
+            return (e.ContainerPortsMoved(port_endpoint=command.port_endpoint, ports=command.ports),)
         case _:
             assert_never(command)
 

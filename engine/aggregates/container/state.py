@@ -99,7 +99,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     selinux: SecurityLabels | None = None
     links: tuple[Link, ...] = ()
     """Legacy links to other containers."""
-    fills: bool = False
+    needs_copy_up: bool = msgspec.field(default=False, name="fills")
     """Whether the volumes are still to be filled; see ContainerCreated."""
 
     run: int = 0
@@ -123,7 +123,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     last_addresses: tuple[tuple[str, str], ...] = ()
     """(network id, address) of the last run. The next one gets the same addresses if they are free."""
     ports: tuple[PublishedPort, ...] = ()
-    carrier: str = ""
+    port_endpoint: str = msgspec.field(default="", name="carrier")
     """The endpoint that published ports lead to."""
     health: Health = Health()
 
@@ -183,7 +183,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     @property
     def filling(self) -> bool:
         """Whether the image's files are still being copied into the volumes, for which requests wait."""
-        return self.fills and self.status is Status.CREATED and any(point.copy_up for point in self.mounts)
+        return self.needs_copy_up and self.status is Status.CREATED and any(point.copy_up for point in self.mounts)
 
     @property
     def starting(self) -> bool:
@@ -230,9 +230,9 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
         case e.ContainerCreated():
             return _created(state, event)
         case e.ContainerVolumesFilled():
-            return replace(state, fills=False)
+            return replace(state, needs_copy_up=False)
         case e.ContainerFillFailed():
-            return replace(state, fills=False, error=event.error)
+            return replace(state, needs_copy_up=False, error=event.error)
         case e.ContainerStartRequested():
             return _start_requested(state, event, by_policy=before is Status.RESTARTING and not event.restart)
         case e.ContainerStarted():
@@ -319,7 +319,7 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
         case e.ContainerDisconnected():
             return _disconnected(state, event)
         case e.ContainerPortsMoved():
-            return replace(state, carrier=event.carrier, ports=event.ports)
+            return replace(state, port_endpoint=event.port_endpoint, ports=event.ports)
         case e.ContainerRemoveRequested():
             return replace(state, remove_volumes=event.volumes, restart_due_at=0)
         case _:
@@ -344,7 +344,7 @@ def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState
         runtime=event.runtime,
         selinux=event.selinux,
         links=event.links,
-        fills=event.fills,
+        needs_copy_up=event.needs_copy_up,
     )
 
 
@@ -387,7 +387,7 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         kill_signal=0,
         endpoints=event.endpoints,
         ports=event.ports,
-        carrier=event.carrier,
+        port_endpoint=event.port_endpoint,
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] not in joined),
         health=Health(status=HealthStatus.STARTING if probed else HealthStatus.NONE),
     )
@@ -450,7 +450,7 @@ def _disconnected(state: ContainerState, event: e.ContainerDisconnected) -> Cont
         networks=tuple(attachment for attachment in state.networks if not _is_disconnected(attachment, event)),
         endpoints=tuple(remaining for remaining in state.endpoints if remaining.network_id != event.network_id),
         last_addresses=tuple(pair for pair in state.last_addresses if pair[0] != event.network_id),
-        ports=() if state.carrier in endpoint_ids else state.ports,
+        ports=() if state.port_endpoint in endpoint_ids else state.ports,
         disconnecting=tuple(network_id for network_id in state.disconnecting if network_id != event.network_id),
     )
 

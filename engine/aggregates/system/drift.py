@@ -35,7 +35,7 @@ class ReportDrift(DriftCommand, frozen=True, kw_only=True):
     partial: bool = False
 
 
-class ReportMended(DriftCommand, frozen=True, kw_only=True):
+class ReportRepaired(DriftCommand, frozen=True, kw_only=True):
     at: int
     difference: Difference
 
@@ -56,7 +56,7 @@ class DriftFound(Event, frozen=True, kw_only=True):
     differences: tuple[Difference, ...]
 
 
-class DriftMended(Event, frozen=True, kw_only=True):
+class DriftRepaired(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "drift.mended"
     at: int
     difference: Difference
@@ -79,7 +79,7 @@ class DriftEnded(Event, frozen=True, kw_only=True):
     differences: tuple[Difference, ...]
 
 
-DriftEvent = DriftFound | DriftMended | DriftLeft | DriftEnded
+DriftEvent = DriftFound | DriftRepaired | DriftLeft | DriftEnded
 
 
 class DriftState(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,7 +100,7 @@ def evolve(state: DriftState, event: DriftEvent) -> DriftState:
             return replace(
                 state, open={**state.open, **{difference.key: difference for difference in event.differences}}
             )
-        case DriftMended():
+        case DriftRepaired():
             return replace(state, open=_without(state, (event.difference,)), mended=state.mended + 1)
         case DriftLeft():
             return state
@@ -115,7 +115,7 @@ def _without(state: DriftState, differences: tuple[Difference, ...]) -> dict[str
     return {key: difference for key, difference in state.open.items() if key not in keys}
 
 
-DriftCommands = ReportDrift | ReportMended | ReportUnmended
+DriftCommands = ReportDrift | ReportRepaired | ReportUnmended
 
 
 def decide(state: DriftState, command: DriftCommands) -> tuple[Event, ...]:
@@ -130,9 +130,9 @@ def decide(state: DriftState, command: DriftCommands) -> tuple[Event, ...]:
             if new:
                 events.append(DriftFound(at=command.at, differences=new))
             return tuple(events)
-        case ReportMended():
+        case ReportRepaired():
             is_open = command.difference.key in state.open
-            return (DriftMended(at=command.at, difference=command.difference),) if is_open else ()
+            return (DriftRepaired(at=command.at, difference=command.difference),) if is_open else ()
         case ReportUnmended():
             is_open = command.difference.key in state.open
             unrepaired = DriftLeft(at=command.at, difference=command.difference, error=command.error)

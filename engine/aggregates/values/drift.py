@@ -28,7 +28,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         kind: `bridge`, `veth`, `published port` and so on.
         subject: Its name on the machine.
         owner: The id of its owner in the log; "" for a stray.
-        words: Details, for people.
+        details: For people.
         remedy: What the user must do if the engine cannot repair it.
     """
 
@@ -36,7 +36,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     deviation: Deviation
     subject: str
     owner: str = ""
-    words: str = ""
+    details: str = msgspec.field(default="", name="words")
     remedy: str = ""
 
     @property
@@ -46,7 +46,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def sentence(self) -> str:
         owner = f" (of {self.owner[:12]})" if self.owner else ""
-        details = f": {self.words}" if self.words else ""
+        details = f": {self.details}" if self.details else ""
         remedy = f". {self.remedy}" if self.remedy else ""
         return f"{self.kind} {self.subject}{owner} is {self.deviation.value}{details}{remedy}"
 

@@ -142,4 +142,4 @@ async def _keep_connections(closing: trio.Event, task_status: trio.TaskStatus[tr
     with trio.CancelScope(shield=True):
         async with trio.open_nursery() as connections:
             task_status.started(connections)
-            await Bulkhead("API connections").keep_up(closing.wait)
+            await Bulkhead("API connections").supervise(closing.wait)

@@ -12,10 +12,10 @@ from engine.aggregates.container.state import ContainerState
 from engine.api.serializers.container_filters import image_name
 from engine.api.serializers.containers import status_text, summary
 from engine.api.serializers.image_manifests import manifest_descriptor
+from engine.clock import SECOND_NS
 from engine.planning.container.status import counts_as_running
 from engine.projections.views import Views
 
-NS = 1_000_000_000
 FORMAT_CHANGES = ((1, 45), (1, 46), (1, 48), (1, 52))
 """The versions at which the format of a row changes."""
 
@@ -57,7 +57,7 @@ class ContainerRows:
         """Return `GET /containers/json` without filters. Ages are in whole seconds, so it is valid for one second."""
         views = self._views
         key = (include_stopped, _format_of(api_version))
-        stamp = (views.containers.revision, views.images.revision, views.networks.revision, now_ns // NS)
+        stamp = (views.containers.revision, views.images.revision, views.networks.revision, now_ns // SECOND_NS)
         cached = self._listings.get(key)
         if cached is None or cached.stamp != stamp:
             states = views.containers.newest_first()

@@ -19,11 +19,10 @@ from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.api.serializers.full import full, sparse
 from engine.api.serializers.times import format_status, rfc3339_nano
+from engine.clock import SECOND_NS
 from engine.operations.container.logs import readable_log
 from engine.planning.container.status import counts_as_running, status_of
 from engine.projections.networks import Networks
-
-NS = 1_000_000_000
 
 WINDOWS_ONLY = {"CpuCount": 0, "CpuPercent": 0, "IOMaximumIOps": 0, "IOMaximumBandwidth": 0}
 """Limits that exist only on Windows. Docker returns them anyway, and clients compare whole documents."""
@@ -64,7 +63,7 @@ def summary(
         "Image": image_name,
         "ImageID": state.image_id,
         "Command": " ".join([path, *(_quoted(argument) for argument in arguments)]),
-        "Created": state.created_at // NS,
+        "Created": state.created_at // SECOND_NS,
         "Ports": ports_rows(state),
         "Labels": dict(state.config.labels or {}),
         "State": status_of(state),

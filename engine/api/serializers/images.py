@@ -17,10 +17,10 @@ from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.image.manifest import ImageConfig, layer_history
 from engine.aggregates.values.image.reference import parse
 from engine.api.serializers.times import ZERO_TIME, rfc3339_nano
+from engine.clock import SECOND_NS
 from engine.config.daemon import DaemonConfig
 from engine.version import ApiVersion
 
-NS = 1_000_000_000
 ONE_SIZE_SINCE = (1, 44)
 """Before this version, VirtualSize has the same value as Size, and old CLIs use it."""
 
@@ -48,7 +48,7 @@ def summary(state: ImageState, facts: ListFacts, version: ApiVersion) -> dict[st
         tags, digests = ["<none>:<none>"], ["<none>@<none>"]
     document: dict[str, Any] = {
         "Containers": facts.containers if version >= (1, 51) else -1,
-        "Created": state.created_at // NS,
+        "Created": state.created_at // SECOND_NS,
         "Id": state.image_id,
         "Labels": dict(state.labels) or None,
         "ParentId": state.parent,
@@ -153,7 +153,7 @@ def history(state: ImageState, config: ImageConfig) -> list[dict[str, Any]]:
     steps: list[dict[str, Any]] = [
         {
             "Comment": step.comment,
-            "Created": ImageConfig(architecture="", os="", created=step.created).created_at // NS,
+            "Created": ImageConfig(architecture="", os="", created=step.created).created_at // SECOND_NS,
             "CreatedBy": step.created_by,
             "Id": "<missing>",
             "Size": sizes.get(diff_id, 0) if diff_id is not None else 0,

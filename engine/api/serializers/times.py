@@ -7,20 +7,18 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+from engine.clock import SECOND_NS
 from engine.gocompat.duration import human_duration
 
 ZERO_TIME = "0001-01-01T00:00:00Z"
 """Go's zero time, which Docker uses for "never"."""
 
 
-NS = 1_000_000_000
-
-
 def rfc3339_nano(time_ns: int) -> str:
     """Format UTC nanoseconds since 1970 as `2024-05-01T10:00:00.12Z`; 0 means never."""
     if time_ns == 0:
         return ZERO_TIME
-    seconds, fraction = divmod(time_ns, NS)
+    seconds, fraction = divmod(time_ns, SECOND_NS)
     text = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
     return f"{text}.{fraction:09d}".rstrip("0") + "Z" if fraction else text + "Z"
 

@@ -16,7 +16,7 @@ from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.results import Pin, Result
 from engine.builder.session.sessions import list_attribute
-from engine.concurrency.keyed_tasks import Turns
+from engine.concurrency.keyed_tasks import KeyedLocks
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.errors import DriverError, ErrorKind, Rejected
 from engine.llb.graph import Vertex, digest_of
@@ -47,7 +47,7 @@ class InputDigests:
         self._digests: OrderedDict[tuple[Tree, Selection], str] = OrderedDict()
         """The digests in recently read trees. The snapshots of a tree never change, so an unchanged context is not read
         again."""
-        self._locks = Turns()
+        self._locks = KeyedLocks()
 
     async def digest(
         self, build: Build, reading: Reading, result: Result, edge: Input, file_digests: dict[str, str]
@@ -83,7 +83,7 @@ class InputDigests:
     async def _digest_files(self, build: Build, result: Result, edge: Input, selections: tuple[Selection, ...]) -> str:
         tree = await result.tree(edge.index)
         source = None if result.key else build.pins.get(Digest(edge.digest))
-        async with self._locks.turn(f"{build.build_id} {edge.digest}"):
+        async with self._locks.hold(f"{build.build_id} {edge.digest}"):
             digests = await self._digests_of(tree, selections, build.selections.pop(edge, ()))
         for selection, digest in zip(selections, digests, strict=True):
             is_pattern = selection.wildcard and not set("*?[").isdisjoint(selection.path)

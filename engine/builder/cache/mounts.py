@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
 
-from engine.concurrency.keyed_tasks import Turns
+from engine.concurrency.keyed_tasks import KeyedLocks
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
 from engine.llb.graph import Graph
 from engine.llb.operations import (
@@ -24,7 +24,7 @@ class CacheMounts:
 
     def __init__(self, trees: BuildTrees) -> None:
         self._trees = trees
-        self._locks = Turns()
+        self._locks = KeyedLocks()
         self._users: Counter[str] = Counter()
 
     def names(self) -> tuple[str, ...]:
@@ -48,7 +48,7 @@ class CacheMounts:
         }
         async with AsyncExitStack() as stack:
             for name in sorted(names):
-                await stack.enter_async_context(self._locks.turn(name))
+                await stack.enter_async_context(self._locks.hold(name))
             yield
 
     @asynccontextmanager

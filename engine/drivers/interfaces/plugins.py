@@ -127,7 +127,9 @@ class PluginFolders(msgspec.Struct, frozen=True, kw_only=True):
 
 class PluginFiles(Protocol):
     """The files of plugins. A tree is the root file system of one release, with the blobs that it was made from.
-    Methods raise DriverError. A tree is durable when they return; after a failure, `keep_only` removes its remains."""
+
+    Methods raise DriverError. A tree is durable when they return; after a failure, `keep_only` removes its remains.
+    """
 
     async def receive(self, tree: str, archive: AsyncIterator[bytes]) -> tuple[bytes, Descriptor, str]:
         """Make a tree from a tar with `config.json` and `rootfs`. Returns the former, the layer and its DiffID."""

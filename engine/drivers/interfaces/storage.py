@@ -232,7 +232,7 @@ class FilesRoot(msgspec.Struct, frozen=True, kw_only=True):
     """A container's file tree.
 
     Attributes:
-        called: The name by which the client referred to the container, for error messages.
+        requested_name: The name by which the client referred to the container, for error messages.
         pid: The process through whose /proc/<pid>/root the tree is reached. With 0, `rootfs` and `mounts` are mounted.
         user: The container's `User`, who owns extracted files with `copy_uid_gid`.
         working_directory: A directory to create if it is missing, or "".
@@ -243,7 +243,7 @@ class FilesRoot(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     container_id: ContainerID
-    called: str = ""
+    requested_name: str = ""
     pid: int
     rootfs: RootFilesystem
     mounts: tuple[FilesMount, ...] = ()

@@ -162,7 +162,7 @@ class ContainerCreator:
         for point in command.mounts:
             if point.type == "bind" and not point.create_source:
                 await self._context.drivers.host_paths.ensure(point.source, create=False)
-        return replace(command, fills=any(self._may_copy_up(command, point, facts) for point in command.mounts))
+        return replace(command, needs_copy_up=any(self._may_copy_up(command, point, facts) for point in command.mounts))
 
     def _may_copy_up(self, command: CreateContainer, point: MountPoint, facts: RuleFacts) -> bool:
         """Return whether a volume may have to be filled from the image. Most need not, which saves a second commit."""
@@ -235,7 +235,7 @@ class ContainerCreator:
             DriverError: They cannot be filled. The container has been removed then.
         """
         context = self._context
-        if command.fills:
+        if command.needs_copy_up:
             after = await context.pump.until(CONTAINER, command.container_id, lambda now: not now.filling)
             if after.error:
                 await context.pump.until(CONTAINER, command.container_id, lambda now: now.status is Status.REMOVED)

@@ -74,7 +74,7 @@ class ExecOperations:
         if not cmd:
             raise Rejected(Reason.INVALID, "No exec command specified")
         check_environment(env)
-        require_running = RequireRunning(container_id=state.container_id, called=container)
+        require_running = RequireRunning(container_id=state.container_id, requested_name=container)
         # Checked before encrypting, which would create a new key for a removed container, and again with the exec.
         await context.application.execute(require_running, cause=cause)
         parse_detach_keys(spec.detach_keys, "escape")

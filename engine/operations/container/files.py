@@ -89,7 +89,7 @@ class ContainerFiles:
         async with nullcontext() if state.pid else self._mounts.mounted(state):
             root = await self._root(state, with_mounts=True)
             generated = self._generated_files(state, path) if generated_files else ()
-            yield replace(root, called=container, mounts=(*generated, *root.mounts))
+            yield replace(root, requested_name=container, mounts=(*generated, *root.mounts))
 
     def _generated_files(self, state: ContainerState, path: str) -> tuple[FilesMount, ...]:
         """Return the files in /etc of the last run that lie at or below a path.

@@ -42,7 +42,7 @@ class ImageReactor:
 
     def _dispatch(self, tasks: KeyedTasks, state: ImageState, correlation: str) -> None:
         if state.status is ImageStatus.REMOVING:
-            tasks.begin(
+            tasks.start(
                 ("remove", state.image_id),
                 partial(self._remove, state, correlation),
                 lambda: self._context.application.state(IMAGE, state.image_id).status is ImageStatus.REMOVING,
@@ -85,7 +85,7 @@ class Collector:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Release expired leases, and collect whenever the holds ask for it, until cancelled."""
         task_status.started()
-        await Bulkhead("collector of images").keep_up(self._collect_forever)
+        await Bulkhead("collector of images").supervise(self._collect_forever)
 
     async def _collect_forever(self) -> None:
         while True:

@@ -29,7 +29,7 @@ from engine.aggregates.network.grants import (
     WithdrawGrant,
 )
 from engine.aggregates.values.network.grants import Grant, bare_name
-from engine.concurrency.keyed_tasks import Turns, retry_until_done
+from engine.concurrency.keyed_tasks import KeyedLocks, retry_until_done
 from engine.drivers.interfaces.network_plugins import NetworkPlugins
 from engine.drivers.interfaces.plugins import PluginRefused
 from engine.errors import DriverError, Rejected
@@ -60,7 +60,7 @@ class GrantLedger:
         self.plugins = plugins
         self._log = log
         self._execute = execute
-        self._ipam_locks = Turns()
+        self._ipam_locks = KeyedLocks()
 
     def of(self, network_id: str) -> GrantsState:
         return self._log.state(GRANTS, network_id)
@@ -142,7 +142,7 @@ class GrantLedger:
 
     def _ipam_lock(self, grant: Grant) -> contextlib.AbstractAsyncContextManager[None]:
         """Return the lock of an IPAM plugin: a release must not hit an address that the plugin has just given anew."""
-        return self._ipam_locks.turn(bare_name(grant.plugin))
+        return self._ipam_locks.hold(bare_name(grant.plugin))
 
     def _has_other_owner(self, network_id: str, grant: Grant) -> bool:
         """Whether another grant has the same address from the same pool. Networks may share a pool."""

@@ -12,7 +12,7 @@ from functools import partial
 
 from engine.aggregates.catalog import GRANTS
 from engine.aggregates.network.network import NetworkStatus
-from engine.concurrency.keyed_tasks import Turns
+from engine.concurrency.keyed_tasks import KeyedLocks
 from engine.operations.context import EngineContext
 from engine.operations.network.grant_ledger import GrantLedger
 from engine.operations.network.ipam_requests import Described, IpamPlugins
@@ -26,12 +26,12 @@ class Grants(GrantLedger):
     def __init__(self, context: EngineContext) -> None:
         super().__init__(context.drivers.network_plugins(), context.application, partial(context.report, NAME))
         self._context = context
-        self._locks = Turns()
+        self._locks = KeyedLocks()
         self.ipams = IpamPlugins(self, context.application.live(GRANTS), self._describe, is_global=False)
 
     def lock(self, network_id: str, endpoint_id: str = "") -> contextlib.AbstractAsyncContextManager[None]:
         """Return the lock under which the grants of a network itself, or of an endpoint, are taken and released."""
-        return self._locks.turn((network_id, endpoint_id))
+        return self._locks.hold((network_id, endpoint_id))
 
     async def release_due(self, network_id: str) -> None:
         """Release what is due of a network: of its endpoints first."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.values.network.grants import Grant, GrantKind, bare_name
 from engine.aggregates.values.network.subnet import Pool, overlap
-from engine.concurrency.keyed_tasks import Turns
+from engine.concurrency.keyed_tasks import KeyedLocks
 from engine.drivers.interfaces.network_plugins import FOR_GATEWAY, MAC_OPTION, IpamDriver, Options
 from engine.drivers.interfaces.plugins import PluginRefused
 from engine.errors import Reason, Rejected
@@ -51,7 +51,7 @@ class IpamPlugins:
         self._unreplayed = set(earlier)
         self._describe = describe
         self._is_global = is_global
-        self._locks = Turns()
+        self._locks = KeyedLocks()
 
     def awaits_replay(self, network_id: str) -> bool:
         return network_id in self._unreplayed and self._describe(network_id) is not None
@@ -59,7 +59,7 @@ class IpamPlugins:
     async def caught_up(self, name: str) -> IpamDriver:
         """Return a plugin when it is ready for new requests. Raises DriverError."""
         ipam = await self._ledger.plugins.ipam_driver(name, is_global=self._is_global)
-        async with self._locks.turn(bare_name(name)):
+        async with self._locks.hold(bare_name(name)):
             for key in sorted(self._unreplayed):
                 settings, macs = self._describe(key) or (None, {})
                 if settings is not None and bare_name(settings.ipam_driver) == bare_name(name):

@@ -15,7 +15,7 @@ from engine.aggregates.values.network import endpoint_options
 from engine.aggregates.values.network.drivers import MTU_OPTION, OVERLAY, overlay_mtu
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.drivers.interfaces.network import Join, NameRecord, NetworkSpec
-from engine.planning.transactions import carrier
+from engine.planning.transactions import default_route_network
 from engine.projections.networks import Networks
 
 DEFAULT_ATTACHMENT = NetworkAttachment(name="")
@@ -41,7 +41,9 @@ def spec_of(state: NetworkState) -> NetworkSpec:
 
 def joins_of(state: ContainerState, networks: Networks) -> tuple[Join, ...]:
     """Return the joins of a running container."""
-    return joins(state.endpoints, state.networks, state.ports, networks, name=state.name, carrier=state.carrier)
+    return joins(
+        state.endpoints, state.networks, state.ports, networks, name=state.name, port_endpoint=state.port_endpoint
+    )
 
 
 def joins(
@@ -51,7 +53,7 @@ def joins(
     networks: Networks,
     *,
     name: str = "",
-    carrier: str = "",
+    port_endpoint: str = "",
 ) -> tuple[Join, ...]:
     """Return one join for each endpoint that has an interface, in the order of the endpoints.
 
@@ -63,7 +65,7 @@ def joins(
         ports: Its published ports.
         networks: All networks.
         name: The container's name, for error messages.
-        carrier: The id of the endpoint with the published ports; "" for the one with the default route.
+        port_endpoint: The id of the endpoint with the published ports; "" for the one with the default route.
     """
     requests = {attachment.network_id or attachment.name: attachment for attachment in attachments}
     joined: list[tuple[Endpoint, NetworkState]] = []
@@ -86,8 +88,8 @@ def joins(
             link_local=(config.ipam_config.link_local_ips or ()) if config.ipam_config else (),
             default_route=endpoint.endpoint_id == gateway,
             second_gateway=second_gateways.get(endpoint.endpoint_id, ""),
-            ports=ports if endpoint.endpoint_id == (carrier or gateway) else (),
-            other_ports=() if endpoint.endpoint_id == (carrier or gateway) else ports,
+            ports=ports if endpoint.endpoint_id == (port_endpoint or gateway) else (),
+            other_ports=() if endpoint.endpoint_id == (port_endpoint or gateway) else ports,
         )
         for (endpoint, network), config, interface in zip(joined, configs, interfaces, strict=True)
     )
@@ -131,11 +133,11 @@ def started(
         pid=pid,
         endpoints=tuple(endpoints),
         ports=ports,
-        carrier=carrier_of(joins(endpoints, state.networks, ports, networks)),
+        port_endpoint=port_endpoint_of(joins(endpoints, state.networks, ports, networks)),
     )
 
 
-def carrier_of(planned: Iterable[Join]) -> str:
+def port_endpoint_of(planned: Iterable[Join]) -> str:
     """Return the endpoint id to which the published ports lead; "" without any."""
     return next((join.endpoint.endpoint_id for join in planned if join.ports), "")
 
@@ -144,7 +146,7 @@ def _gateway(joined: list[tuple[Endpoint, NetworkState]], requests: Mapping[str,
     """Return the endpoint id with the default route, or "" if every network is internal."""
     outward = [network for endpoint, network in joined if endpoint.link is None or endpoint.has_gateway]
     pairs = [(requests.get(network.network_id) or DEFAULT_ATTACHMENT, network) for network in outward]
-    network = carrier(pairs)
+    network = default_route_network(pairs)
     return next((endpoint.endpoint_id for endpoint, candidate in joined if candidate is network), "")
 
 

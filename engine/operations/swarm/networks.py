@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.network.network import NetworkSettings, NetworkState, NetworkStatus
-from engine.aggregates.swarm.catalog import SWARM_NETWORK
 from engine.aggregates.swarm.network import CreateSwarmNetwork, SwarmNetworkState
+from engine.aggregates.swarm_catalog import SWARM_NETWORK
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.aggregates.values.swarm.cluster import ID_BYTES, new_id

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from engine.aggregates.container.log_options import split_secrets
 from engine.aggregates.decider import Cause
-from engine.aggregates.swarm.catalog import SERVICE
 from engine.aggregates.swarm.service import CreateService, RemoveService, RollBackService, ServiceState, UpdateService
 from engine.aggregates.swarm.task import Phase, TaskState
+from engine.aggregates.swarm_catalog import SERVICE
 from engine.aggregates.system.names import NameKind, ReleaseName, ReserveName
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.image.reference import parse

@@ -7,13 +7,13 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.swarm.catalog import CLUSTER_VOLUME
 from engine.aggregates.swarm.volume import (
     ClusterVolumeState,
     CreateClusterVolume,
     RemoveClusterVolume,
     UpdateClusterVolume,
 )
+from engine.aggregates.swarm_catalog import CLUSTER_VOLUME
 from engine.aggregates.values.swarm.cluster import ID_BYTES, new_id
 from engine.aggregates.values.swarm.cluster_volume import ClusterVolumeSpec, VolumeSettings
 from engine.errors import DriverError, Reason, Rejected

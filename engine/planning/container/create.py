@@ -48,7 +48,7 @@ from engine.projections.volumes import Volumes
 ANONYMOUS_LABEL = "com.docker.volume.anonymous"
 
 
-class Living(Protocol):
+class LiveViews(Protocol):
     """The projections that a plan reads."""
 
     @property
@@ -98,7 +98,7 @@ class ContainerPlanner:
     """
 
     def __init__(
-        self, views: Living, daemon: DaemonConfig, facts: RuleFacts, *, hostname: str, new_name: Callable[[], str]
+        self, views: LiveViews, daemon: DaemonConfig, facts: RuleFacts, *, hostname: str, new_name: Callable[[], str]
     ) -> None:
         self._views = views
         self._daemon = daemon

@@ -13,6 +13,7 @@ def parse_detach_keys(text: str, kind: str = "detach") -> bytes:
     """Return the sequence of the keys; the default one for "".
 
     Args:
+        text: Keys such as `ctrl-p,ctrl-q`.
         kind: What moby's error message calls these keys.
 
     Raises:

@@ -10,11 +10,11 @@ from collections.abc import Callable
 
 from engine.aggregates.decider import Cause, Command, Recorded
 from engine.aggregates.network.grants import RecordGrant, ReportGrantReleased
-from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from engine.aggregates.swarm.network import SwarmNetworkState
 from engine.aggregates.swarm.node import NodeStatus
 from engine.aggregates.swarm.task import Observation, Phase, ReportTask, TaskState
 from engine.aggregates.swarm.volume import PublishState, call_outcome
+from engine.aggregates.swarm_catalog import SWARM_DECIDERS
 from engine.aggregates.values.network.grants import Grant, GrantKind
 from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.errors import Rejected

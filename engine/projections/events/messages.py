@@ -327,7 +327,7 @@ class EventTranslator:
     def _drift(self, _key: str, recorded: Recorded) -> list[Draft]:
         """A message that Docker does not have: a difference was repaired, or could not be."""
         event = recorded.event
-        assert isinstance(event, drift.DriftMended | drift.DriftLeft), "no other event of drift makes a message"
+        assert isinstance(event, drift.DriftRepaired | drift.DriftLeft), "no other event of drift makes a message"
         attributes = {"kind": event.difference.kind, "deviation": event.difference.deviation.value}
         error = event.error if isinstance(event, drift.DriftLeft) else ""
         described = {**attributes, "subject": event.difference.subject, "owner": event.difference.owner, "error": error}
@@ -410,7 +410,7 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
     membership.ClusterChanged: EventTranslator._cluster,
     conditions.ConditionRaised: EventTranslator._condition,
     conditions.ConditionCleared: EventTranslator._condition,
-    drift.DriftMended: EventTranslator._drift,
+    drift.DriftRepaired: EventTranslator._drift,
     drift.DriftLeft: EventTranslator._drift,
     **dict.fromkeys(_PLUGIN_ACTIONS, EventTranslator._plugin),
     prune.Pruned: EventTranslator._prune,

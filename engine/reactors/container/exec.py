@@ -111,9 +111,9 @@ class ExecReactor:
     def _follow(self, tasks: KeyedTasks, recorded: Recorded) -> None:
         state = self._context.application.state(EXEC, recorded.key)
         if state.status is ExecStatus.STARTING:
-            tasks.begin(("start", state.exec_id), partial(self._start, state, recorded.cause.correlation))
+            tasks.start(("start", state.exec_id), partial(self._start, state, recorded.cause.correlation))
         elif state.status is ExecStatus.CREATED and state.spec.has_output:
-            tasks.begin(("expect", state.exec_id), partial(self._prepare, state.attached()))
+            tasks.start(("expect", state.exec_id), partial(self._prepare, state.attached()))
 
     @asynccontextmanager
     async def prepared(self, state: ExecState) -> AsyncIterator[None]:

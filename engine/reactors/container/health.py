@@ -31,6 +31,7 @@ from engine.aggregates.values.container.config import HealthConfig
 from engine.aggregates.values.container.health import Health, HealthResult, HealthStatus
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID
+from engine.clock import SECOND_NS
 from engine.concurrency.bulkhead import Bulkhead
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Stdio
@@ -41,7 +42,6 @@ from engine.operations.container.oci_process import ProcessSpecs
 from engine.operations.context import EngineContext, follow_log
 
 NAME = "health"
-NS = 1_000_000_000
 OUTPUT_BYTES_MAX = 4096
 RESULTS_KEPT = 5
 TIMED_OUT = -1
@@ -106,10 +106,10 @@ class _ProbeHistory:
 def schedule(config: HealthConfig) -> Schedule:
     """Return the timing of a health check, with Docker's defaults."""
     return Schedule(
-        interval_s=(config.interval or 30 * NS) / NS,
-        timeout_s=(config.timeout or 30 * NS) / NS,
-        start_period_s=config.start_period / NS,
-        start_interval_s=(config.start_interval or 5 * NS) / NS,
+        interval_s=(config.interval or 30 * SECOND_NS) / SECOND_NS,
+        timeout_s=(config.timeout or 30 * SECOND_NS) / SECOND_NS,
+        start_period_s=config.start_period / SECOND_NS,
+        start_interval_s=(config.start_interval or 5 * SECOND_NS) / SECOND_NS,
         retries=config.retries or 3,
     )
 
@@ -202,12 +202,12 @@ class HealthReactor:
                 current = self._context.container(container_id)
                 return current.alive and current.run == run
 
-            tasks.begin((container_id, run), partial(self._follow, container_id, run), is_running)
+            tasks.start((container_id, run), partial(self._follow, container_id, run), is_running)
 
     async def _follow(self, container_id: ContainerID, run: int) -> None:
         """Probe one run of a container until it ends."""
         # The run's age is computed once. Then trio's clock is used, because the host's clock may be changed.
-        age_s = max(0, self._context.clock.now_ns() - self._context.container(container_id).started_at) / NS
+        age_s = max(0, self._context.clock.now_ns() - self._context.container(container_id).started_at) / SECOND_NS
         started_at = trio.current_time() - age_s
         history = _ProbeHistory(self._context.container(container_id).health)
         async with trio.open_nursery() as nursery:
@@ -279,7 +279,7 @@ class HealthReactor:
             if limit.cancelled_caught:
                 await self._kill(state.container_id, exec_id)
                 code = TIMED_OUT
-                message = f"Health check exceeded timeout ({format_duration(round(timeout_s * NS))})".encode()
+                message = f"Health check exceeded timeout ({format_duration(round(timeout_s * SECOND_NS))})".encode()
                 output[:0] = message + (b": " if output else b"")
         except DriverError as error:
             code = error.exit_code or TIMED_OUT

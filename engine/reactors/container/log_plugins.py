@@ -113,7 +113,7 @@ class LogPlugins:
             await self._context.pump.until(CONTAINER, state.container_id, is_over)
             await log_failure(partial(self._stop, state), f"the log plugin of {state.name}")
 
-        self._tasks.begin((state.container_id, state.run), watch)
+        self._tasks.start((state.container_id, state.run), watch)
 
     async def _stop(self, state: ContainerState) -> None:
         drivers = self._context.drivers

@@ -78,7 +78,7 @@ class PortMover:
             for join in after[:-1]:
                 await self._withdraw(state, join)
             raise
-        return (replace(unpublished, carrier=gateway.endpoint.endpoint_id, ports=ports),)
+        return (replace(unpublished, port_endpoint=gateway.endpoint.endpoint_id, ports=ports),)
 
     async def abandon(self, state: ContainerState, leaving: Sequence[Join]) -> None:
         """Close the ports at the other endpoints, if the one that carries them leaves. It may get no successor."""

@@ -90,7 +90,7 @@ class ContainerReactor:
         elif isinstance(recorded.event, e.ContainerRenamed):
             self._names.renamed(state)
         elif isinstance(recorded.event, e.ContainerUnlinked):
-            tasks.begin(
+            tasks.start(
                 ("unlinked", recorded.position), partial(self._connections.unlinked, state, recorded.event.alias)
             )
         self._dispatch(tasks, state, recorded)
@@ -144,13 +144,13 @@ class ContainerReactor:
         assert isinstance(event, e.ContainerKillRequested)
         same_kill = effects.Kill(container_id=state.container_id, run=state.run, signal=event.signal)
         if not event.ends or same_kill in tasks:
-            tasks.begin(("signal", recorded.position), partial(self._stop_handler.signal_once, recorded))
+            tasks.start(("signal", recorded.position), partial(self._stop_handler.signal_once, recorded))
 
     def _dispatch(self, tasks: KeyedTasks, state: ContainerState, recorded: Recorded | None = None) -> None:
         correlation = recorded.cause.correlation if recorded is not None else "start-up"
         for effect in effects.plan(state):
             is_planned = partial(self._is_planned, effect)
-            tasks.begin(effect, partial(self._perform, effect, correlation), is_planned)
+            tasks.start(effect, partial(self._perform, effect, correlation), is_planned)
 
     def _is_planned(self, effect: effects.Effect) -> bool:
         return effect in effects.plan(self._context.container(effect.container_id))

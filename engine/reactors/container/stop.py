@@ -135,12 +135,12 @@ class StopHandler:
             record_exit = self._record_exec_exit if exited.exec_id else self._record_exit
             # Always repeated: an exit that cannot be reported now (a full disk, a firewall error) must be reported
             # later.
-            tasks.begin(key, partial(record_exit, exited), lambda: True)
+            tasks.start(key, partial(record_exit, exited), lambda: True)
 
     async def follow_ooms(self, tasks: KeyedTasks) -> None:
         """Report every container that runs out of memory, whether or not it continues."""
         async for oom in self._runtime.ooms():
-            tasks.begin(("oom", oom.container_id, oom.run, oom.count), partial(self._ran_out_of_memory, oom))
+            tasks.start(("oom", oom.container_id, oom.run, oom.count), partial(self._ran_out_of_memory, oom))
 
     async def _ran_out_of_memory(self, oom: OutOfMemory) -> None:
         """Report an OOM kill in a container. That of a build step is reported with its exit instead."""

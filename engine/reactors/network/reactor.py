@@ -19,7 +19,7 @@ from engine.aggregates.network.network import (
 )
 from engine.aggregates.system.names import NameKind, ReleaseName
 from engine.aggregates.values.ids import NetworkID
-from engine.concurrency.keyed_tasks import KeyedTasks, Turns, log_failure, retry_until_done
+from engine.concurrency.keyed_tasks import KeyedLocks, KeyedTasks, log_failure, retry_until_done
 from engine.errors import DriverError, ErrorKind, Rejected
 from engine.operations.context import EngineContext, follow_states
 from engine.operations.network.joins import spec_of
@@ -49,7 +49,7 @@ class NetworkReactor:
         self._networks = context.drivers.networks
         self._unrestored = frozenset(unrestored)
         self._plugin_networks = plugin_networks
-        self._locks = Turns()
+        self._locks = KeyedLocks()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all networks require now, then follow the log from `after`."""
@@ -65,18 +65,18 @@ class NetworkReactor:
             self.catch_up(tasks, state.network_id)
         match state.status:
             case NetworkStatus.CREATING:
-                tasks.begin(("create", state.network_id), partial(self._create, state, correlation), is_unchanged)
+                tasks.start(("create", state.network_id), partial(self._create, state, correlation), is_unchanged)
             case NetworkStatus.READY if state.network_id in self._unrestored:
-                tasks.begin(("restore", state.network_id), partial(self._restore, state), is_unchanged)
+                tasks.start(("restore", state.network_id), partial(self._restore, state), is_unchanged)
             case NetworkStatus.REMOVING:
-                tasks.begin(("remove", state.network_id), partial(self._remove, state, correlation), is_unchanged)
+                tasks.start(("remove", state.network_id), partial(self._remove, state, correlation), is_unchanged)
 
     def catch_up(self, tasks: KeyedTasks, network_id: str) -> None:
         """Start a task that releases the plugins' unused grants for a network, and retries until they respond."""
-        tasks.begin(("plugins", network_id), partial(self._plugin_networks().catch_up, network_id), lambda: True)
+        tasks.start(("plugins", network_id), partial(self._plugin_networks().catch_up, network_id), lambda: True)
 
     async def _restore(self, state: NetworkState) -> None:
-        async with self._locks.turn(state.network_id):
+        async with self._locks.hold(state.network_id):
             current = self._context.application.state(NETWORK, state.network_id)
             if current.status is NetworkStatus.READY:
                 await self._networks.create(spec_of(state))
@@ -108,7 +108,7 @@ class NetworkReactor:
             await self._networks.remove(spec_of(state))
 
     async def _remove(self, state: NetworkState, correlation: str) -> None:
-        async with self._locks.turn(state.network_id):  # the removal may be requested while the network is restored
+        async with self._locks.hold(state.network_id):  # the removal may be requested while the network is restored
             await self._networks.remove(spec_of(state))
         if state.settings.has_plugins:  # The client may want the same subnet again at once.
             warning = f"the plugins of {state.settings.name} will learn of its removal later"

@@ -17,7 +17,7 @@ from engine.aggregates.catalog import PORTS
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.network.network import NetworkStatus
-from engine.aggregates.system.drift import ReportDrift, ReportMended, ReportUnmended
+from engine.aggregates.system.drift import ReportDrift, ReportRepaired, ReportUnmended
 from engine.aggregates.values.drift import Deviation, Difference, Outcome
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.volume import VolumeStatus
@@ -91,7 +91,7 @@ class Drift:
         inspector = self._context.drivers.watching_inspector
         if inspector is not None:
             with self._watching:
-                await Bulkhead("drift").keep_up(lambda: self._watch(inspector))
+                await Bulkhead("drift").supervise(lambda: self._watch(inspector))
 
     async def stop_watching(self) -> None:
         """Return when no repair is in progress, and none will begin by itself."""
@@ -184,7 +184,7 @@ class Drift:
     async def _record_repair(self, difference: Difference) -> Outcome:
         logger.warning("%s; repaired", difference.sentence)
         self._unrepaired.pop(difference, None)
-        report = ReportMended(at=self._context.clock.now_ns(), difference=difference)
+        report = ReportRepaired(at=self._context.clock.now_ns(), difference=difference)
         await self._context.report(NAME, "drift", report)
         return Outcome(difference=difference, error="")
 

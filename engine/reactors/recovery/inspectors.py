@@ -35,11 +35,11 @@ def _lives(ledger: Ledger, container_id: str) -> bool:
 
 
 def _stray(kind: str, subject: str, owner: str = "", detail: str = "") -> Difference:
-    return Difference(kind=kind, deviation=Deviation.STRAY, subject=subject, owner=owner, words=detail)
+    return Difference(kind=kind, deviation=Deviation.STRAY, subject=subject, owner=owner, details=detail)
 
 
 def _missing(kind: str, subject: str, owner: str = "", detail: str = "") -> Difference:
-    return Difference(kind=kind, deviation=Deviation.MISSING, subject=subject, owner=owner, words=detail)
+    return Difference(kind=kind, deviation=Deviation.MISSING, subject=subject, owner=owner, details=detail)
 
 
 class LeaseInspector:
@@ -63,7 +63,7 @@ class LeaseInspector:
         if difference.kind == PORT_LEASE:
             await self._context.report(NAME, "drift:leases", ReleasePorts(container_id=owner))
             return
-        network_id = NetworkID(difference.words.removeprefix("on network "))
+        network_id = NetworkID(difference.details.removeprefix("on network "))
         await self._context.report(NAME, "drift:leases", ReleaseEndpoint(network_id=network_id, container_id=owner))
 
 
@@ -98,7 +98,7 @@ class ProcessInspector:
             await self._runtime.forget(difference.subject, 0)
             return
         # The process is killed, and forgotten after its exit.
-        await self._runtime.signal(difference.owner, SIGKILL, exec_id=difference.words)
+        await self._runtime.signal(difference.owner, SIGKILL, exec_id=difference.details)
         paused = {str(process.pid) for process in (await self._runtime.list()).running if process.paused}
         if difference.subject in paused:
             await self._runtime.thaw(difference.owner)  # a frozen process cannot die (cgroup v1)

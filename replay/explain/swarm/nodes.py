@@ -11,7 +11,7 @@ from itertools import islice
 
 from engine.aggregates.decider import Recorded
 from engine.aggregates.swarm import cluster, membership, node
-from engine.aggregates.swarm.catalog import CLUSTER_VOLUME
+from engine.aggregates.swarm_catalog import CLUSTER_VOLUME
 from engine.aggregates.system import daemon
 from engine.aggregates.values.swarm.cluster import Role
 from engine.clock import SECOND_NS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from engine.aggregates.decider import Command, Event
 from engine.aggregates.system import drift
-from engine.aggregates.system.drift import DriftEnded, DriftFound, DriftLeft, DriftMended, DriftState
+from engine.aggregates.system.drift import DriftEnded, DriftFound, DriftLeft, DriftRepaired, DriftState
 from engine.aggregates.values.drift import Deviation, Difference
 
 VETH = Difference(kind="veth", deviation=Deviation.MISSING, subject="veth1234567", owner="c" * 64)
@@ -29,10 +29,10 @@ def test_nothing_found_is_no_event() -> None:
 def test_what_is_found_is_open_until_it_is_mended() -> None:
     state, events = found(VETH, BRIDGE)
     assert events == (DriftFound(at=1, differences=(VETH, BRIDGE)),)
-    state, events = when(state, drift.ReportMended(at=2, difference=VETH))
-    assert events == (DriftMended(at=2, difference=VETH),)
+    state, events = when(state, drift.ReportRepaired(at=2, difference=VETH))
+    assert events == (DriftRepaired(at=2, difference=VETH),)
     assert (list(state.open.values()), state.mended) == ([BRIDGE], 1)
-    assert when(state, drift.ReportMended(at=3, difference=VETH))[1] == ()
+    assert when(state, drift.ReportRepaired(at=3, difference=VETH))[1] == ()
 
 
 def test_what_can_not_be_mended_stays_open_and_is_found_once() -> None:

@@ -59,7 +59,7 @@ async def test_work_that_fails_begins_again_ever_later(autojump_clock: trio.test
             return
         raise RuntimeError
 
-    await Bulkhead("part").keep_up(work)
+    await Bulkhead("part").supervise(work)
     pauses = [after - before for before, after in itertools.pairwise(begun)]
     assert pauses == sorted(pauses)
     assert pauses[0] == pytest.approx(0.1)

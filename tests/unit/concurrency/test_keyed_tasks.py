@@ -16,7 +16,7 @@ from engine.operations.context import follow_log
 
 
 @pytest.fixture
-async def works() -> AsyncIterator[KeyedTasks]:
+async def tasks() -> AsyncIterator[KeyedTasks]:
     async with trio.open_nursery() as nursery:
         yield KeyedTasks(nursery)
         nursery.cancel_scope.cancel()
@@ -29,7 +29,7 @@ class Work:
         self.failures = failures
         self.times: list[float] = []
         self.hold: trio.Event | None = None
-        self.wanted = True
+        self.is_needed = True
 
     async def __call__(self) -> None:
         self.times.append(trio.current_time())
@@ -37,13 +37,13 @@ class Work:
             await self.hold.wait()
         if len(self.times) <= self.failures:
             raise RuntimeError("the world refuses")
-        self.wanted = False
+        self.is_needed = False
 
 
-async def test_work_that_failed_is_tried_again_ever_later(works: KeyedTasks, autojump_clock: object) -> None:
+async def test_work_that_failed_is_tried_again_ever_later(tasks: KeyedTasks, autojump_clock: object) -> None:
     work = Work(failures=12)
-    works.begin("key", work, lambda: work.wanted)
-    await works.settled("key")
+    tasks.start("key", work, lambda: work.is_needed)
+    await tasks.settled("key")
     pauses = [later - sooner for sooner, later in zip(work.times, work.times[1:], strict=False)]
     assert len(work.times) == 13
     assert pauses[0] == pytest.approx(RETRY_S_MIN)
@@ -51,46 +51,46 @@ async def test_work_that_failed_is_tried_again_ever_later(works: KeyedTasks, aut
     assert pauses[-1] == pytest.approx(RETRY_S_MAX)
 
 
-async def test_work_that_is_wanted_no_more_is_left_alone(works: KeyedTasks, autojump_clock: object) -> None:
+async def test_work_that_is_wanted_no_more_is_left_alone(tasks: KeyedTasks, autojump_clock: object) -> None:
     work = Work(failures=100)
-    works.begin("key", work, lambda: len(work.times) < 3)
-    await works.settled("key")
+    tasks.start("key", work, lambda: len(work.times) < 3)
+    await tasks.settled("key")
     assert len(work.times) == 3
-    works.begin("key", work, lambda: False)
-    await works.settled("key")
+    tasks.start("key", work, lambda: False)
+    await tasks.settled("key")
     assert len(work.times) == 3
 
 
-async def test_work_without_a_wish_is_tried_once(works: KeyedTasks) -> None:
+async def test_work_without_a_wish_is_tried_once(tasks: KeyedTasks) -> None:
     work = Work(failures=1)
-    works.begin("key", work)
-    await works.settled("key")
+    tasks.start("key", work)
+    await tasks.settled("key")
     assert len(work.times) == 1
-    assert "key" not in works
+    assert "key" not in tasks
 
 
-async def test_beginning_what_runs_runs_it_once_more_if_it_is_still_wanted(works: KeyedTasks) -> None:
+async def test_beginning_what_runs_runs_it_once_more_if_it_is_still_wanted(tasks: KeyedTasks) -> None:
     work = Work()
     work.hold = trio.Event()
-    works.begin("key", work, lambda: True)
+    tasks.start("key", work, lambda: True)
     await trio.testing.wait_all_tasks_blocked()
-    works.begin("key", work, lambda: True)
-    works.begin("key", work, lambda: True)
-    assert "key" in works
+    tasks.start("key", work, lambda: True)
+    tasks.start("key", work, lambda: True)
+    assert "key" in tasks
     work.hold.set()
-    await works.settled("key")
+    await tasks.settled("key")
     assert len(work.times) == 2
 
 
-async def test_a_wish_that_cannot_be_told_ends_its_work_alone(works: KeyedTasks) -> None:
+async def test_a_wish_that_cannot_be_told_ends_its_work_alone(tasks: KeyedTasks) -> None:
     def broken() -> bool:
         raise RuntimeError("a state that nobody expects")
 
-    works.begin("broken", Work(), broken)
-    await works.settled("broken")
+    tasks.start("broken", Work(), broken)
+    await tasks.settled("broken")
     work = Work()
-    works.begin("key", work)
-    await works.settled("key")
+    tasks.start("key", work)
+    await tasks.settled("key")
     assert len(work.times) == 1
 
 

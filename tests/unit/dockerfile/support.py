@@ -124,9 +124,7 @@ def build_text(
 
 
 def _files(question: ReadFiles, contents: Mapping[str, bytes]) -> Mapping[str, bytes]:
-    sources = [
-        vertex.operation for vertex in question.graph.vertices.values() if isinstance(vertex.operation, Source)
-    ]
+    sources = [vertex.operation for vertex in question.graph.vertices.values() if isinstance(vertex.operation, Source)]
     where = sources[-1].identifier
     return {path: contents[f"{where}/{path}"] for path in question.paths if f"{where}/{path}" in contents}
 

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from engine.aggregates.decider import Cause, Event
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from scripts.reference import events
 from tests.support.models.strategies import structs, values

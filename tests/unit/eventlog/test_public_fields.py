@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from engine.aggregates.swarm.catalog import EVERY_DECIDER
+from engine.aggregates.swarm_catalog import EVERY_DECIDER
 
 PUBLIC = Path(__file__).with_name("public_fields.txt")
 FREE_TEXT = (str, bytes, object, typing.Any)

@@ -140,14 +140,14 @@ def test_an_end_gives_every_address_and_port_back(end: str) -> None:
 def test_an_exit_gives_back_what_a_connect_was_about_to_use() -> None:
     attachment = NetworkAttachment(name="late", network_id="d3" * 32)
     state = replace(world().container(WEB), connecting=(attachment,))
-    assert "d3" * 32 in transactions.held(state, lambda reference: None)
+    assert "d3" * 32 in transactions.occupied_networks(state, lambda reference: None)
 
 
 def test_an_end_gives_back_an_address_on_a_network_that_is_younger_than_the_container() -> None:
     """NET-04: such a container knows its network only by name."""
     host = world()
     state = replace(host.container(WEB), networks=(NetworkAttachment(name="front"),))
-    assert transactions.held(state, host.find_network) == (NETWORKS["front"],)
+    assert transactions.occupied_networks(state, host.find_network) == (NETWORKS["front"],)
 
 
 def test_a_removal_gives_name_and_volume_back() -> None:

@@ -145,7 +145,7 @@ _ENTER = (
 )
 
 
-def network_namespace_beside(pid: int) -> int:
+def network_namespace_owned_by(pid: int) -> int:
     """Return the fd of a network namespace that is owned by a process's user namespace.
 
     It is for a container that shares another's pid or IPC namespace, and therefore its user namespace. A separate

@@ -17,7 +17,7 @@ from typing import TypeVar
 import trio
 
 from engine.aggregates.values.logging.files import LogFile
-from engine.clock import Clock
+from engine.clock import SECOND_NS, Clock
 from engine.drivers.interfaces.logs import ALL_LINES, LogEntry, LogQuery
 from engine.drivers.linux.host.inotify import Watch, Watches
 from engine.drivers.linux.logging.files import Format, LogSource, next_source, open_sources
@@ -29,7 +29,6 @@ from engine.gocompat.rfc3339 import fixed_time, fixed_time_of
 T = TypeVar("T")
 
 BATCH_BYTES = 1 << 18
-NS = 1_000_000_000
 
 FORMATS: Mapping[str, Callable[[], Format]] = {"json-file": JsonFileFormat, "local": LocalFormat}
 """By LogFile.format. Each readable log driver has a line here."""
@@ -177,7 +176,7 @@ class FileLogs:
         yield render([])
         finished = False
         # Measured with trio's clock, because the host's clock can be set while a client follows.
-        remaining_s = (query.until_ns - self._clock.now_ns()) / NS if query.until_ns else math.inf
+        remaining_s = (query.until_ns - self._clock.now_ns()) / SECOND_NS if query.until_ns else math.inf
         deadline = trio.current_time() + remaining_s
         while True:
             async for batch in self._available(history, render):

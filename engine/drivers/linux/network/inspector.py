@@ -265,7 +265,7 @@ class LinuxNetworkInspector:
 
 
 def _difference(kind: str, deviation: Deviation, subject: str, owner: str = "", message: str = "") -> Difference:
-    return Difference(kind=kind, deviation=deviation, subject=subject, owner=owner, words=message)
+    return Difference(kind=kind, deviation=deviation, subject=subject, owner=owner, details=message)
 
 
 def _bridged(specs: Sequence[NetworkSpec]) -> list[NetworkSpec]:

@@ -169,7 +169,7 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
 
     def new_namespace(self) -> int:
         if self.pid:
-            return user_namespaces.network_namespace_beside(self.pid)
+            return user_namespaces.network_namespace_owned_by(self.pid)
         assert self.id_map is not None, "the engine's own namespaces are created with unshare"
         return user_namespaces.new_network_namespace(self.id_map)
 

@@ -14,7 +14,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageLayer, RecordCompressedLayer
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import DOCKER_LAYER, GZIP, OCI_LAYER, Codec, Descriptor, codec_of
-from engine.concurrency.keyed_tasks import Turns
+from engine.concurrency.keyed_tasks import KeyedLocks
 from engine.errors import Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Hold
@@ -29,7 +29,7 @@ class Compression:
         self._context = context
         self._blobs = context.drivers.blobs
         self._archives = context.drivers.archives
-        self._locks = Turns()
+        self._locks = KeyedLocks()
         self._limiter = trio.CapacityLimiter(4)
 
     async def blob_to_push(self, layer: ImageLayer, image_id: ImageID, hold: Hold, cause: Cause) -> Descriptor:
@@ -40,7 +40,7 @@ class Compression:
         """
         if layer.blob.media_type not in UNCOMPRESSED:
             return layer.blob
-        async with self._locks.turn(layer.blob.digest):
+        async with self._locks.hold(layer.blob.digest):
             blob = await self._recorded_blob(layer.blob.digest, hold)
             blob = blob or await self._archives.compress_layer(layer.blob.digest, hold.add)
             record = RecordCompressedLayer(image_id=image_id, layer=layer.blob.digest, blob=blob)

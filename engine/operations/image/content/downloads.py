@@ -125,7 +125,7 @@ class Downloads:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
-            await Bulkhead("downloads").keep_up(trio.sleep_forever)
+            await Bulkhead("downloads").supervise(trio.sleep_forever)
 
     @asynccontextmanager
     async def fetching(

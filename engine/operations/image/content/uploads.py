@@ -20,7 +20,7 @@ from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import DiffID, Digest, short
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.reference import Reference, parse
-from engine.concurrency.keyed_tasks import Turns
+from engine.concurrency.keyed_tasks import KeyedLocks
 from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore, Progress
 from engine.errors import DriverError
@@ -44,7 +44,7 @@ class Uploads:
         self.blobs = blobs
         self.views = views
         self.limiter = trio.CapacityLimiter(parallel or UNLIMITED)
-        self.locks = Turns()
+        self.locks = KeyedLocks()
 
 
 class LayerPush:
@@ -77,7 +77,7 @@ class LayerPush:
 
     async def send(self, blob: Descriptor) -> None:
         """Push a small blob (the configuration), without progress messages."""
-        async with self._uploads.locks.turn((self._repository, blob.digest)):
+        async with self._uploads.locks.hold((self._repository, blob.digest)):
             if not await self._registry.has_blob(self._repository, blob, self._credentials):
                 source = partial(self._uploads.blobs.stream, blob.digest)
                 await self._registry.push_blob(self._repository, blob, source, self._credentials)
@@ -86,10 +86,10 @@ class LayerPush:
         identifier = short(layer.diff_id)
         uploads = self._uploads
         lock_key = (self._repository, layer.blob.digest)
-        if uploads.locks.taken(lock_key):
+        if uploads.locks.is_held(lock_key):
             await self._emit(messages.update(identifier, "Waiting"))
         # Before the limiter, because a push that waits for another one must not use a token.
-        async with uploads.locks.turn(lock_key):
+        async with uploads.locks.hold(lock_key):
             if uploads.limiter.available_tokens == 0:
                 await self._emit(messages.update(identifier, "Waiting"))
             async with uploads.limiter:

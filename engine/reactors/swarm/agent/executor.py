@@ -125,7 +125,7 @@ class Executor:
             if self._plugin_of(item.task) is not None:
                 self.reconcile(item.task.id)
         for service_id in sorted(unassigned):
-            self._keyed_tasks.begin(("plugin", service_id), partial(self._plugins.remove, service_id), lambda: True)
+            self._keyed_tasks.start(("plugin", service_id), partial(self._plugins.remove, service_id), lambda: True)
 
     def _plugin_of(self, task: TaskState) -> PluginSpec | None:
         item = self._assigned.get(SpecItem, spec_key(task)) if self._assigned is not None else None
@@ -134,7 +134,7 @@ class Executor:
     def reconcile(self, task_id: TaskID) -> None:
         """Schedule a task's next step. Before the first assignments, every container stays as it is."""
         if self._assigned is not None:
-            self._keyed_tasks.begin(task_id, partial(self._reconcile, task_id), lambda: True)
+            self._keyed_tasks.start(task_id, partial(self._reconcile, task_id), lambda: True)
 
     async def _reconcile(self, task_id: TaskID) -> None:
         assigned = self._assigned

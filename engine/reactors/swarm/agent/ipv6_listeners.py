@@ -49,7 +49,7 @@ class Ipv6Listeners:
         if item is None or endpoint is None or not (item.spec.needs_ingress and assigned.swarm.has_ipv6):
             return ()
         age_s = (context.clock.now_ns() - container.started_at) / SECOND_NS
-        self._keyed_tasks.begin(("listeners", task.id), partial(self._pause, task.id, age_s))
+        self._keyed_tasks.start(("listeners", task.id), partial(self._pause, task.id, age_s))
         # Replies of UDP would follow the default route of another network.
         has_other_default_route = not endpoint.ipv6_gateway and any(other.ipv6_gateway for other in container.endpoints)
         ports = {

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from engine.aggregates.swarm.volume import PublishState
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.swarm.cluster_volume import CsiVolume
-from engine.concurrency.keyed_tasks import KeyedTasks, Turns, log_failure
+from engine.concurrency.keyed_tasks import KeyedLocks, KeyedTasks, log_failure
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.csi import MountedVolume
 from engine.errors import DriverError
@@ -42,7 +42,7 @@ class NodeVolumes:
         self._changed = changed
         self._storage = context.drivers.swarm().storage
         self._files = context.drivers.swarm().files
-        self._locks = Turns()
+        self._locks = KeyedLocks()
         self._mounted = {owner.removeprefix(OWNER) for owner in self._files.owners() if owner.startswith(OWNER)}
         self._assigned: Assigned | None = None
         self._items: dict[str, VolumeItem] = {}
@@ -73,7 +73,7 @@ class NodeVolumes:
             await self._changed.next.wait()
         message = item.publication.error
         if not message:
-            async with self._locks.turn(volume_id):
+            async with self._locks.hold(volume_id):
                 self._mounted.add(volume_id)
                 self._files.write(OWNER + volume_id, _FILE, msgspec.msgpack.encode(replace(item.volume, secrets={})))
                 try:
@@ -88,7 +88,7 @@ class NodeVolumes:
             tasks = KeyedTasks(nursery)
             while True:
                 for volume_id in filter(self._must_unmount, sorted({*self._mounted, *self._items})):
-                    tasks.begin(volume_id, partial(self._release, volume_id), partial(self._must_unmount, volume_id))
+                    tasks.start(volume_id, partial(self._release, volume_id), partial(self._must_unmount, volume_id))
                 await self._changed.next.wait()
 
     async def clear(self) -> None:
@@ -136,7 +136,7 @@ class NodeVolumes:
 
     async def _unmount(self, volume_id: str) -> None:
         """After a reboot only the item is left, and after a removal by force only the file."""
-        async with self._locks.turn(volume_id):
+        async with self._locks.hold(volume_id):
             if item := self._items.get(volume_id):
                 await self._storage.unmount(item.volume)
             elif saved := self._files.read(OWNER + volume_id, _FILE):

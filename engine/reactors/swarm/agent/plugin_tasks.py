@@ -16,7 +16,7 @@ from engine.aggregates.swarm.task import Observation, Phase, TaskState
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.plugins import Privilege
 from engine.aggregates.values.swarm.service import PluginSpec
-from engine.concurrency.keyed_tasks import Turns
+from engine.concurrency.keyed_tasks import KeyedLocks
 from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Rejected
 from engine.operations.plugin.manager import PluginManager
@@ -29,7 +29,7 @@ class PluginTasks:
 
     def __init__(self, plugins: PluginManager) -> None:
         self._plugins = plugins
-        self._locks = Turns()
+        self._locks = KeyedLocks()
 
     def installed(self) -> list[PluginState]:
         """Return the plugins that services have installed."""
@@ -45,7 +45,7 @@ class PluginTasks:
             return Observation(phase=Phase.RUNNING)
         if not task.is_running:
             return Observation(phase=Phase.PREPARING if task.desired is Phase.RUNNING else Phase.READY)
-        if self._locks.taken(task.service_id) or (plugin is not None and not is_of_task):
+        if self._locks.is_held(task.service_id) or (plugin is not None and not is_of_task):
             return task.seen  # Its successor has begun.
         change = "removed" if plugin is None else "enabled" if plugin.enabled else "disabled"
         return Observation(phase=Phase.FAILED, error=f"plugin {change}")
@@ -57,7 +57,7 @@ class PluginTasks:
         """
         if task.is_running or task.desired is not Phase.RUNNING:
             return
-        async with self._locks.turn(task.service_id):
+        async with self._locks.hold(task.service_id):
             plugin = self._plugin_of(task.service_id)
             name = spec.local_name
             if plugin is not None and plugin.name != name:
@@ -78,7 +78,7 @@ class PluginTasks:
 
     async def remove(self, service_id: str) -> None:
         """Idempotent. A plugin that the engine needs for authorization stays. Raises DriverError."""
-        async with self._locks.turn(service_id):
+        async with self._locks.hold(service_id):
             if plugin := self._plugin_of(service_id):
                 cause = Cause(actor="reactor:agent", correlation=f"service:{service_id}")
                 with contextlib.suppress(Rejected):

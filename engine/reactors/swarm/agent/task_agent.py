@@ -152,7 +152,7 @@ class TaskAgent:
                 case AttachmentReply():
                     self.attachments.handle_answer(message)
                 case LogsRequest():
-                    self._keyed_tasks.begin(("logs", message.subscription), partial(self._send_logs, message))
+                    self._keyed_tasks.start(("logs", message.subscription), partial(self._send_logs, message))
                 case Refusal():
                     raise DriverError("get assignments", message.message)
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import trio
 
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from engine.aggregates.swarm.cluster import SwarmState
 from engine.aggregates.swarm.membership import MembershipState
 from engine.aggregates.swarm.node import NodeState
+from engine.aggregates.swarm_catalog import SWARM_DECIDERS
 from engine.aggregates.values.swarm.cluster import SwarmSpec
 from engine.concurrency.waiting import until_first
 from engine.errors import DriverError, ErrorKind, Reason, Rejected

@@ -13,8 +13,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command
-from engine.aggregates.swarm.catalog import SWARM_DECIDERS
 from engine.aggregates.swarm.membership import ForkCluster, NodeAddresses, ReportJoined
+from engine.aggregates.swarm_catalog import SWARM_DECIDERS
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.entropy import Entropy
 from engine.errors import Reason, Rejected

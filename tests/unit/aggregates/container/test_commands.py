@@ -702,7 +702,7 @@ def test_the_network_none_is_alone() -> None:
 
 def test_what_belongs_to_a_running_container_is_refused_by_any_other() -> None:
     """EXE-04: an exec that is requested during the removal of its container is not created."""
-    require = c.RequireRunning(container_id=ID, called="web")
+    require = c.RequireRunning(container_id=ID, requested_name="web")
     assert DECIDER.decide(live(*LIVES[S.RUNNING]), require) == ()
     for status in set(Status) - {S.RUNNING, S.ABSENT, S.REMOVED}:
         assert outcome(DECIDER, live(*LIVES[status]), require) == NO

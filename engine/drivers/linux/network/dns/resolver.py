@@ -170,7 +170,7 @@ class LinuxResolver:
         try:
             await self._take_over()
             task_status.started()
-            await self._bulkhead.keep_up(self._keep_running)
+            await self._bulkhead.supervise(self._keep_running)
         finally:
             containers_run = any(sandbox.pidfd is not None for sandbox in self._sandboxes.values())
             if containers_run or self._unclaimed:

@@ -188,7 +188,7 @@ class DnsServer:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._serve_tcp, sandbox)
                     with sandbox.udp_intake:
-                        await self._bulkhead.keep_up(partial(self._serve_udp, sandbox, nursery))
+                        await self._bulkhead.supervise(partial(self._serve_udp, sandbox, nursery))
         finally:
             sandbox.udp.close()
             sandbox.tcp.socket.close()

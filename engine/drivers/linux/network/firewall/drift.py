@@ -210,7 +210,7 @@ def _nft_notation(element: Any) -> str:
 
 
 def _difference(kind: str, deviation: Deviation, subject: str, message: str = "") -> Difference:
-    return Difference(kind=kind, deviation=deviation, subject=subject, words=message)
+    return Difference(kind=kind, deviation=deviation, subject=subject, details=message)
 
 
 def repair(

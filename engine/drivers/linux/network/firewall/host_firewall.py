@@ -140,14 +140,14 @@ def _closed(chain: str) -> Difference:
     rules = "; ".join(f"insert rule {chain} {side}group {BRIDGE_GROUP} accept" for side in ("iif", "oif"))
     message = "it drops the packets of containers"
     remedy = f"To leave them to the engine's rules, run: nft '{rules}'"
-    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, words=message, remedy=remedy)
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=chain, details=message, remedy=remedy)
 
 
 def _blocked(program: str, rule: str) -> Difference:
     message = "a rule above the engine's drops the packets of containers"
     remedy = f"To move it to the end, run: {program} -D {rule}; {program} -A {rule}"
     subject = f"{program} FORWARD"
-    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, words=message, remedy=remedy)
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, details=message, remedy=remedy)
 
 
 def _list(*subject: str) -> list[Mapping[str, Any]]:

@@ -51,7 +51,9 @@ class Relays:
 
         with scope:
             if listener.type == socket.SOCK_DGRAM:
-                await self._bulkhead.keep_up(partial(_serve_udp, listener, connect, self._udp_limiter, self._bulkhead))
+                await self._bulkhead.supervise(
+                    partial(_serve_udp, listener, connect, self._udp_limiter, self._bulkhead)
+                )
             elif listener.proto in (0, socket.IPPROTO_TCP):
                 await serve_connections(
                     trio.SocketListener(listener), serve, self._tcp_limiter, _peer_of, self._bulkhead

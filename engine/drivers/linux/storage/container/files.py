@@ -79,7 +79,7 @@ class LinuxFiles:
             if root.pid and process is None:
                 raise DriverError("copy", "container is not running", kind=ErrorKind.CONFLICT)
             yield {
-                "container": root.called or root.container_id,
+                "container": root.requested_name or root.container_id,
                 "process": process,
                 "with_mounts": bool(root.pid),
                 "root": _overlay(root, writable=writable),

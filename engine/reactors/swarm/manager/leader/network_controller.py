@@ -18,7 +18,7 @@ from engine.aggregates.swarm.network import AllocateGuest, AssignSwarmPools, Swa
 from engine.aggregates.values.network.grants import Grant, GrantKind
 from engine.aggregates.values.network.secrets import masked
 from engine.aggregates.values.network.subnet import claim_subnet
-from engine.concurrency.keyed_tasks import KeyedTasks, Turns
+from engine.concurrency.keyed_tasks import KeyedLocks, KeyedTasks
 from engine.drivers.interfaces.network_plugins import NetworkPlugins, Options
 from engine.errors import DriverError, Rejected
 from engine.eventlog.cluster_keys import ValueCipher
@@ -61,7 +61,7 @@ class NetworkController:
         self._cipher = cipher
         self._plugins = plugins
         self._ledger = GrantLedger(plugins, self._log.application, self._execute)
-        self._locks = Turns()
+        self._locks = KeyedLocks()
         self._ipams = IpamPlugins(self._ledger, self._views.grants.keys(), self._describe, is_global=True)
 
     async def run(self) -> None:
@@ -78,7 +78,7 @@ class NetworkController:
                 for network_id in sorted({*views.grants.keys(), *waiting}):
                     # Each step has its own task, so that the delays after the failures of one hold up no other.
                     for step in self._due_steps(network_id):
-                        tasks.begin(
+                        tasks.start(
                             (step.__name__, network_id), partial(self._run_step, step, network_id), lambda: True
                         )
                 await trio.sleep(GATHER_S)
@@ -108,7 +108,7 @@ class NetworkController:
 
     async def _run_step(self, step: Step, network_id: str) -> None:
         """Run a step if it is still due. Raises DriverError, and is then repeated."""
-        async with self._locks.turn(network_id):
+        async with self._locks.hold(network_id):
             await self._log.read_index()  # A leader that was replaced learns it here.
             if self._log.node.may_decide and step in self._due_steps(network_id):
                 try:

@@ -22,7 +22,7 @@ from engine.aggregates.swarm.volume import (
 )
 from engine.aggregates.values.swarm.cluster import HOUR_NS, NodeID
 from engine.aggregates.values.swarm.cluster_volume import VolumeInfo
-from engine.concurrency.keyed_tasks import KeyedTasks, Turns
+from engine.concurrency.keyed_tasks import KeyedLocks, KeyedTasks
 from engine.errors import DriverError, ErrorKind, Rejected
 from engine.eventlog.cluster_keys import ValueCipher
 from engine.eventlog.pump import log_grows
@@ -49,7 +49,7 @@ class VolumeController:
         self._views = views
         self._leadership = leadership
         self._cipher = cipher
-        self._locks = Turns()
+        self._locks = KeyedLocks()
 
     async def run(self) -> None:
         """Run until the leader's term ends."""
@@ -66,7 +66,7 @@ class VolumeController:
         """Each call has its own task, so that the delays after the failures of one do not hold up the next."""
         for call in _due_calls(volume):
             if call not in tasks:
-                tasks.begin(call, partial(self._call, call), partial(self._is_due, call))
+                tasks.start(call, partial(self._call, call), partial(self._is_due, call))
 
     def _is_due(self, call: _Call) -> bool:
         volume = self._views.volumes.get(call.volume_id)
@@ -74,7 +74,7 @@ class VolumeController:
 
     async def _call(self, call: _Call) -> None:
         """Make a call and record its outcome. Raises DriverError, and is then repeated."""
-        async with self._locks.turn(call.volume_id):  # CSI allows one call for each volume at a time.
+        async with self._locks.hold(call.volume_id):  # CSI allows one call for each volume at a time.
             await self._log.read_index()  # A leader that was replaced learns it here, and is cancelled.
             if not (self._log.node.may_decide and self._is_due(call)):
                 return
