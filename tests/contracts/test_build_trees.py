@@ -333,7 +333,7 @@ async def test_a_digest_covers_the_parents_of_selected_files(storage: LinuxStora
     assert [old == new for old, new in zip(before, after, strict=True)] == [True, False, True]
 
 
-async def test_a_digest_tells_a_match_from_the_entry_of_a_matched_directory(trees: LinuxBuildTrees) -> None:
+async def test_a_digest_distinguishes_a_match_from_the_entry_of_a_matched_directory(trees: LinuxBuildTrees) -> None:
     await trees.receive(CONTEXT, archive({"d/": None, "d/x": b"1"}))
     await trees.receive(BASE, archive({"d/": None, "x": b"1"}))
     everything = [Selection(path="*", wildcard=True)]

@@ -96,7 +96,7 @@ async def test_a_whole_image_is_pulled_into_the_store(
     assert Path(storage.layers.lowers(chain)[0], "bin/busybox").stat().st_mode & 0o777 == 0o755
 
 
-async def test_refusals_speak_dockers_words(registry: TestRegistry, client: RegistryClient) -> None:
+async def test_errors_have_dockers_messages(registry: TestRegistry, client: RegistryClient) -> None:
     registry.push("known", "1", image_of(layer_of({})))
     with pytest.raises(DriverError) as refused:
         await client.manifest(parse(f"{registry.address}/known:2"), None)
@@ -129,7 +129,7 @@ async def test_a_password_opens_a_private_registry(private: TestRegistry, client
         assert "shark" not in repr(refused.value) + repr(credentials)
 
 
-async def test_login_tells_good_credentials_from_bad(private: TestRegistry, client: RegistryClient) -> None:
+async def test_login_accepts_only_valid_credentials(private: TestRegistry, client: RegistryClient) -> None:
     assert await client.login(private.address, AHAB) == ""
     with pytest.raises(
         DriverError, match=r"login attempt to http://.* failed with status: 401 Unauthorized"

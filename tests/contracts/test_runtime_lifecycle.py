@@ -58,7 +58,7 @@ async def gone(container_id: str) -> None:
             await trio.sleep(0.05)
 
 
-async def test_a_missing_bind_source_is_127_with_words(port: RuntimeFixture) -> None:
+async def test_a_missing_bind_source_exits_with_127_and_a_message(port: RuntimeFixture) -> None:
     launch = port.launch("true")
     bind = {"destination": "/x", "type": "bind", "source": "/nonexistent-source", "options": ["rbind"]}
     launch.spec["mounts"].append(bind)

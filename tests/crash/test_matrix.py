@@ -195,7 +195,7 @@ def without_supervisor(world: dict[str, Any], now: dict[str, Any]) -> dict[str, 
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_whoever_dies_at_whatever_point_of_an_operation(place: Place, operation: str) -> None:
+def test_any_process_can_die_at_any_point_of_an_operation(place: Place, operation: str) -> None:
     chance = random.Random(f"{SEED}/{operation}")
     points, before, behind = rehearse(place, operation)
     for _ in range(REHEARSALS_MAX - 1):

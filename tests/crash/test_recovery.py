@@ -139,7 +139,7 @@ def test_an_oom_kill_while_the_engine_is_dead_is_found(engine: Engine) -> None:
     assert (state["OOMKilled"], state["ExitCode"]) == (True, 137)
 
 
-def test_a_shortage_of_memory_while_the_engine_is_dead_is_told_by_the_next_one(engine: Engine) -> None:
+def test_a_shortage_of_memory_while_the_engine_is_dead_is_reported_by_the_next_one(engine: Engine) -> None:
     eats = "sleep 1; tail /dev/zero; exec sleep 1000"
     engine.out("run", "-d", "--name", "eater", "-m", "16m", "--memory-swap", "16m", "busybox", "sh", "-c", eats)
     pid = state_of(engine, "eater")["Pid"]

@@ -80,7 +80,7 @@ async def test_a_branch_a_tag_and_a_commit_are_found(served: tuple[Path, str], t
         assert os.listdir(into) == ["f"]
 
 
-async def test_what_is_not_there_is_said_so(served: tuple[Path, str], tmp_path: Path) -> None:
+async def test_missing_objects_are_reported(served: tuple[Path, str], tmp_path: Path) -> None:
     url = served[1]
     for number, (checkout, message) in enumerate((
         (Checkout(reference="no"), "repository does not contain ref no"),

@@ -119,7 +119,7 @@ def play(tmp_path: Path, story: Callable[[World], Awaitable[None]]) -> None:
         trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_an_undo_that_is_refused_is_done_before_the_failure_is_told(tmp_path: Path) -> None:
+def test_an_undo_that_is_refused_is_done_before_the_failure_is_reported(tmp_path: Path) -> None:
     """CTR-08, NET-14: otherwise another container would get the port while the kernel still sends its traffic to this
     one."""
 

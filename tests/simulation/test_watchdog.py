@@ -38,7 +38,7 @@ def run(*stuck: str, shields: int = 2, ends_after_s: float = 1.0) -> tuple[list[
     return complaints, trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_what_ends_in_time_is_not_told() -> None:
+def test_what_ends_in_time_is_not_reported() -> None:
     assert run(ends_after_s=LIMIT_S - 1) == ([], LIMIT_S - 1)
 
 

@@ -80,7 +80,7 @@ async def test_a_network_that_is_no_bridge_leaves_nothing_in_the_kernel(world: W
     assert await inventory(world) == NetworkInventory()
 
 
-async def test_the_hosts_own_interfaces_are_told_apart_from_those_of_networks(world: World) -> None:
+async def test_the_hosts_own_interfaces_are_distinguished_from_those_of_networks(world: World) -> None:
     """SWM-01: a node of a swarm must not use addresses of container networks."""
     spec = await world.network(18)
     interfaces = await world.networking.networks.interfaces()

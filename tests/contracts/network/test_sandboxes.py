@@ -345,7 +345,7 @@ async def test_a_stopped_driver_gives_its_ports_back_and_a_new_one_keeps_the_for
     assert "policy drop" in os.popen("nft list chain ip ishmael forward").read()
 
 
-async def test_whoever_is_not_root_in_a_container_may_bind_low_ports_and_ping(world: World) -> None:
+async def test_any_user_in_a_container_may_bind_low_ports_and_ping(world: World) -> None:
     container = await world.container(await world.network(18), 2)
     read = await world.inside(
         container.netns_fd,

@@ -36,7 +36,7 @@ def test_an_unknown_image(engine: Engine) -> None:
     assert create(engine, {"Image": "nosuch"}) == (404, "No such image: nosuch:latest")
 
 
-def test_a_slip_is_told_before_an_image_is_pulled_for_it(engine: Engine) -> None:
+def test_an_invalid_request_is_refused_before_its_image_is_pulled(engine: Engine) -> None:
     """CTR-02: the CLI pulls the image after a 404, so a missing container in the request is another error."""
     for options, message in (
         ({"Memory": 1}, "Minimum memory limit allowed is 6MB"),
@@ -128,7 +128,7 @@ def test_neither_command_nor_entry_point(engine: Engine) -> None:
     assert (status, message) == (400, "no command specified") or "No command specified" in message
 
 
-def test_a_donor_that_does_not_run(engine: Engine) -> None:
+def test_sharing_the_namespace_of_a_stopped_container(engine: Engine) -> None:
     """CTR-38, NET-20: 409 at the start; 400 if it does not exist, because clients take 404 for a missing image."""
     create(engine, {"Image": "busybox"}, "ok-donor")
     create(engine, {"Image": "busybox", "HostConfig": {"NetworkMode": "container:ok-donor"}}, "ok-guest")
@@ -259,7 +259,7 @@ def bridged(name: str) -> dict[str, Any]:
     return {"Name": "ok-net", "Options": {"com.docker.network.bridge.name": name}}
 
 
-def test_who_waits_longer_than_anybody_lives_waits_for_ever(engine: Engine) -> None:
+def test_a_huge_timeout_means_no_timeout(engine: Engine) -> None:
     """CTR-10: a timeout that exceeds the clock's range is treated as none."""
     script = 'trap "exit 3" TERM; echo on; while :; do sleep 0.05; done'
     create(engine, {"Image": "busybox", "Cmd": ["sh", "-c", script], "StopTimeout": 2**40}, "ok-patient")

@@ -258,7 +258,7 @@ volumes: {kept: {external: true, name: theirs}}
     assert engine.json("/networks/outer")["Name"] == "outer"
 
 
-def test_a_dependency_that_fails_is_told(project: Project) -> None:
+def test_a_dependency_that_fails_is_reported(project: Project) -> None:
     """CTR-09, CTR-23: the job's exit code; a service that never becomes healthy."""
     project.write(
         compose="""

@@ -100,7 +100,7 @@ def test_exec_run_in_its_forms(client: docker.DockerClient) -> None:
     assert refused.value.status_code == 409
 
 
-def test_frames_are_by_the_wish_of_who_starts_an_exec(client: docker.DockerClient) -> None:
+def test_the_start_request_of_an_exec_decides_whether_output_is_framed(client: docker.DockerClient) -> None:
     """EXE-02, EXE-07: `Tty` of the start request decides about frames, whatever the process has. Without frames, a
     client has a single output."""
     container = client.containers.run("busybox", ["sleep", "1000"], detach=True)
@@ -160,7 +160,7 @@ def test_attach_to_a_socket(client: docker.DockerClient) -> None:
     wire.close()
 
 
-def test_life_of_a_container(client: docker.DockerClient, engine: Engine) -> None:
+def test_the_lifecycle_of_a_container(client: docker.DockerClient, engine: Engine) -> None:
     """CTR-10..15, CTR-25, CTR-26, CTR-28, CTR-29, CTR-32."""
     container = client.containers.run("busybox", ["sh", "-c", "touch /made; sleep 1000"], detach=True, init=True)
     engine.wait_for(lambda: len(container.top()["Processes"]) >= 2)

@@ -41,7 +41,7 @@ def last(messages: list[dict[str, Any]], action: str) -> dict[str, str]:
     return attributes
 
 
-def test_a_whole_life_in_order(engine: Engine) -> None:
+def test_the_events_of_a_lifecycle_are_in_order(engine: Engine) -> None:
     """EVT-05: create, attach, network connect, start, die, network disconnect, destroy; volumes mount and unmount."""
     since = time.time()
     engine.cli("run", "--rm", "--name", "lived", "-l", "k=v", "-v", "data:/data:ro", "busybox", "true")
@@ -80,7 +80,7 @@ def test_a_stop_that_is_ignored_is_a_kill_too(engine: Engine) -> None:
     ]  # fmt: skip
 
 
-def test_a_shortage_of_memory_is_told_when_it_happens(engine: Engine) -> None:
+def test_a_shortage_of_memory_is_reported_when_it_happens(engine: Engine) -> None:
     """EVT-03, CTR-19: if a child process is killed, the container continues. A second kill is reported again, but the
     exit is not a third."""
     eats = "while read line; do tail /dev/zero; echo again; done"
@@ -104,7 +104,7 @@ def test_a_shortage_of_memory_is_told_when_it_happens(engine: Engine) -> None:
     ]  # fmt: skip
 
 
-def test_what_only_looks_is_told_too(engine: Engine) -> None:
+def test_read_only_operations_have_events_too(engine: Engine) -> None:
     """EVT-03: attach, top, export, resize, archive-path, extract-to-dir, rename, update, pause, exec and its end."""
     engine.cli("run", "-dt", "--name", "host", "busybox", "sleep", "1000")
     since = time.time()

@@ -194,7 +194,7 @@ def tamed(value: Any, scratch: Path, name: str = "") -> Any:
 
 @settings(bounded, max_examples=EXAMPLES or 60)
 @given(body=created(), headers=spec.headers(CREATE), query=spec.queries(CREATE), raw=st.integers(0, 9), data=st.data())
-def test_whatever_is_created_lives_and_goes(
+def test_whatever_is_created_can_be_run_and_removed(
     yard: Yard,
     tmp_path_factory: pytest.TempPathFactory,
     body: dict[str, Any],

@@ -236,7 +236,7 @@ def test_who_stayed_attached_over_a_restart_of_the_engine_finds_the_exit(engine:
             assert (state["Status"], state["ExitCode"]) == ("exited", 3), name
 
 
-def test_who_is_attached_sees_the_end_while_no_engine_lives(engine: Engine) -> None:
+def test_an_attached_client_sees_the_exit_while_the_engine_is_down(engine: Engine) -> None:
     container = create(engine, "sleep", "0.5")
     with hijacked(engine, f"/containers/{container}/attach?{ALL}") as client:
         engine.request("POST", f"/containers/{container}/start")

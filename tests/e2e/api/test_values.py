@@ -27,7 +27,7 @@ def test_an_image_that_a_container_has_mounted_stays(engine: Engine) -> None:
     assert engine.out("exec", "user", "ls", "/files/tmp") == "file", "its layers stay as long as it is there"
 
 
-def test_the_list_tells_of_health(engine: Engine) -> None:
+def test_the_list_shows_health(engine: Engine) -> None:
     engine.cli("run", "-d", "--name", "plain", "busybox", "sleep", "1000")
     assert engine.json("/v1.52/containers/json")[0]["Health"] == {"Status": "none", "FailingStreak": 0}
     assert "Health" not in engine.json("/v1.51/containers/json")[0]

@@ -116,7 +116,7 @@ ELSEWHERE = {
     "source.local.unique source.local.sharedkeyhint": "test_only_the_changed_files_of_a_context_are_sent",
     "source.http source.http.checksum": "test_add_brings_files_behind_urls",
     "source.git source.git.fullurl source.git.subdir": "test_a_context_is_a_repository",
-    "source.git.checksum": "test_what_is_not_there_is_said_so",
+    "source.git.checksum": "test_missing_objects_are_reported",
     "source.ocilayout exporter.image.annotations": "test_a_layout_in_a_folder_is_the_base_of_another_build",
     "source.policy": "test_a_policy_denies_and_replaces_sources",
     "source.policy.session": "test_the_policy_of_a_new_buildx_is_obeyed",

@@ -312,7 +312,7 @@ async def test_a_frontend_that_is_not_there_is_an_error_in_the_syntax_line(engin
     assert json.loads(detail.value)["ranges"][0]["start"] == {"line": 1}
 
 
-async def test_a_client_is_told_that_a_local_output_is_complete(engine: Engine) -> None:
+async def test_a_client_is_notified_that_a_local_output_is_complete(engine: Engine) -> None:
     """Otherwise it refuses `-o type=local,mode=delete`."""
     method = "/moby.filesync.v1.FileSend/DiffCopy"
 

@@ -55,7 +55,7 @@ def test_create_answers_with_an_id_and_warnings(engine: Engine) -> None:
     assert len(engine.json("/containers/json?all=1")) == 1
 
 
-def test_an_unknown_image_is_told_in_the_words_clients_know(engine: Engine) -> None:
+def test_an_unknown_image_has_the_message_that_clients_expect(engine: Engine) -> None:
     """CTR-02, CTR-05: 404; without Cmd and Entrypoint 400."""
     status, message = create(engine, Image="nothing-here:1")
     assert (status, message) == (404, "No such image: nothing-here:1")

@@ -48,7 +48,7 @@ def test_what_cannot_be_created_says_why(engine: Engine, host: str) -> None:
     assert engine.json("/containers/host/json")["ExecIDs"] is None
 
 
-def test_inspect_tells_every_field(engine: Engine, host: str) -> None:
+def test_inspect_shows_every_field(engine: Engine, host: str) -> None:
     """EXE-08: before, during and after the run. ExitCode is null until the exit. The exec is kept after its end."""
     fields = {"AttachStdin": True, "AttachStdout": True, "Privileged": True, "DetachKeys": "ctrl-a"}
     exec_id = engine.create_exec("host", "cat", **fields)

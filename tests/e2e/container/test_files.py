@@ -210,7 +210,7 @@ def test_names_that_are_not_utf8_are_readable(engine: Engine) -> None:
     assert engine.request("HEAD", "/containers/box/archive?path=/link")[0] == 200
 
 
-def test_diff_tells_what_changed(engine: Engine) -> None:
+def test_diff_shows_what_changed(engine: Engine) -> None:
     """CTR-32."""
     engine.cli(
         "run", "--name", "box", "busybox", "sh", "-c", "echo x > /new; rm /etc/group; echo >> /etc/passwd; mkdir /d"

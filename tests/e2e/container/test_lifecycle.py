@@ -120,7 +120,7 @@ def test_a_paused_container_can_be_stopped_and_removed(engine: Engine) -> None:
     engine.cli("rm", "-f", "colder")
 
 
-def test_wait_tells_the_exit_code_of_each(engine: Engine) -> None:
+def test_wait_shows_the_exit_code_of_each(engine: Engine) -> None:
     """CTR-14: for a running and for a stopped container."""
     engine.cli("run", "--name", "past", "busybox", "sh", "-c", "exit 4", check=False)
     run_until_ready(engine, "present", OBEDIENT)
@@ -158,7 +158,7 @@ def test_always_restarts_until_it_is_stopped_by_hand(engine: Engine) -> None:
     assert engine.json("/containers/ever/json")["RestartCount"] == count
 
 
-def test_a_memory_eater_is_killed_and_told_so(engine: Engine) -> None:
+def test_a_container_out_of_memory_is_killed_and_reported(engine: Engine) -> None:
     """CTR-19: OOMKilled, 137, and the event."""
     eat = "a=$(head -c 200000000 /dev/zero | tr '\\0' x); echo survived"
     engine.cli("run", "--name", "eater", "-m", "16m", "--memory-swap", "16m", "busybox", "sh", "-c", eat, check=False)
@@ -211,7 +211,7 @@ def test_container_prune_takes_the_stopped_ones_only(engine: Engine) -> None:
     assert sorted(engine.out("ps", "-a", "--format", "{{.Names}}").split()) == ["busy", "kept"]
 
 
-def test_ps_tells_states_and_filters(engine: Engine) -> None:
+def test_ps_shows_states_and_filters(engine: Engine) -> None:
     """CTR-20, CTR-21."""
     engine.cli("run", "-d", "--name", "up", "--label", "tier=web", "busybox", "sleep", "1000")
     engine.cli("run", "--name", "down", "busybox", "sh", "-c", "exit 3", check=False)
@@ -233,7 +233,7 @@ def test_ps_tells_states_and_filters(engine: Engine) -> None:
     assert "invalid filter" in engine.cli("ps", "--filter", "nosuch=1", check=False).stderr
 
 
-def test_inspect_tells_the_whole_truth(engine: Engine) -> None:
+def test_inspect_shows_every_option(engine: Engine) -> None:
     """CTR-22, and that formats work with it."""
     engine.cli("run", "--name", "seen", "-e", "A=b", "-w", "/tmp", "busybox", "true")
     inspected = json.loads(engine.out("inspect", "seen"))[0]

@@ -115,7 +115,7 @@ def test_none_keeps_nothing_and_says_so(engine: Engine) -> None:
     assert (status, json.loads(body)["message"]) == (501, "configured logging driver does not support reading")
 
 
-def test_unknown_drivers_options_and_tags_are_refused_in_dockers_words(engine: Engine) -> None:
+def test_unknown_drivers_options_and_tags_are_refused_with_dockers_message(engine: Engine) -> None:
     """LOG-03, LOG-08"""
     assert "logger: no log driver named 'etwlogs' is registered" in refusal(engine, "--log-driver", "etwlogs")
     assert "unknown log opt 'x' for log driver local" in refusal(engine, "--log-driver", "local", "--log-opt", "x=1")
@@ -246,7 +246,7 @@ def test_with_the_cache_switched_off_there_is_nothing_to_read(engine: Engine) ->
     assert not list(folder(engine, "web").glob("*.log*"))
 
 
-def test_the_cache_rotates_as_it_is_told(engine: Engine) -> None:
+def test_the_cache_rotates_as_configured(engine: Engine) -> None:
     """LOG-06"""
     with log_server(socket_in(engine.name, UDP)) as server:
         cache = {"cache-max-size": "20k", "cache-max-file": "3", "cache-compress": "false"}

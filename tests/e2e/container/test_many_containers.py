@@ -85,7 +85,7 @@ def live_once(engine: Engine, name: str) -> None:
         assert status == expected, (name, path, answer)
 
 
-def test_lives_in_sequence_leave_nothing_behind(engine: Engine) -> None:
+def test_containers_in_sequence_leave_nothing_behind(engine: Engine) -> None:
     """CTR-18: the number of descriptors is constant, memory does not grow with the number of containers, and the
     machine is as before."""
     for number in range(WARM):

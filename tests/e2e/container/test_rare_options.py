@@ -106,7 +106,7 @@ def test_an_empty_home_becomes_the_users(engine: Engine) -> None:
     assert "HOME=/root" in engine.out("run", "-e", "HOME=", "busybox", "env").split()
 
 
-def test_ps_tells_tasks_from_other_containers(engine: Engine) -> None:
+def test_ps_distinguishes_tasks_from_other_containers(engine: Engine) -> None:
     engine.cli("create", "--name=true", "--label=com.docker.swarm.task.id=x", "busybox")
     engine.cli("create", "--name=false", "busybox")
     for value in ("true", "false"):

@@ -197,7 +197,7 @@ def test_published_ports_on_the_hosts_network_are_warned_of(engine: Engine) -> N
     assert body["Warnings"] == ["Published ports are discarded when using host network mode"]
 
 
-def test_info_tells_what_this_host_can_limit(engine: Engine) -> None:
+def test_info_shows_what_this_host_can_limit(engine: Engine) -> None:
     """RES-08: each flag depends on the file of its limit."""
     info = engine.json("/info")
     assert info["CgroupVersion"] == ("2" if V2 else "1")
@@ -274,7 +274,7 @@ def test_an_update_waits_for_the_next_start_of_a_stopped_container(engine: Engin
     assert read(engine, "later", "memory", "memory.limit_in_bytes", "memory.max") == str(32 * MIB)
 
 
-def test_what_an_update_can_not_change_is_said(engine: Engine) -> None:
+def test_what_an_update_can_not_change_is_reported(engine: Engine) -> None:
     """CTR-28: ignored, with a warning."""
     run(engine, "box-w")
     status, body = update(engine, "box-w", CgroupParent="/elsewhere", CpuShares=100)

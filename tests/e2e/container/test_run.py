@@ -70,7 +70,7 @@ def test_a_failed_start_stays_created_with_its_error(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize(("signal", "code"), [("KILL", 137), ("TERM", 143)])
-def test_a_killed_container_tells_by_which_signal(engine: Engine, signal: str, code: int) -> None:
+def test_a_killed_container_reports_the_signal(engine: Engine, signal: str, code: int) -> None:
     """CTR-09, CTR-11. Pid 1 has no default signal handlers, so `trap` defines one for TERM."""
     script = "trap 'exit 143' TERM; echo ready; while :; do sleep 0.05; done"
     engine.cli("run", "-d", "--name", "victim", "busybox", "sh", "-c", script)
@@ -165,7 +165,7 @@ def test_create_start_attached_and_start_again(engine: Engine) -> None:
     assert engine.out("logs", "twice") == "again\nagain"
 
 
-def test_a_detached_container_is_told_by_its_id(engine: Engine) -> None:
+def test_a_detached_run_prints_the_id(engine: Engine) -> None:
     """CTR-04: the full id, a unique beginning of it, and the name identify it."""
     container_id = engine.out("run", "-d", "--name", "found", "busybox", "sleep", "1000")
     assert len(container_id) == 64

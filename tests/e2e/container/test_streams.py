@@ -78,7 +78,7 @@ def test_no_output_is_no_logs_and_a_rotated_log_is_whole(engine: Engine) -> None
     assert 100 < len(retained) < 500
 
 
-def test_events_tell_a_whole_life_in_order(engine: Engine) -> None:
+def test_events_report_a_whole_lifecycle_in_order(engine: Engine) -> None:
     """EVT-01, EVT-05: `events --since 0` starts with the oldest event."""
     engine.cli("network", "create", "yard")
     container_id = engine.out("create", "--name", "lived", "--network", "yard", "busybox", "sh", "-c", "exit 3")

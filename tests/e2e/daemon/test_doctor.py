@@ -222,7 +222,7 @@ def test_stray_mounts_and_directories(engine: Engine) -> None:
     stranger.parent.rmdir()
 
 
-def test_an_engine_that_does_not_run_is_examined_and_mended() -> None:
+def test_an_engine_that_does_not_run_is_examined_and_repaired() -> None:
     """WIN-05: a check changes nothing; the repair is the recovery of every start."""
     with running_engine() as engine:
         serve(engine)

@@ -63,7 +63,7 @@ def test_containers_go_on_and_are_still_in_reach(engine: Engine, how: str) -> No
 
 
 @BOTH_WAYS
-def test_what_ends_meanwhile_is_told(engine: Engine, how: str) -> None:
+def test_what_ends_meanwhile_is_reported(engine: Engine, how: str) -> None:
     """SYS-11: exit code, every line of output, the removal with --rm, the restart by policy (CTR-16, CTR-17,
     CTR-18)."""
     wait = "while [ ! -e /v/go ]; do sleep 0.02; done; "

@@ -75,7 +75,7 @@ def small() -> Iterator[tuple[Engine, Disk]]:
             subprocess.run(["rm", "-rf", str(engine.root)], check=True)
 
 
-def test_a_full_disk_refuses_work_in_words_and_loses_nothing(small: tuple[Engine, Disk], tmp_path: Path) -> None:
+def test_a_full_disk_refuses_work_with_a_message_and_loses_nothing(small: tuple[Engine, Disk], tmp_path: Path) -> None:
     """Create, start, stop and pull on a full disk, and again when there is space."""
     engine, disk = small
     engine.cli("create", "--name", "waiting", "busybox", "echo", "started at last")
@@ -129,7 +129,7 @@ def test_what_the_log_has_room_for_goes_on_on_a_full_disk(small: tuple[Engine, D
     assert engine.json("/containers/ends/json")["State"]["Status"] == "exited"
 
 
-def test_a_disk_that_is_full_at_a_restart_is_said_and_outlived(small: tuple[Engine, Disk]) -> None:
+def test_a_disk_that_is_full_at_a_restart_is_reported_and_survived(small: tuple[Engine, Disk]) -> None:
     """The engine is killed while the disk is full. When there is space again, it works completely."""
     engine, disk = small
     engine.cli("run", "-d", "--name", "kept", "busybox", "sleep", "1000")
@@ -239,7 +239,7 @@ def alive(pid: int) -> bool:
     return False
 
 
-def test_a_build_on_a_full_disk_fails_in_words_and_works_when_there_is_room(
+def test_a_build_on_a_full_disk_fails_with_a_message_and_works_when_there_is_room(
     small: tuple[Engine, Disk], tmp_path: Path
 ) -> None:
     """BLD-02: by both protocols, and without anything half-made."""

@@ -47,7 +47,7 @@ def told(engine: Engine, since: float) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines.splitlines()]
 
 
-def test_a_reload_is_in_force_and_told(engine: Engine, file: Path) -> None:
+def test_a_reload_is_in_force_and_reported(engine: Engine, file: Path) -> None:
     """SYS-04, EVT-03: info shows the new values, and so does the event daemon/reload. Removed keys get their defaults,
     flags stay, and the log names options that need a restart."""
     since = time.time()

@@ -54,7 +54,7 @@ def test_a_container_runs_as_it_did(engine: Engine) -> None:
     assert engine.out("logs", "greeter").count("hello") == before + 1
 
 
-def test_its_history_is_told_and_proved(engine: Engine) -> None:
+def test_its_history_is_explained_and_verified(engine: Engine) -> None:
     assert "its own program ended with exit code 3" in engine.replay("why", "greeter").stdout
     assert "created as 'greeter' from hello:1" in engine.replay("why", "--all", "greeter").stdout
     verified = engine.replay("verify")

@@ -129,7 +129,7 @@ def test_a_registry_with_a_password_takes_pushes_of_those_who_know_it(images: En
     assert "/blobs/uploads/" not in images.log.read_text(), "who knows an upload's place can write there"
 
 
-def test_docker_py_reads_the_progress_and_events_tell_of_the_push(images: Engine, registry: TestRegistry) -> None:
+def test_docker_py_reads_the_progress_and_events_report_the_push(images: Engine, registry: TestRegistry) -> None:
     """IMG-07, IMG-25."""
     repository = f"{registry.address}/box"
     images.cli("tag", "busybox", f"{repository}:v1")

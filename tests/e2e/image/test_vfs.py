@@ -88,7 +88,7 @@ def test_files_volumes_and_limits_are_as_over_an_overlay(inside: Engine, tmp_pat
     assert not list((engine.data_root / "rootfs").iterdir())
 
 
-def test_an_engine_that_was_told_to_use_overlays_says_why_it_cannot(inside: Engine) -> None:
+def test_an_engine_configured_for_overlays_says_why_it_cannot_use_them(inside: Engine) -> None:
     """IMG-24: a data root keeps its first driver."""
     inside.stop()
     inside.flags = ("--storage-driver", "overlay2")

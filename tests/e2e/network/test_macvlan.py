@@ -126,7 +126,7 @@ def kernel_has(engine: Engine, kind: str) -> bool:
     return result.returncode == 0
 
 
-def test_ipvlan_where_the_kernel_has_it_and_clear_words_elsewhere(engine: Engine) -> None:
+def test_ipvlan_where_the_kernel_has_it_and_a_clear_error_elsewhere(engine: Engine) -> None:
     """NET-30."""
     with neighbour(engine) as outside:
         status, message = refusal(engine, "ipvlan", parent="cable0", ipvlan_mode="odd")

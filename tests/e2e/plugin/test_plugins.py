@@ -169,7 +169,7 @@ def shelf(folder: Path, version: str, out: str = "/nowhere") -> str:
     return str(folder / version)
 
 
-def test_the_life_of_a_managed_plugin(engine: Engine, tmp_path: Path) -> None:
+def test_the_lifecycle_of_a_managed_plugin(engine: Engine, tmp_path: Path) -> None:
     """PLG-03, PLG-04, PLG-05, PLG-06, PLG-07, PLG-10, PLG-11."""
 
     def hello(volume: str) -> str:

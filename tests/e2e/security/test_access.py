@@ -95,7 +95,7 @@ def test_streams_work_over_tls_and_events_name_the_certificate(engine: Engine, f
 
 
 @pytest.mark.parametrize("name", ["", "mallory"])
-def test_a_client_without_a_valid_certificate_is_told_so(engine: Engine, folder: Path, name: str) -> None:
+def test_a_client_without_a_valid_certificate_gets_an_error(engine: Engine, folder: Path, name: str) -> None:
     with pytest.raises(ssl.SSLError, match="alert"), secure(engine, folder, name) as wire:
         wire.recv(1)
 

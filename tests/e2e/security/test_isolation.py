@@ -262,7 +262,7 @@ def test_exec_is_held_like_the_container(engine: Engine) -> None:
     assert worked(engine.out("exec", "held", "sh", "-c", ATTEMPTS)) == []
 
 
-def test_a_foreign_runtime_runs_whole_lives(engine: Engine) -> None:
+def test_an_external_runtime_runs_whole_lifecycles(engine: Engine) -> None:
     """The runtime port also works with runc: exit codes, input, exec, logs, stop."""
     assert engine.out("run", "-i", "--rm", "--runtime", "runc", "busybox", "cat", data="x\n") == "x"
     assert engine.cli("run", "--rm", "--runtime", "runc", "busybox", "sh", "-c", "exit 5", check=False).returncode == 5

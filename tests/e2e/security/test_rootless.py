@@ -175,7 +175,7 @@ def test_no_container_outlives_its_supervisor(own: RootlessEngine, engine_too: b
     answers(own)
 
 
-def test_a_user_without_subordinate_ids_is_told_what_to_do(own: RootlessEngine) -> None:
+def test_a_user_without_subordinate_ids_gets_instructions(own: RootlessEngine) -> None:
     file = own.root / "etc/subgid"
     before = file.read_text()
     file.write_text("")

@@ -155,7 +155,7 @@ def test_namespaces_of_others(engine: Engine) -> None:
         ("IpcMode", "is not running"),
     ],
 )
-def test_a_donor_must_run(engine: Engine, mode: str, message: str) -> None:
+def test_a_namespace_can_only_be_shared_with_a_running_container(engine: Engine, mode: str, message: str) -> None:
     """CTR-38: 409 at the start; for pids dockerd answers 500."""
     engine.cli("run", "--name", "ended", "busybox", "true")
     body = {"Image": "busybox", "HostConfig": {mode: "container:ended"}}
@@ -250,7 +250,7 @@ def test_apparmor_confines(confining: Engine) -> None:
     engine.wait_for(lambda: engine.out("inspect", "-f", "{{.State.Status}}", "held") == "exited")
 
 
-def test_what_is_hidden_is_told(engine: Engine) -> None:
+def test_what_is_hidden_is_reported(engine: Engine) -> None:
     """SEC-08, CTR-22: inspect shows masked paths, including the defaults; privileged containers have none."""
 
     def paths(*options: str) -> tuple[list[str] | None, list[str] | None]:

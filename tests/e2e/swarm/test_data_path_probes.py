@@ -16,7 +16,7 @@ def conditions(engine: Engine) -> set[tuple[str, str]]:
     return {(condition["Kind"], condition["Subject"]) for condition in engine.json("/health")["Conditions"]}
 
 
-def test_a_blocked_port_and_a_small_mtu_are_told_apart_and_clear_after_healing() -> None:
+def test_a_blocked_port_and_a_small_mtu_are_distinguished_and_clear_after_healing() -> None:
     with running_hosts(3) as hosts:
         manager, blocked, narrow = hosts.engines
         for engine in hosts.engines:

@@ -70,7 +70,7 @@ def test_syslog_speaks_the_format_that_was_asked_for(form: str, before: bytes) -
     ]
 
 
-def test_syslog_tells_errors_facilities_and_tags_and_counts_bytes_over_tls() -> None:
+def test_syslog_has_severities_facilities_and_tags_and_counts_bytes_over_tls() -> None:
     options = {"syslog_facility": "local7", "syslog_format": "rfc5424", "tag": "t"}
     spec = plan("syslog", syslog_address="tcp+tls://log:6514", **options)
     (message,) = syslog.Syslog(spec)("stderr", [(b"x", None)], NOW)

@@ -17,7 +17,7 @@ def a_pipe_that_is_ready() -> int:
     return readable
 
 
-def test_a_number_that_becomes_anothers_in_the_same_turn_is_not_taken_for_ready() -> None:
+def test_a_descriptor_reused_in_the_same_iteration_is_not_taken_for_ready() -> None:
     """If a child's exit is handled first, its report descriptor is closed, and the next descriptor gets its number."""
     loop, heard = Loop(), []
     pipes = [a_pipe_that_is_ready(), a_pipe_that_is_ready()]

@@ -25,7 +25,7 @@ def wait_for(path: Path) -> None:
         time.sleep(0.0005)
 
 
-def test_a_supervisor_lives_on_when_whoever_started_it_is_killed(tmp_path: Path) -> None:
+def test_a_supervisor_survives_its_parent(tmp_path: Path) -> None:
     """Otherwise the next engine would find its lock, but no supervisor."""
     command = [sys.executable, "-S", "-E", "-I", str(program.__file__), str(tmp_path / "exec"), str(tmp_path / "data")]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL) as starter:

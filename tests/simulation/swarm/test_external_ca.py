@@ -115,7 +115,7 @@ async def test_no_reply_and_no_request_is_more_than_an_error(swarm: Swarm) -> No
 
 
 @given(1, others=1)
-async def test_a_node_that_cannot_join_is_not_told_the_secrets_in_the_url_of_the_ca(swarm: Swarm) -> None:
+async def test_a_node_that_cannot_join_does_not_learn_the_secrets_in_the_url_of_the_ca(swarm: Swarm) -> None:
     first, new = swarm.hosts
     async with cfssl(swarm):
         await go_external(swarm)

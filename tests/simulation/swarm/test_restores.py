@@ -96,7 +96,7 @@ async def test_a_manager_that_leaves_sets_a_log_aside_that_it_could_not_use(swar
 
 
 @given(3)
-async def test_a_manager_notices_the_loss_of_changes_that_clients_are_not_told_of(swarm: Swarm) -> None:
+async def test_a_manager_notices_the_loss_of_changes_that_clients_never_saw(swarm: Swarm) -> None:
     leader, restored, behind = swarm.hosts
     await behind.stay_off()
     await trio.sleep(20)

@@ -152,7 +152,7 @@ async def test_a_manager_follows_a_leader_that_was_a_worker_when_it_went_down(sw
 
 
 @given(3, 1)
-async def test_a_manager_of_the_old_history_is_told_so_and_a_worker_can_take_its_place(swarm: Swarm) -> None:
+async def test_a_manager_of_the_old_history_is_notified_and_a_worker_can_take_its_place(swarm: Swarm) -> None:
     """SWM-22, WIN-13."""
     survivor, second, third, worker = swarm.hosts
     second.stay_down()
@@ -170,7 +170,7 @@ async def test_a_manager_of_the_old_history_is_told_so_and_a_worker_can_take_its
 
 
 @given(3)
-async def test_a_majority_of_the_old_history_is_told_so_until_it_demotes_the_one_that_left(swarm: Swarm) -> None:
+async def test_a_majority_of_the_old_history_is_warned_until_it_demotes_the_one_that_left(swarm: Swarm) -> None:
     """SWM-22."""
     alone, *others = swarm.hosts
     info = local_info(alone.status, alone.manager.swarm, tuple(alone.manager.views.nodes))

@@ -89,7 +89,7 @@ def test_an_update_names_the_version_that_was_read() -> None:
     assert state.version == 2
 
 
-def test_a_certificate_lives_an_hour_at_least() -> None:
+def test_a_certificate_is_valid_for_at_least_an_hour() -> None:
     """SWM-07."""
     message = "rpc error: code = InvalidArgument desc = minimum certificate expiry time is: 1h0m0s"
     of_cluster(update(certificate_expiry_ns=HOUR_NS - 1)).rejected(Reason.INVALID, message)

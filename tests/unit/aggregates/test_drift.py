@@ -26,7 +26,7 @@ def test_nothing_found_is_no_event() -> None:
     assert found() == (drift.initial("host"), ())
 
 
-def test_what_is_found_is_open_until_it_is_mended() -> None:
+def test_what_is_found_is_open_until_it_is_repaired() -> None:
     state, events = found(VETH, BRIDGE)
     assert events == (DriftFound(at=1, differences=(VETH, BRIDGE)),)
     state, events = when(state, drift.ReportRepaired(at=2, difference=VETH))
@@ -35,14 +35,14 @@ def test_what_is_found_is_open_until_it_is_mended() -> None:
     assert when(state, drift.ReportRepaired(at=3, difference=VETH))[1] == ()
 
 
-def test_what_can_not_be_mended_stays_open_and_is_found_once() -> None:
+def test_what_can_not_be_repaired_stays_open_and_is_found_once() -> None:
     state, _ = found(BRIDGE)
     state, events = when(state, drift.ReportUnmended(at=2, difference=BRIDGE, error="it has ports"))
     assert events == (DriftLeft(at=2, difference=BRIDGE, error="it has ports"),)
     assert when(state, drift.ReportDrift(at=3, differences=(BRIDGE,)))[1] == ()
 
 
-def test_what_others_mended_has_ended() -> None:
+def test_what_others_repaired_has_ended() -> None:
     state, _ = found(BRIDGE)
     state, events = when(state, drift.ReportDrift(at=2, differences=(VETH,)))
     assert events == (DriftEnded(at=2, differences=(BRIDGE,)), DriftFound(at=2, differences=(VETH,)))

@@ -79,7 +79,7 @@ def test_an_exec_keeps_its_command_line_sealed() -> None:
         (ExecStatus.REMOVED, Reason.NOT_FOUND, f"No such exec instance: {ID}"),
     ],
 )
-def test_a_second_start_is_refused_in_dockers_words(status: ExecStatus, reason: Reason, message: str) -> None:
+def test_a_second_start_is_refused_with_dockers_message(status: ExecStatus, reason: Reason, message: str) -> None:
     Story(DECIDER, ID).when(*LIVES[status], START).rejected(reason, message)
 
 

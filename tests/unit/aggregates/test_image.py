@@ -131,7 +131,7 @@ def test_a_removed_image_leaves_nothing_behind_and_may_come_again() -> None:
         ((ADD, REMOVE, ADD), Reason.CONFLICT, f"image {ID} is being removed"),
     ],
 )
-def test_a_refusal_is_in_dockers_words(commands: tuple[Command, ...], reason: Reason, message: str) -> None:
+def test_a_refusal_has_dockers_message(commands: tuple[Command, ...], reason: Reason, message: str) -> None:
     Story(DECIDER, ID).when(*commands).rejected(reason, message)
 
 

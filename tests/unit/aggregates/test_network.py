@@ -115,7 +115,7 @@ def test_a_network_without_ipv4_makes_macs_from_the_seed() -> None:
     assert after(create(V6), READY, allocate()).endpoints[ONE].mac_address == "02:42:01:02:03:04"
 
 
-def test_an_internal_network_tells_no_gateway() -> None:
+def test_an_internal_network_shows_no_gateway() -> None:
     assert after(create(internal=True), READY, allocate()).endpoints[ONE].ipv4_gateway == ""
 
 
@@ -176,7 +176,7 @@ def test_an_address_cannot_be_asked_for_on_a_predefined_network() -> None:
     )
 
 
-def test_a_release_is_told_once() -> None:
+def test_a_release_is_recorded_once() -> None:
     Story(DECIDER, ID).when(CREATE, READY, allocate(), RELEASE).then(
         EndpointReleased(endpoint_id="e1" * 32, container_id=ONE)
     )

@@ -80,7 +80,7 @@ def test_what_does_not_overlap_is_given(existing: PortRequest, requested: PortRe
     ]
 
 
-def test_one_wish_that_cannot_be_met_refuses_them_all() -> None:
+def test_one_request_that_cannot_be_met_refuses_them_all() -> None:
     given(reserve(ONE, one_port(first=80)), reserve(OTHER, one_port(first=81), one_port(first=80))).rejected(
         Reason.SYSTEM, "failed to set up container networking: Bind for 0.0.0.0:80 failed: port is already allocated"
     )
@@ -96,7 +96,7 @@ def test_a_container_that_holds_ports_asks_in_vain_for_more_and_is_not_refused()
     given(reserve(ONE, one_port()), reserve(ONE, one_port(first=99))).then()
 
 
-def test_no_wishes_are_no_event() -> None:
+def test_no_requests_are_no_event() -> None:
     given(reserve(ONE)).then()
 
 
@@ -151,7 +151,7 @@ def test_released_ports_are_free_again() -> None:
     assert ports_of(*commands, owner=OTHER) == [(V4, 8080)]
 
 
-def test_a_release_is_told_once() -> None:
+def test_a_release_is_recorded_once() -> None:
     given(reserve(ONE, one_port()), ReleasePorts(container_id=ONE)).then(PortsReleased(container_id=ONE))
     given(ReleasePorts(container_id=ONE)).then()
 

@@ -32,7 +32,7 @@ CUT = ReportTransferFailed(transfer_id="t1", error="cut", kept_until=5)
 RELEASE = ReleaseLease(transfer_id="t1", reason="nobody tried again")
 
 
-def test_a_transfer_is_told_before_its_first_byte() -> None:
+def test_a_transfer_is_recorded_before_its_first_byte() -> None:
     state = Story(DECIDER, "t1").when(BEGIN).then(TransferBegun(at=1, kind="pull", reference="alpine"))
     assert (state.status, state.reference, state.begun_at) == (TransferStatus.OPEN, "alpine", 1)
 

@@ -98,7 +98,7 @@ def test_the_last_user_leaving_lets_it_be_removed() -> None:
     Story(DECIDER, "data").when(CREATE, USE, LEAVE, REMOVE).then(VolumeRemoveRequested(at=2))
 
 
-def test_a_volume_that_is_not_there_is_told_in_dockers_words() -> None:
+def test_a_volume_that_is_not_there_is_reported_with_dockers_message() -> None:
     Story(DECIDER, "data").when(REMOVE).rejected(Reason.NOT_FOUND, "get data: no such volume")
 
 

@@ -207,7 +207,7 @@ async def test_a_cursor_that_cannot_be_is_refused(query: str, message: str) -> N
         assert (status, message in json.loads(body)["message"]) == (400, True)
 
 
-async def test_the_ordinary_answer_tells_no_cursors() -> None:
+async def test_the_ordinary_answer_shows_no_cursors() -> None:
     feed, _ = told()
     async with served(views=with_feed(feed)) as engine:
         _, _, body = await engine.ask("GET", "/events?since=0&until=9")

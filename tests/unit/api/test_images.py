@@ -125,7 +125,7 @@ async def test_lists_are_filtered(tmp_path: Path) -> None:
         assert (await engine.ask("GET", f"/images/json?{query(colour=['red'])}"))[0] == 400
 
 
-async def test_inspect_and_history_tell_the_configuration(tmp_path: Path) -> None:
+async def test_inspect_and_history_show_the_configuration(tmp_path: Path) -> None:
     """IMG-09, IMG-13."""
     async with running_engine(tmp_path) as engine:
         image = image_of(BASE, TOP, Cmd=["/bin/sh"], Env=["PATH=/bin"])

@@ -40,7 +40,7 @@ async def test_an_images_platform_is_read_from_its_configuration(tmp_path: Path)
         assert (await engine.ask("GET", "/distribution/alpine/json"))[1]["Platforms"] is None
 
 
-async def test_an_index_tells_every_platform_as_it_stands_there(tmp_path: Path) -> None:
+async def test_an_index_shows_every_platform_as_it_stands_there(tmp_path: Path) -> None:
     """IMG-19."""
     registry = MemoryRegistry()
     kind = "application/vnd.oci.image.index.v1+json"

@@ -489,7 +489,7 @@ async def test_the_stream_content_type_follows_tty_and_version() -> None:
             assert b"application/vnd.docker.%s-stream" % kind in answer, target
 
 
-async def test_info_tells_what_the_host_and_the_configuration_are() -> None:
+async def test_info_shows_what_the_host_and_the_configuration_are() -> None:
     """SYS-15."""
     async with served() as engine:
         _, _, body = await engine.ask("GET", "/info")

@@ -161,7 +161,7 @@ async def test_lists_are_filtered(tmp_path: Path) -> None:
         assert (await engine.ask("GET", f"/volumes?{query(size=['1'])}"))[0] == 400
 
 
-async def test_disk_usage_tells_sizes_old_and_new(tmp_path: Path) -> None:
+async def test_disk_usage_shows_sizes_old_and_new(tmp_path: Path) -> None:
     """VOL-14, SYS-17."""
     async with running_engine(tmp_path) as engine:
         _, created = await engine.ask("POST", "/volumes/create", {"Name": "data"})

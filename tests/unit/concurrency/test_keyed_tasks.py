@@ -61,7 +61,7 @@ async def test_work_that_is_wanted_no_more_is_left_alone(tasks: KeyedTasks, auto
     assert len(work.times) == 3
 
 
-async def test_work_without_a_wish_is_tried_once(tasks: KeyedTasks) -> None:
+async def test_a_task_without_a_condition_is_tried_once(tasks: KeyedTasks) -> None:
     work = Work(failures=1)
     tasks.start("key", work)
     await tasks.settled("key")
@@ -82,7 +82,7 @@ async def test_beginning_what_runs_runs_it_once_more_if_it_is_still_wanted(tasks
     assert len(work.times) == 2
 
 
-async def test_a_wish_that_cannot_be_told_ends_its_work_alone(tasks: KeyedTasks) -> None:
+async def test_a_condition_that_raises_ends_only_its_task(tasks: KeyedTasks) -> None:
     def broken() -> bool:
         raise RuntimeError("a state that nobody expects")
 

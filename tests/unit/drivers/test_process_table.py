@@ -26,7 +26,7 @@ def test_threads_go_with_their_process() -> None:
     ("output", "message"),
     [("USER CMD\nroot sh\n", "Couldn't find PID field in ps output"), ("PID CMD\nx sh\n", "Unexpected pid 'x'")],
 )
-def test_output_that_can_not_be_read_is_said(output: str, message: str) -> None:
+def test_output_that_can_not_be_read_is_reported(output: str, message: str) -> None:
     with pytest.raises(DriverError) as caught:
         table(output, {1})
     assert caught.value.message == message
@@ -37,7 +37,7 @@ async def test_a_column_may_not_pose_as_the_pid() -> None:
         await ProcessTable().rows("-o comm=PID", (os.getpid(),))
 
 
-async def test_what_ps_refuses_is_told_in_its_words() -> None:
+async def test_an_error_of_ps_is_passed_on() -> None:
     with pytest.raises(DriverError, match=r"^ps: .*nonsense"):
         await ProcessTable().rows("-o nonsense", (os.getpid(),))
 

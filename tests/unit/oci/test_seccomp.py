@@ -71,7 +71,7 @@ def test_architectures_are_the_machines_and_those_it_can_run(machine: str, expec
     assert for_process(profile(), frozenset(), machine, (6, 1))["architectures"] == expected
 
 
-def test_architectures_said_outright_are_taken_as_they_are() -> None:
+def test_explicit_architectures_are_taken_as_they_are() -> None:
     given = {**profile(), "architectures": ["SCMP_ARCH_X86"], "flags": ["SCMP_FILTER_FLAG_LOG"], "defaultErrnoRet": 1}
     document = for_process(given, frozenset(), "x86_64", (6, 1))
     assert (document["architectures"], document["flags"]) == (["SCMP_ARCH_X86"], ["SCMP_FILTER_FLAG_LOG"])

@@ -200,13 +200,13 @@ TOLD: dict[Status, dict[str, str]] = {
 
 
 @pytest.mark.parametrize("status", Status, ids=lambda status: status.value)
-def test_a_life_leads_to_every_status(status: Status) -> None:
+def test_every_status_is_reachable(status: Status) -> None:
     assert live(*LIVES[status]).status is status
 
 
 @pytest.mark.parametrize("name", COMMANDS)
 @pytest.mark.parametrize("status", Status, ids=lambda status: status.value)
-def test_a_wish_is_granted_or_refused_as_the_table_says(status: Status, name: str) -> None:
+def test_a_request_is_accepted_or_refused_as_the_table_says(status: Status, name: str) -> None:
     assert outcome(DECIDER, live(*LIVES[status]), COMMANDS[name]) == TABLE[status].get(name, NO)
 
 
@@ -243,7 +243,7 @@ def test_a_stop_that_is_overdue_becomes_a_kill_once() -> None:
     assert outcome(DECIDER, live(*LIVES[S.RUNNING], RESTART, exited()), OVERDUE) == "nothing"
 
 
-def test_a_note_changes_nothing_and_is_dropped_once_there_is_nobody_to_tell_of() -> None:
+def test_a_note_changes_nothing_and_is_dropped_after_the_removal() -> None:
     """EVT-03."""
     running = live(*LIVES[S.RUNNING])
     assert outcome(DECIDER, running, NOTE) == "noted"
@@ -306,7 +306,7 @@ def test_a_report_about_a_container_that_never_was_is_refused() -> None:
         (S.REMOVED, START, Reason.NOT_FOUND, f"No such container: {ID}"),
     ],
 )
-def test_a_refusal_is_in_dockers_words(status: Status, command: Command, reason: Reason, message: str) -> None:
+def test_a_refusal_has_dockers_message(status: Status, command: Command, reason: Reason, message: str) -> None:
     Story(DECIDER, ID, *history(*LIVES[status])).when(command).rejected(reason, message)
 
 
@@ -318,14 +318,14 @@ def test_a_first_start_that_fails_leads_back_to_created_and_a_later_one_to_exite
     assert live(*LIVES[S.STARTING_AGAIN], failed(2)).status is S.EXITED
 
 
-def test_a_failed_start_tells_its_error_until_the_next_one_succeeds() -> None:
+def test_a_failed_start_shows_its_error_until_the_next_one_succeeds() -> None:
     state = live(create(), START, failed(exit_code=127))
     assert (state.error, state.exit_code, state.failed_run, state.settled_runs) == ("no such file", 127, 1, 1)
     state = live(create(), START, failed(), START, started(2))
     assert (state.error, state.exit_code, state.settled_runs) == ("", 0, 2)
 
 
-def test_a_start_that_failed_for_no_said_reason_exits_with_128() -> None:
+def test_a_start_that_failed_without_a_reason_exits_with_128() -> None:
     assert live(create(), START, failed(exit_code=0)).exit_code == 128
 
 
@@ -350,7 +350,7 @@ def test_a_container_that_is_probed_starts_out_starting(check: HealthConfig | No
 # -- ends ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_stop_is_told_as_stopped_with_the_exit() -> None:
+def test_a_stop_is_reported_as_stopped_with_the_exit() -> None:
     story = Story(DECIDER, ID, *history(*LIVES[S.RUNNING], stop()))
     state = story.when(exited(code=143)).then(
         e.ContainerExited(run=1, at=NOW, exit_code=143), e.ContainerStopped(at=NOW)
@@ -427,12 +427,12 @@ def test_only_sigkill_is_repeated_until_the_process_is_gone() -> None:
     assert live(*LIVES[S.RUNNING], kill(9), exited()).kill_signal == 0
 
 
-def test_a_lost_exit_is_told_as_lost() -> None:
+def test_a_lost_exit_is_reported_as_lost() -> None:
     lost = c.ReportExited(container_id=ID, run=1, at=NOW, exit_code=255, oom_killed=False, lost=True)
     assert history(*LIVES[S.RUNNING], lost)[-1] == e.ContainerExited(run=1, at=NOW, exit_code=255, lost=True)
 
 
-def test_an_end_is_told_no_earlier_than_its_start() -> None:
+def test_an_end_is_reported_no_earlier_than_its_start() -> None:
     """The exit of a process may be observed before its start is reported."""
     ended = live(create(), START, started(at=NOW + 5), exited(at=NOW + 3))
     assert (ended.started_at, ended.finished_at) == (NOW + 5, NOW + 5)
@@ -621,7 +621,7 @@ def test_a_running_container_joins_when_the_kernel_did() -> None:
     assert (state.connecting, state.networks, state.endpoints) == ((), (ATTACHED, WISH), (HELD, NEW))
 
 
-def test_a_join_that_failed_is_told_until_it_succeeds() -> None:
+def test_a_join_that_failed_is_reported_until_it_succeeds() -> None:
     state = live(*LIVES[S.RUNNING], CONNECT, CONNECT_FAILED)
     assert (state.connecting, state.connect_errors) == ((), ((OTHER, "no room"),))
     assert live(*LIVES[S.RUNNING], CONNECT, CONNECT_FAILED, CONNECT, CONNECTED).connect_errors == ()
@@ -634,7 +634,7 @@ def test_a_running_container_leaves_when_the_kernel_did() -> None:
     assert (state.disconnecting, state.endpoints, state.networks) == ((), (), ())
 
 
-def test_wishes_about_networks_end_with_the_process() -> None:
+def test_requests_about_networks_end_with_the_process() -> None:
     state = live(*LIVES[S.RUNNING], CONNECT, DISCONNECT, exited())
     assert (state.connecting, state.disconnecting, state.endpoints) == ((), (), ())
 
@@ -667,7 +667,7 @@ def test_a_network_that_is_younger_than_its_container_is_left_by_name() -> None:
     assert state.networks == ()
 
 
-def test_a_wish_follows_its_networks_name_until_the_container_has_been_there() -> None:
+def test_a_request_follows_its_networks_name_until_the_container_has_been_there() -> None:
     """NET-05: a container that was connected while stopped knows the network by its name. If the network is removed, a
     new one with the same name replaces it, and the container can be disconnected by that name."""
     stopped = live(*LIVES[S.EXITED])

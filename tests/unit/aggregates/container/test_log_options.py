@@ -110,7 +110,7 @@ def test_log_options_of_docker_are_taken(driver: str, options: dict[str, str]) -
         ("fluentd", {"fluentd-max-retries": "4294967295"}, "invalid fluentd-max-retries: value out of range"),
     ],
 )
-def test_log_options_are_refused_in_dockers_words(driver: str, options: dict[str, str], message: str) -> None:
+def test_log_options_are_refused_with_dockers_message(driver: str, options: dict[str, str], message: str) -> None:
     """LOG-03"""
     with pytest.raises(Rejected) as caught:
         check_log_options(LogConfig(type=driver, config=options))

@@ -117,7 +117,7 @@ def test_a_volume_driver_is_for_volumes() -> None:
         ),
     ],
 )
-def test_a_bind_is_refused_in_dockers_words(spec: str, message: str) -> None:
+def test_a_bind_is_refused_with_dockers_message(spec: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         parse_bind(spec, "", lambda: "made")
     assert (caught.value.reason, caught.value.message) == (Reason.INVALID, message)
@@ -225,7 +225,7 @@ def test_a_mount_is_read_as_docker_reads_it(text: str, point: MountPoint) -> Non
         ("fish", '"Target": "/b"', "mount type unknown"),
     ],
 )
-def test_a_mount_is_refused_in_dockers_words(kind: str, fields: str, message: str) -> None:
+def test_a_mount_is_refused_with_dockers_message(kind: str, fields: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         read(f'{{"Type": "{kind}", {fields}}}')
     assert caught.value.message == f'invalid mount config for type "{kind}": {message}'
@@ -297,7 +297,7 @@ def test_a_mount_of_ones_own_wins_over_another_containers() -> None:
         ("stranger", "No such container: stranger"),
     ],
 )
-def test_volumes_from_is_refused_in_dockers_words(spec: str, message: str) -> None:
+def test_volumes_from_is_refused_with_dockers_message(spec: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         points(volumes_from=(spec,))
     assert caught.value.message == message
@@ -312,7 +312,7 @@ def test_volumes_from_is_refused_in_dockers_words(spec: str, message: str) -> No
         ("mode=700,ro=1", 'invalid tmpfs option ["ro" "1"]'),
     ],
 )
-def test_options_of_a_tmpfs_are_refused_in_dockers_words(options: str, message: str) -> None:
+def test_options_of_a_tmpfs_are_refused_with_dockers_message(options: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         points(tmpfs={"/t": options})
     assert (caught.value.reason, caught.value.message) == (Reason.INVALID, message)

@@ -90,5 +90,5 @@ def test_an_update_can_not_change_everything() -> None:
 
 
 @pytest.mark.parametrize(("numbers", "text"), [((0, 1, 2), "0-2"), ((3, 1), "1,3"), ((4,), "4"), ((), "")])
-def test_available_numbers_are_told_as_ranges(numbers: tuple[int, ...], text: str) -> None:
+def test_available_numbers_are_printed_as_ranges(numbers: tuple[int, ...], text: str) -> None:
     assert ranges(numbers) == text

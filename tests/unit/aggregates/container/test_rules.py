@@ -50,7 +50,7 @@ def test_a_plain_container_is_legal() -> None:
         ({"healthcheck": HealthConfig(test=("RUN", "x"))}, "Unknown healthcheck type 'RUN' (expected 'CMD')"),
     ],
 )
-def test_a_configuration_is_refused_in_dockers_words(config: dict, message: str) -> None:
+def test_a_configuration_is_refused_with_dockers_message(config: dict, message: str) -> None:
     assert refusal(config, {}) == (Reason.INVALID, message)
 
 
@@ -147,7 +147,7 @@ def test_a_configuration_is_refused_in_dockers_words(config: dict, message: str)
         ),
     ],
 )
-def test_a_host_configuration_is_refused_in_dockers_words(host: dict, message: str) -> None:
+def test_a_host_configuration_is_refused_with_dockers_message(host: dict, message: str) -> None:
     assert refusal({}, host) == (Reason.INVALID, message)
 
 
@@ -220,7 +220,7 @@ def test_the_restart_policies_of_docker_are_known(name: str) -> None:
         ("sometimes", 0, "unknown policy 'sometimes'; use one of 'no', 'always', 'on-failure', or 'unless-stopped'"),
     ],
 )
-def test_a_restart_policy_is_refused_in_dockers_words(name: str, count: int, message: str) -> None:
+def test_a_restart_policy_is_refused_with_dockers_message(name: str, count: int, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         check_restart_policy(RestartPolicy(name=name, maximum_retry_count=count))
     assert caught.value.message == f"invalid restart policy: {message}"
@@ -247,7 +247,7 @@ def test_a_read_write_layer_can_be_limited_where_the_file_system_can() -> None:
             check(ContainerConfig(), HostConfig(storage_opt=options), facts)
 
 
-def test_a_stop_timeout_that_no_clock_can_tell_has_no_deadline() -> None:
+def test_a_huge_stop_timeout_has_no_deadline() -> None:
     """The same applies to a requested stop and to a stop at the engine's end."""
     assert stop_deadline(1, 10) == 10_000_000_001
     assert [stop_deadline(1, timeout_s) for timeout_s in (-1, 2**40, 2**70)] == [0, 0, 0]

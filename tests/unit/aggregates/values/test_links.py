@@ -29,7 +29,7 @@ def test_what_is_no_link(text: str) -> None:
         parse_link(text)
 
 
-def test_variables_tell_of_ports_and_environment() -> None:
+def test_variables_describe_ports_and_environment() -> None:
     """CTR-44: tcp first, each port separately, without HOME and PATH."""
     environment = variables("/web/my-db", "172.17.0.2", ("PATH=/bin", "PASS=a=b", "FLAG"), ("53/udp", "5432/tcp"))
     assert environment == (
@@ -47,7 +47,7 @@ def test_variables_tell_of_ports_and_environment() -> None:
     )
 
 
-def test_ports_in_a_row_are_told_as_a_range_too() -> None:
+def test_consecutive_ports_are_also_listed_as_a_range() -> None:
     """CTR-44."""
     environment = variables("/web/db", "10.0.0.1", (), ("82/tcp", "80/tcp", "81/tcp", "90/tcp"))
     assert "DB_PORT=tcp://10.0.0.1:80" in environment

@@ -63,7 +63,7 @@ def test_a_tag_is_the_containers(text: str, filled: str) -> None:
         ("{{(.Name}}", "template: log-tag:1: unclosed left paren"),
     ],
 )
-def test_a_tag_that_can_not_be_filled_in_is_refused_in_gos_words(text: str, message: str) -> None:
+def test_a_tag_that_can_not_be_filled_in_is_refused_with_gos_message(text: str, message: str) -> None:
     """LOG-08"""
     with pytest.raises(TemplateError) as caught:
         tag(replace(WEB, config={"tag": text}))

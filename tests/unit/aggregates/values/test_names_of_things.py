@@ -127,13 +127,13 @@ def test_what_is_no_reference_is_refused(text: str) -> None:
         ("a" * 256, "repository name must not be more than 255 characters"),
     ],
 )
-def test_a_reference_is_refused_in_dockers_words(text: str, message: str) -> None:
+def test_a_reference_is_refused_with_dockers_message(text: str, message: str) -> None:
     with pytest.raises(Rejected) as caught:
         parse(text)
     assert caught.value.message == message
 
 
-def test_latest_is_meant_where_nothing_is_said() -> None:
+def test_the_default_tag_is_latest() -> None:
     assert parse("alpine").with_default_tag().tag == "latest"
     assert parse("alpine:3").with_default_tag().tag == "3"
     assert parse(f"alpine@{SHA}").with_default_tag().tag == ""

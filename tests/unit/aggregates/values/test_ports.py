@@ -62,7 +62,7 @@ def test_what_is_no_port_is_refused(text: str, message: str) -> None:
     assert message in refused.value.message
 
 
-def test_the_protocol_is_tcp_unless_said() -> None:
+def test_the_default_protocol_is_tcp() -> None:
     assert ports.parse_port("80") == PortRange(first=80, last=80, protocol="tcp")
     assert ports.parse_port("53/UDP").protocol == "udp"
 

@@ -80,7 +80,7 @@ def test_families_never_overlap() -> None:
     assert not subnet.overlap("0.0.0.0/0", "::/0")
 
 
-def test_an_overlapping_subnet_is_refused_in_dockers_words() -> None:
+def test_an_overlapping_subnet_is_refused_with_dockers_message() -> None:
     with pytest.raises(Rejected, match="Pool overlaps with other one on this address space") as refused:
         subnet.claim_subnet("172.18.5.0/24", ["172.18.0.0/16"])
     assert refused.value.reason is Reason.FORBIDDEN

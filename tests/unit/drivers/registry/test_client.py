@@ -242,7 +242,7 @@ async def test_another_host_never_sees_the_authorization() -> None:
     assert all("Authorization" in headers for _, headers in server.seen[1:])
 
 
-async def test_a_registry_that_turns_in_circles_is_given_up() -> None:
+async def test_a_redirect_loop_is_given_up() -> None:
     def handle(request: Any) -> None:
         answer(request, 302, b"", Location=request.path)
 
@@ -266,7 +266,7 @@ async def test_a_manifest_must_be_what_was_promised() -> None:
                 assert refused.value.kind is ErrorKind.INVALID
 
 
-async def test_denied_and_unknown_are_told_in_dockers_words() -> None:
+async def test_denied_and_unknown_are_reported_with_dockers_message() -> None:
     def handle(request: Any) -> None:
         code = urllib.parse.urlsplit(request.path).path.rpartition("/")[2]
         body = json.dumps({"errors": [{"code": code.upper(), "message": "words of the registry"}]}).encode()
@@ -317,7 +317,7 @@ async def test_what_a_mirror_has_not_got_is_the_hubs_to_say(monkeypatch: pytest.
                     await client.manifest(parse("alpine"), None)
 
 
-async def test_a_registry_that_went_away_is_told_as_one_that_never_was_there() -> None:
+async def test_a_registry_that_went_away_is_reported_as_one_that_never_was_there() -> None:
     def handle(request: Any) -> None:
         answer(request, 200, b'{"tags":["a"]}', Connection="close")
 
@@ -374,7 +374,7 @@ def test_plain_http_is_for_registries_that_are_declared_insecure() -> None:
     assert [endpoint.base for endpoint in endpoints(policy, "quay.io")] == ["https://quay.io"]
 
 
-def test_a_client_certificate_without_its_key_is_told(tmp_path: Path) -> None:
+def test_a_client_certificate_without_its_key_is_reported(tmp_path: Path) -> None:
     (tmp_path / "reg:5000").mkdir()
     (tmp_path / "reg:5000/client.cert").write_text("")
     with pytest.raises(DriverError, match=r"missing key client.key for client certificate client.cert"):
@@ -499,7 +499,7 @@ async def test_who_does_not_pull_hears_the_registrys_own_refusal(status: int, co
     assert refused.value.message == f"{code.lower().replace('_', ' ')}: not for you"
 
 
-async def test_a_token_that_is_not_enough_is_told_as_docker_hub_means_it() -> None:
+async def test_a_token_that_is_not_enough_is_reported_as_docker_hub_means_it() -> None:
     """IMG-01, IMG-07: a 401 with `insufficient_scope` does not ask for a password."""
     body = json.dumps({"errors": [{"code": "UNAUTHORIZED", "message": "authentication required"}]}).encode()
 
@@ -542,7 +542,7 @@ async def test_answers_that_make_no_sense_are_failures_and_no_bugs(body: bytes) 
                 await client.login("\x7f", AHAB)
 
 
-async def test_a_name_nobody_knows_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_name_nobody_knows_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     class Nobody(Names):
         async def getaddrinfo(self, *unused: Any, **more: Any) -> Any:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")

@@ -16,7 +16,7 @@ async def read(client: Any, url: str) -> tuple[int, bytes]:
         return content.size, b"".join([chunk async for chunk in content.chunks])
 
 
-async def test_a_url_is_read_with_the_size_its_server_tells() -> None:
+async def test_a_url_is_read_with_the_size_that_its_server_reports() -> None:
     """IMG-16."""
     with serving(lambda request: answer(request, 200, b"a tar")) as server:
         async with impatient() as client:
@@ -34,7 +34,7 @@ async def test_a_url_is_read_with_the_size_its_server_tells() -> None:
         (500, ErrorKind.SYSTEM),
     ],
 )
-async def test_a_refusal_is_told_with_what_the_server_said(status: int, fault: ErrorKind) -> None:
+async def test_a_refusal_includes_the_servers_message(status: int, fault: ErrorKind) -> None:
     """IMG-16."""
     with serving(lambda request: answer(request, status, b" no such thing\n")) as server:
         async with impatient() as client:
@@ -45,7 +45,7 @@ async def test_a_refusal_is_told_with_what_the_server_said(status: int, fault: E
     assert refused.value.message.endswith(": no such thing")
 
 
-async def test_what_is_no_url_or_nobody_serves_is_refused_in_words() -> None:
+async def test_an_invalid_or_unreachable_url_is_refused_with_a_message() -> None:
     """IMG-16."""
     async with impatient() as client:
         for url, message in (
