@@ -67,8 +67,8 @@ class PointedEngine(Engine):
         super().__init__()
         self.control = Control(str(self.root / "points"))
         path = str(Path(__file__).parents[2])
-        host_profile = {**os.environ, VARIABLE: str(self.root / "points"), "PYTHONPATH": path}
-        self._nursery = Nursery(self.name, host_profile)
+        process_environment = {**os.environ, VARIABLE: str(self.root / "points"), "PYTHONPATH": path}
+        self._nursery = Nursery(self.name, process_environment)
 
     def launch(self) -> subprocess.Popen[bytes]:
         return cast("subprocess.Popen[bytes]", self._nursery.fork(self.arguments, self.log))

@@ -51,7 +51,7 @@ class BreakableEngine(Engine):
     module = "tests.support.breaking"
 
     @property
-    def host_profile(self) -> dict[str, str]:
+    def process_environment(self) -> dict[str, str]:
         return {**os.environ, VARIABLE: str(self.root / "breaking.sock")}
 
     def tasks(self) -> list[SeenTask]:

@@ -122,11 +122,11 @@ class Engine:
             command = ["unshare", "--uts", "sh", "-c", rename, self.hostname, *command]
         with self.log.open("ab") as log:
             return subprocess.Popen(
-                command, env=self.host_profile, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                command, env=self.process_environment, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
     @property
-    def host_profile(self) -> dict[str, str]:
+    def process_environment(self) -> dict[str, str]:
         """Return the engine's environment."""
         return dict(os.environ)
 

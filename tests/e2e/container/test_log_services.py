@@ -28,10 +28,15 @@ COLLECT = "0"
 
 class InCloud(Engine):
     @property
-    def host_profile(self) -> dict[str, str]:
+    def process_environment(self) -> dict[str, str]:
         authorities = dict.fromkeys(("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"), f"{self.root}/cert")
         keys = {"AWS_ACCESS_KEY_ID": "AKID", "AWS_SECRET_ACCESS_KEY": "x", "AWS_REGION": "eu-north-1", "no_proxy": "*"}
-        return {**super().host_profile, **authorities, **keys, "GOOGLE_APPLICATION_CREDENTIALS": f"{self.root}/account"}
+        return {
+            **super().process_environment,
+            **authorities,
+            **keys,
+            "GOOGLE_APPLICATION_CREDENTIALS": f"{self.root}/account",
+        }
 
 
 def shippers(engine: Engine) -> list[int]:

@@ -30,8 +30,8 @@ HOOK = {"name": "pager", "url": "http://127.0.0.1:4318/hook", "filters": {"type"
 
 class Traced(Engine):
     @property
-    def host_profile(self) -> dict[str, str]:
-        return {**super().host_profile, "OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4318", "no_proxy": "*"}
+    def process_environment(self) -> dict[str, str]:
+        return {**super().process_environment, "OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:4318", "no_proxy": "*"}
 
 
 @pytest.fixture(scope="module")

@@ -19,12 +19,12 @@ ALONE = '[ ! -S /run/containerd/containerd.sock ] || mount -t tmpfs none /run/co
 
 class Dockerd:
     def __init__(self, socket: Path, config: Path) -> None:
-        self._host_profile = {**os.environ, "DOCKER_HOST": f"unix://{socket}", "DOCKER_CONFIG": str(config)}
+        self._environment = {**os.environ, "DOCKER_HOST": f"unix://{socket}", "DOCKER_CONFIG": str(config)}
 
     def out(self, *arguments: str) -> str:
         """Run the CLI with it, and return the output without the last newline."""
         done = subprocess.run(
-            [tool("docker"), *arguments], env=self._host_profile, capture_output=True, text=True, timeout=COMMAND_S,
+            [tool("docker"), *arguments], env=self._environment, capture_output=True, text=True, timeout=COMMAND_S,
             stdin=subprocess.DEVNULL, check=False,
         )  # fmt: skip
         assert done.returncode == 0, f"docker {' '.join(arguments)}: {done.stderr}"
