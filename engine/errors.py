@@ -129,3 +129,15 @@ def ungrouped() -> Iterator[None]:
         if error is None:
             raise
         raise error from group
+
+
+def most_relevant_error(error: BaseException) -> BaseException:
+    """Return the most relevant error of a group: DriverError or Rejected, then a bug, then a cancellation."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error
+    leaves = [most_relevant_error(inner) for inner in error.exceptions]
+    for kinds in ((DriverError, Rejected), (Exception,)):
+        for leaf in leaves:
+            if isinstance(leaf, kinds):
+                return leaf
+    return leaves[0]

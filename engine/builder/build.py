@@ -13,7 +13,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
 from engine.aggregates.values.image.platform import Platform as ImagePlatform
-from engine.builder.concurrency import Once
+from engine.builder.concurrency import Future
 from engine.builder.progress import Progress, VertexProgress, VertexState
 from engine.builder.results import ImportedStep, Pin, Result, SolvedStep
 from engine.clock import Clock
@@ -70,7 +70,7 @@ class Build:
         """Changed files of the client that are not in the log yet."""
         self.resolved: dict[tuple[str, ImagePlatform, bool], tuple[ImageID, str]] = {}
         """The image and the digest for a name, a platform and the mode `pull`; the same for all stages."""
-        self.vertices: dict[Digest, Once[Result]] = {}
+        self.vertices: dict[Digest, Future[Result]] = {}
         self.keys: dict[Digest, str] = {}
         """The keys of solved steps."""
         self.selections: dict[Input, set[Selection]] = {}

@@ -7,14 +7,15 @@ from typing import Generic, TypeVar
 
 import trio
 
-from engine.operations.image.content.transfers import first_failure
+from engine.errors import most_relevant_error
+
 
 T = TypeVar("T")
 U = TypeVar("U")
 
 
-class Once(Generic[T]):
-    """The outcome of an action that runs once, for all tasks that need it."""
+class Future(Generic[T]):
+    """A result or an error that one task sets, and that many can wait for."""
 
     def __init__(self) -> None:
         self._done = trio.Event()
@@ -28,7 +29,7 @@ class Once(Generic[T]):
         self._done.set()
 
     @property
-    def settled(self) -> T | None:
+    def result_or_none(self) -> T | None:
         """The result; None while there is none."""
         return self._result
 
@@ -53,7 +54,7 @@ async def together(function: Callable[[U], Awaitable[T]], items: Iterable[U]) ->
         try:
             results[number] = await function(item)
         except Exception as error:
-            errors.append(first_failure(error))
+            errors.append(most_relevant_error(error))
             nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, suppress
 
 import trio
 
+from engine.errors import most_relevant_error
 from engine.aggregates.builder.build import BeginBuild, ReportBuildFailed, ReportBuildFinished
 from engine.aggregates.decider import Cause, Command
 from engine.builder.build import Build, Settings
@@ -20,7 +21,6 @@ from engine.builder.session.source_cache import SourceCache
 from engine.errors import DriverError
 from engine.operations.context import EngineContext
 from engine.operations.image.content.staging import StagingArea
-from engine.operations.image.content.transfers import first_failure
 
 
 class BuildLifecycle:
@@ -133,7 +133,7 @@ class BuildLifecycle:
                 await self._context.application.execute(command, cause=build.cause)
 
     def _failed(self, build: Build, error: BaseException, scope: trio.CancelScope) -> ReportBuildFailed:
-        failure = first_failure(error)
+        failure = most_relevant_error(error)
         cancelled = scope.cancelled_caught or isinstance(failure, trio.Cancelled)
         message = "cancelled by the client" if cancelled else str(failure) or type(failure).__name__
         return ReportBuildFailed(

@@ -177,6 +177,7 @@ class BuiltImage(Value, frozen=True):
     """The graph of one platform, and the configuration of its image.
 
     Attributes:
+        id: The platform's name, by which BuildKit's results are keyed.
         config: JSON, without the new `rootfs.diff_ids`, which the exporter adds.
         base_config: That of the base image.
         epoch_s: SOURCE_DATE_EPOCH.

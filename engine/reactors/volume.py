@@ -1,7 +1,7 @@
 """Creates and removes volume directories according to the log.
 
-A volume is also created at every use, so this reactor mainly removes volumes, and unmounts unused ones
-(engine/operations/container/volume_mounts.py).
+Mounting a volume also creates its directory if it is missing (engine/operations/container/volume_mounts.py), so this
+reactor mainly removes volumes and unmounts unused ones.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class VolumeReactor:
             tasks = KeyedTasks(nursery)
 
             def handle(recorded: Recorded) -> None:
-                for name in self._mounts.with_device(self._context.container(recorded.key)):
+                for name in self._mounts.needing_mount(self._context.container(recorded.key)):
                     tasks.start(("release", name, recorded.position), partial(self._mounts.release, name))
 
             topics = (ContainerExited.NAME, ContainerStartFailed.NAME)

@@ -61,3 +61,10 @@ def add_time_range(parser: argparse.ArgumentParser) -> None:
     """Add `--since` and `--until`."""
     parser.add_argument("--since", default="", metavar="MOMENT", help="only events from then on")
     parser.add_argument("--until", default="", metavar="MOMENT", help="only events until then")
+
+
+def count(text: str) -> int:
+    """Parse an option that is a number of things. argparse uses this function's name in its error message."""
+    if not text.isdecimal():
+        raise ValueError(text)
+    return int(text)

@@ -14,7 +14,7 @@ from itertools import repeat
 from engine.aggregates.decider import Recorded
 from engine.printable import printable_json
 from replay.cli import render
-from replay.cli.arguments import Commands, add_time_range
+from replay.cli.arguments import Commands, add_time_range, count
 from replay.cli.invocation import Invocation
 from replay.history.timeline import Filter, timeline
 from replay.log.labels import FEW_EVENTS, Labeller, Labels
@@ -40,7 +40,7 @@ def add(commands: Commands) -> None:
     parser.add_argument("--correlation", default="", metavar="ID", help="only the results of one request")
     parser.add_argument("--name", default="", metavar="PATTERN", help="only events with this name: 'container.*'")
     add_time_range(parser)
-    parser.add_argument("-n", "--limit", type=int, default=0, metavar="N", help="print only the last N")
+    parser.add_argument("-n", "--limit", type=count, default=0, metavar="N", help="print only the last N")
     parser.add_argument("-f", "--follow", action="store_true", help="keep printing new events")
 
 

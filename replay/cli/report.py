@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from replay.cli import render
-from replay.cli.arguments import Commands, add_time_range
+from replay.cli.arguments import Commands, add_time_range, count
 from replay.cli.invocation import STDOUT, Invocation, open_output
 from replay.log.find_log import socket_of
 from replay.report.container_monitor import ContainerMonitor
@@ -45,10 +45,10 @@ def add(commands: Commands) -> None:
     for parser in (report, serve):
         parser.add_argument(
             "--events",
-            type=int,
+            type=count,
             default=EVENTS_MAX,
             metavar="N",
-            help=f"the number of events on the page ({EVENTS_MAX}); 0 is all",
+            help=f"the number of events of each log on the page ({EVENTS_MAX}); 0 is all",
         )
     add_time_range(report)
 
@@ -103,7 +103,7 @@ def _serve(invocation: Invocation) -> int:
 
 @contextlib.contextmanager
 def _browsing(url: str) -> Iterator[None]:
-    """Lead the browser through a private file, because every user of the host can read its command line."""
+    """Open the URL through a private file: it contains the password, and the browser's command line is public."""
 
     with tempfile.NamedTemporaryFile("w", prefix="replay-", suffix=".html") as file:
         print(f'<meta http-equiv="refresh" content="0; url={url}">', file=file, flush=True)

@@ -59,6 +59,7 @@ class ActionsStore:
         self._export_id = export_id
 
     async def manifest(self, digest: str = "") -> bytes:
+        """Return the newest manifest of the scope. The service cannot find one by its digest."""
         return await read_small(self._load(self._prefix), "the manifest")
 
     def read(self, digest: Digest) -> AsyncIterator[bytes]:

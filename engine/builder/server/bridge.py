@@ -16,7 +16,7 @@ import trio
 from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.cache.import_export import CacheTransfers
-from engine.builder.concurrency import Once, together
+from engine.builder.concurrency import Future, together
 from engine.builder.decoding import REQUEST_BYTES_MAX, read_graph, read_request, run_decoder
 from engine.builder.documents.frontend_results import refs_of, result_of
 from engine.builder.documents.outputs import Exporter, attestations_of, invalid
@@ -120,7 +120,7 @@ class Bridge:
         self._inputs = inputs
         self._graphs: dict[str, Graph] = {}
         """By reference. A graph is solved when its files are needed."""
-        self._returned: Once[pb.ReturnRequest] = Once()
+        self._returned: Future[pb.ReturnRequest] = Future()
         self._is_open = trio.Event()
         self._is_closed = False
         self._calls: dict[trio.CancelScope, trio.Event] = {}
@@ -230,7 +230,7 @@ class Bridge:
             exit_code = await self._dependencies.gateway.run(self._build, request, serve)
         finally:
             self._build.running_frontends -= 1
-        result = _returned(returned) if (returned := inner._returned.settled) else None
+        result = _returned(returned) if (returned := inner._returned.result_or_none) else None
         if exit_code or result is None:
             message = f"the frontend {request.options['source']} ended without a result: exit code: {exit_code}"
             raise DriverError("build", message)

@@ -17,6 +17,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from engine.errors import most_relevant_error
 from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.container.config import HostConfig, Ulimit
 from engine.builder.build import Build
@@ -44,7 +45,6 @@ from engine.llb.operations import (
     SecretOptions,
     Security,
 )
-from engine.operations.image.content.transfers import first_failure
 
 SHM_BYTES = 64 << 20
 _CLIENT_MOUNTS = (MountType.SECRET, MountType.SSH)
@@ -171,7 +171,7 @@ class StepExecutor:
         try:
             outputs, exited = await self._run_process(operation, process, root, request, on_output)
         except BaseExceptionGroup as group:  # the forwarding of an ssh agent runs beside the process
-            failure = first_failure(group)
+            failure = most_relevant_error(group)
             if isinstance(failure, trio.Cancelled):
                 raise
             raise failure from None

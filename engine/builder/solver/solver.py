@@ -26,7 +26,7 @@ from engine.builder.build import Build
 from engine.builder.cache.input_digests import announce_readings
 from engine.builder.cache.mounts import cleared_caches
 from engine.builder.cache.step_cache import StepCache
-from engine.builder.concurrency import Once, together
+from engine.builder.concurrency import Future, together
 from engine.builder.decoding import read_graph
 from engine.builder.documents.cache_format import bases
 from engine.builder.documents.redaction import without_arguments
@@ -112,7 +112,7 @@ class _RunningStep:
         self.request = request
         self.keepers = 0
         """How many of the builds provide all that the request needs. The step is cancelled with the last of them."""
-        self.outcome: Once[Step] = Once()
+        self.outcome: Future[Step] = Future()
         self.has_ended = False
         self.recorded_for = ""
         """The build that has the step in the log as done. The others record it as found."""
@@ -192,7 +192,7 @@ class Solver:
         new_vertices = [vertex for vertex in graph.vertices.values() if vertex.digest not in build.vertices]
         announce_readings(build, new_vertices)
         # Before any task runs, because they look for their inputs there
-        outcomes = {digest: build.vertices.setdefault(digest, Once()) for digest in graph.vertices}
+        outcomes = {digest: build.vertices.setdefault(digest, Future()) for digest in graph.vertices}
         below_result = _below_result(graph) if on_layer else {}
 
         async def solve_one(vertex: Vertex) -> None:
@@ -219,27 +219,27 @@ class Solver:
             await self._context.application.execute(command, cause=build.cause)
 
     async def _solve_vertex(
-        self, build: Build, graph: Graph, outcomes: dict[Digest, Once[Result]], vertex: Vertex
+        self, build: Build, graph: Graph, outcomes: dict[Digest, Future[Result]], vertex: Vertex
     ) -> None:
-        once = outcomes[vertex.digest]
+        future = outcomes[vertex.digest]
         state = VertexState(
             digest=vertex.digest, name=graph.name(vertex.digest), inputs=tuple(edge.digest for edge in vertex.inputs)
         )
         build.progress.show(state)
         try:
             inputs = [await outcomes[Digest(edge.digest)].get() for edge in vertex.inputs]
-            once.settle(await self._source_or_step(_PendingStep(build, graph, vertex, inputs, state)))
+            future.settle(await self._source_or_step(_PendingStep(build, graph, vertex, inputs, state)))
         except SolveError as failed:
-            once.settle(None, failed)
+            future.settle(None, failed)
             raise
         except Exception as bug:  # Settled too, because other vertices and requests wait for this one.
             logger.exception("a build met a bug in %s", state.name)
             failure = SolveError(DriverError("build", f"internal error: {bug!r}"), graph, vertex.digest)
-            once.settle(None, failure)
+            future.settle(None, failure)
             raise failure from bug
         except trio.Cancelled:
             del build.vertices[vertex.digest]  # the next build that needs it starts again
-            once.settle(None, SolveError(DriverError("build", "context canceled"), graph, vertex.digest))
+            future.settle(None, SolveError(DriverError("build", "context canceled"), graph, vertex.digest))
             raise
 
     @contextmanager

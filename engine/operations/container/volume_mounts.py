@@ -36,8 +36,8 @@ class VolumeMounts:
         self._volumes = context.drivers.volumes
         self._temporary_users: Counter[VolumeName] = Counter()
 
-    def with_device(self, state: ContainerState) -> tuple[VolumeName, ...]:
-        """Return a container's volumes that are mounted at their first use."""
+    def needing_mount(self, state: ContainerState) -> tuple[VolumeName, ...]:
+        """Return those of a container's volumes that must be mounted before use: those with a device or a plugin."""
         volumes = (self._context.views.volumes.get(name) for name in transactions.volume_names(state.mounts))
         return tuple(volume.name for volume in volumes if volume is not None and volume.local_options)
 
@@ -76,7 +76,7 @@ class VolumeMounts:
     @asynccontextmanager
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:
         """Mount the volumes of a stopped container during the block. Raises DriverError."""
-        names = self.with_device(state)
+        names = self.needing_mount(state)
         self._temporary_users.update(names)
         try:
             for name in names:

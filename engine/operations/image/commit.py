@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import trio
 
+from engine.errors import most_relevant_error
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.lifecycle import Status
@@ -35,7 +36,7 @@ from engine.gocompat.rfc3339 import fixed_time_of
 from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Hold
 from engine.operations.image.content.staging import StagingArea
-from engine.operations.image.content.transfers import NAME, first_failure
+from engine.operations.image.content.transfers import NAME
 from engine.operations.image.pull import add_image, check_config
 from engine.operations.image.registrar import ImageRegistrar
 
@@ -87,7 +88,7 @@ class ImageCommitter:
             async with self._staging.hold() as hold:
                 image_id = await self._create_image(state, parent, config, request, commit_id, hold, reactor_cause)
         except BaseException as error:
-            failure = first_failure(error)
+            failure = most_relevant_error(error)
             message = "cancelled by the client" if isinstance(failure, trio.Cancelled) else str(failure)
             with trio.CancelScope(shield=True):
                 failed = self._failure_report(state, commit_id, message or type(failure).__name__)

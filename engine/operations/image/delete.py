@@ -100,7 +100,7 @@ class ImageRemovals:
                     continue  # another request removed or used it meanwhile
                 all_records += records
                 reclaimed_bytes += sum(sizes.get(record.get("Deleted", ""), 0) for record in records)
-            await self._images.collect()  # also remove what failed pulls left, which belongs to no image
+            await self._images.prune()  # also remove what failed pulls left, which belongs to no image
             await record_prune(self._context, "image", reclaimed_bytes, cause)
             return all_records, reclaimed_bytes
 

@@ -38,7 +38,7 @@ from engine.operations.image.pull import ImagePuller
 from engine.operations.image.push import ImagePusher
 from engine.operations.image.push_targets import Target, TargetResolver
 from engine.operations.image.registrar import ImageRegistrar
-from engine.operations.image.removal import Collector, ImageReactor
+from engine.operations.image.removal import ContentCollector, ImageReactor
 from engine.operations.image.save import ImageSaver
 from engine.operations.image.url_imports import fetched
 from engine.planning.image.requests import ImportRequest, LoadRequest, PullRequest, PushRequest
@@ -81,7 +81,7 @@ class ImageManager:
         self._committer = ImageCommitter(context, self.registrar, self.staging)
         self._saver = ImageSaver(context, self.holds)
         self._reactor = ImageReactor(context, self.holds)
-        self._collector = Collector(context, self.holds, discarder)
+        self._collector = ContentCollector(context, self.holds, discarder)
 
     def configure(self, config: DaemonConfig) -> None:
         """Change the limits, also for transfers in progress."""
@@ -114,7 +114,7 @@ class ImageManager:
             await nursery.start(self._collector.run)
             task_status.started()
 
-    async def collect(self) -> int:
+    async def prune(self) -> int:
         """Discard unused content, including that of failed pulls. Return the number of blobs and layers."""
         return await self._collector.prune()
 

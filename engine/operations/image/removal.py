@@ -1,7 +1,7 @@
 """Removes images, and discards content that only they used.
 
-A removal is an intent in the log (image.remove_requested), which this reactor completes, also after a crash. Whether a
-layer or blob is still in use is a fold of all images, containers and leases, in addition to the current holds.
+A removal is an intent in the log (image.remove_requested), which this reactor completes, also after a crash. A layer or
+blob is in use while an image, a container, a lease or a hold refers to it.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class ImageReactor:
         return unused_layers, unused_blobs
 
 
-class Collector:
+class ContentCollector:
     """Discards content that nothing in the log uses: what crashes and failed transfers left, once its lease ends."""
 
     def __init__(self, context: EngineContext, holds: Holds, discarder: Discarder) -> None:
@@ -93,7 +93,7 @@ class Collector:
             with trio.move_on_after(LEASE_CHECK_INTERVAL_S) as timeout:
                 await self._holds.wait_until_collection_is_due()
             if not timeout.cancelled_caught:
-                await self._attempt(partial(self.collect, "the end of a transfer"), "what nothing needs stays")
+                await self._attempt(partial(self.collect, "the end of a transfer"), "cannot discard unused content")
 
     async def _attempt(self, operation: Callable[[], Awaitable[object]], warning: str) -> None:
         """Execute the operation. After a DriverError, look for the remaining content again."""

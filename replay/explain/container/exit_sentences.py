@@ -30,7 +30,7 @@ CRASHES = {
 }
 """Signals that the kernel sends to a program for its own errors."""
 NEAR_LIMIT = 0.9
-LIMITS = {13: "it wrote to a closed pipe or socket", 24: "its CPU time was used up", 25: "a file grew too large"}
+_KERNEL_SIGNAL_CAUSES = {13: "it wrote to a closed pipe or socket", 24: "its CPU time was used up", 25: "a file grew too large"}
 """Other signals that the kernel sends."""
 OOM_WINDOW_NS = 10 * SECOND_NS
 """A lack of memory explains an end that follows within this time."""
@@ -205,8 +205,8 @@ def _spontaneous_ending(run: Run, exited: c.ContainerExited, formatter: Formatte
     elif signal and by_child and not run.state.host.init:
         usual = f"which usually means {signal_name(signal)} in a program that it ran"
         text = f"{name} failed {when}: its own program ended with exit code {code}, {usual}."
-    elif signal in LIMITS:
-        text = f"{name} was ended by {signal_name(signal)} {when} (exit code {code}): {LIMITS[signal]}."
+    elif signal in _KERNEL_SIGNAL_CAUSES:
+        text = f"{name} was ended by {signal_name(signal)} {when} (exit code {code}): {_KERNEL_SIGNAL_CAUSES[signal]}."
     elif signal in CRASHES:
         text = f"{name} crashed {when}: {CRASHES[signal]} ({signal_name(signal)}, exit code {code})."
     elif signal:

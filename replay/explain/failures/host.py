@@ -11,6 +11,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from engine.errors import most_relevant_error
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image import transfer
@@ -83,9 +84,9 @@ def failures(
             if result.with_host and cause:
                 ended_with_host.setdefault(cause, []).append(formatter.name)
             elif result.failure and result.position >= first:
-                since = _first_failure(history, result)
-                first_failure = f" Its first failure was {formatter.times.at(since)}." if since else ""
-                text = as_sentences(result.text) + first_failure
+                since = _most_relevant_error(history, result)
+                most_relevant_error = f" Its first failure was {formatter.times.at(since)}." if since else ""
+                text = as_sentences(result.text) + most_relevant_error
                 since_ms = (since or result.at) / 1e6
                 time_ms = result.at / 1e6
                 by_position[result.position] = Failure(
@@ -141,7 +142,7 @@ def _pull_failures(events: Sequence[Recorded]) -> list[Failure]:
     return list(failed.values())[-REFUSALS_MAX:]
 
 
-def _first_failure(history: ContainerHistory, result: Verdict) -> int:
+def _most_relevant_error(history: ContainerHistory, result: Verdict) -> int:
     """Return when (ns) the first run of a restart loop ended; 0 if the verdict is not about a loop."""
     if not any(run.end is not None and run.end.position == result.position for run in history.runs):
         return 0

@@ -259,7 +259,7 @@ async def test_a_forced_removal_keeps_the_layers_a_stopped_container_stands_on(t
         assert (await engine.storage.layers.inventory()).layers == chain
         await engine.execute(RemoveContainer(container_id=user, at=5, force=False, volumes=False))
         await engine.execute(ReportRemoved(container_id=user, at=6))
-        assert await engine.images.collect() == 1
+        assert await engine.images.prune() == 1
         assert (await engine.storage.layers.inventory()).layers == ()
 
 

@@ -21,7 +21,7 @@ from engine.drivers.interfaces.network import Join, NetworkSpec
 from engine.drivers.interfaces.network_plugins import EndpointOptions, IpamDriver
 from engine.drivers.interfaces.plugins import LOG, VOLUME, Answer, Plugin
 from engine.drivers.linux.logging.local import LocalFormat
-from engine.drivers.linux.network.sandbox.joining import configuration, identity
+from engine.drivers.linux.network.sandbox.joining import address_requests, link_settings_request
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.client import decode
 from engine.drivers.plugins.networks import RemoteNetworks
@@ -102,8 +102,8 @@ def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer:
                 NetworkSpec(network_id="n", name="", driver="a"),
             )
             join = Join(network=network, endpoint=joined, interface="eth0", default_route=True)
-            assert identity(join, 1)
-            assert configuration(join, 1)
+            assert link_settings_request(join, 1)
+            assert address_requests(join, 1)
 
     trio.run(attach)
 

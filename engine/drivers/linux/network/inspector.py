@@ -19,7 +19,7 @@ from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.network import drivers
 from engine.drivers.interfaces.drift import Ledger, LiveEndpoint
 from engine.drivers.interfaces.network import NetworkSpec
-from engine.drivers.linux.network import bridge as networks
+from engine.drivers.linux.network.bridge import bridge_name,host_addresses
 from engine.drivers.linux.network import marks
 from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, rules_of
 from engine.drivers.linux.network.firewall import host_firewall
@@ -30,7 +30,7 @@ from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.netlink.links import Link
-from engine.drivers.linux.network.sandbox.joining import attachment, is_bridged, publications_of, veth_name
+from engine.drivers.linux.network.sandbox.joining import reattach_requests, is_bridged, publications_of, veth_name
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.errors import DriverError, ErrorKind
 
@@ -88,7 +88,7 @@ class LinuxNetworkInspector:
         differences: list[Difference] = []
         addresses = links.all_addresses(self._kernel.route, link_local=True)
         for spec in _bridged(ledger.networks):
-            name = networks.bridge_name(spec)
+            name = bridge_name(spec)
             link = by_name.get(name)
             if link is None:
                 differences.append(_difference(BRIDGE, Deviation.MISSING, name, spec.network_id))
@@ -99,7 +99,7 @@ class LinuxNetworkInspector:
                 present = {address for address, _ in addresses.get(link.index, ())}
                 differences += [
                     _difference(ADDRESS, Deviation.MISSING, f"{name} {address}", spec.network_id)
-                    for address, _ in networks.host_addresses(spec)
+                    for address, _ in host_addresses(spec)
                     if str(ipaddress.ip_address(address)) not in present
                 ]
         network_ids = {spec.network_id for spec in (*ledger.networks, *ledger.changing)}
@@ -116,8 +116,8 @@ class LinuxNetworkInspector:
         destinations = set(links.route_destinations(self._kernel.route))
         differences = []
         for spec in _bridged(ledger.networks):
-            bridge = bridges.get(networks.bridge_name(spec))
-            for address, length in networks.host_addresses(spec):
+            bridge = bridges.get(bridge_name(spec))
+            for address, length in host_addresses(spec):
                 subnet = ipaddress.ip_interface((address, length)).network
                 if bridge is None or subnet.version == 6 or length == 32 or str(subnet) in destinations:
                     continue
@@ -136,7 +136,7 @@ class LinuxNetworkInspector:
         for endpoint in _bridged_endpoints(ledger):
             owner = endpoint.container_id
             name = veth_name(endpoint.join.endpoint.endpoint_id)
-            bridge = by_name.get(networks.bridge_name(endpoint.join.network))
+            bridge = by_name.get(bridge_name(endpoint.join.network))
             veth = by_name.get(name)
             if veth is None:
                 differences.append(_difference(VETH_PAIR, Deviation.MISSING, name, owner))
@@ -161,12 +161,12 @@ class LinuxNetworkInspector:
     def _ports(self, ledger: Ledger) -> list[Difference]:
         """The kernel identifies a port by its host side; the target is not part of the key."""
         required = {
-            element.place: (element, owner) for element, owner in _publications(ledger, self._kernel.options.policy)
+            element.key: (element, owner) for element, owner in _publications(ledger, self._kernel.options.policy)
         }
-        actual = {element.place: element for element in self._kernel.firewall.published()}
+        actual = {element.key: element for element in self._kernel.firewall.published()}
         # A container that is starting or ending may have the ports that the log holds for it.
         settled = {port for endpoint in _bridged_endpoints(ledger) for port in endpoint.join.ports}
-        allowed = {Publication(port=port, address="").place for port in ledger.ports - settled}
+        allowed = {Publication(port=port, address="").key for port in ledger.ports - settled}
         differences = []
         for place, (publication, owner) in required.items():
             existing = actual.get(place)
@@ -225,10 +225,10 @@ class LinuxNetworkInspector:
         join = endpoint.join
         route = self._kernel.route
         veth = links.find(route, veth_name(join.endpoint.endpoint_id))
-        bridge = links.find(route, networks.bridge_name(join.network))
+        bridge = links.find(route, bridge_name(join.network))
         if veth is None or bridge is None:
             raise DriverError("mend", f"{veth_name(join.endpoint.endpoint_id)} is gone", kind=ErrorKind.NOT_FOUND)
-        transport.transact(route, attachment(join, veth.index, bridge.index))
+        transport.transact(route, reattach_requests(join, veth.index, bridge.index))
 
     def _repair(self, difference: Difference, ledger: Ledger) -> None:
         """On the link thread: repairs that need no method of networks or sandboxes."""
@@ -245,13 +245,13 @@ class LinuxNetworkInspector:
                 self._kernel.firewall.close_between(difference.subject)
             case "published port" if difference.deviation is Deviation.STRAY:
                 published = self._kernel.firewall.published()
-                stray = [publication for publication in published if publication.place == difference.subject]
+                stray = [publication for publication in published if publication.key == difference.subject]
                 self._kernel.firewall.withdraw(stray)
             case "published port":
                 required = [
                     publication
                     for publication, _ in _publications(ledger, self._kernel.options.policy)
-                    if publication.place == difference.subject
+                    if publication.key == difference.subject
                 ]
                 self._kernel.firewall.publish(required)
             case "swarm firewall table":

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 import trio
 
+from engine.errors import most_relevant_error
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.reference import Reference
@@ -26,7 +27,6 @@ from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore
 from engine.errors import DriverError, ErrorKind
 from engine.operations.image.content.ranges import RANGED_BYTES_MIN, read_ranges
-from engine.operations.image.content.transfers import first_failure
 
 logger = logging.getLogger("ishmael.images")
 
@@ -171,7 +171,7 @@ class Downloads:
                 download.fail(error)
             except Exception as error:
                 logger.exception("a download failed unexpectedly")
-                cause = first_failure(error)
+                cause = most_relevant_error(error)
                 download.fail(DriverError("pull", str(cause) or type(cause).__name__))
             finally:
                 self._forget(download)

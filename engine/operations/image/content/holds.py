@@ -77,10 +77,14 @@ class Holds:
         self._spared.intersection_update(self.counts)
 
     def spare_blob(self, digest: Digest, besides: Hold | None = None) -> bool:
-        """Return whether an unused blob must be kept because it is held by others than `besides`."""
+        """Return whether an unused blob must be kept, because a hold other than `besides` has it.
+
+        If so, a collection is due when the last such hold ends.
+        """
         return self._spare(f"blob {digest}", besides.blobs.count(digest) if besides is not None else 0)
 
     def spare_layer(self, chain_id: ChainID, besides: Hold | None = None) -> bool:
+        """Like `spare_blob`, for a layer."""
         return self._spare(f"layer {chain_id}", besides.layers.count(chain_id) if besides is not None else 0)
 
     def _spare(self, key: str, ignored_count: int) -> bool:

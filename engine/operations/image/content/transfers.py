@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
+from engine.errors import most_relevant_error
 from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.transfer import CANCELLED, BeginTransfer, LeaseContent, ReportTransferFailed
@@ -61,7 +62,7 @@ async def recorded_transfer(
     try:
         yield Transfer(context, transfer_id, transfer_cause)
     except BaseException as error:
-        failure = first_failure(error)
+        failure = most_relevant_error(error)
         message = CANCELLED if isinstance(failure, trio.Cancelled) else without_url_secrets(str(failure))
         with trio.CancelScope(shield=True):
             is_disk_full = isinstance(failure, DriverError) and failure.kind is ErrorKind.DISK_FULL
@@ -75,15 +76,3 @@ async def recorded_transfer(
         if failure is error or isinstance(failure, trio.Cancelled):
             raise
         raise failure from error
-
-
-def first_failure(error: BaseException) -> BaseException:
-    """Return the most relevant error of a group: DriverError or Rejected, then a bug, then a cancellation."""
-    if not isinstance(error, BaseExceptionGroup):
-        return error
-    leaves = [first_failure(inner) for inner in error.exceptions]
-    for kinds in ((DriverError, Rejected), (Exception,)):
-        for leaf in leaves:
-            if isinstance(leaf, kinds):
-                return leaf
-    return leaves[0]

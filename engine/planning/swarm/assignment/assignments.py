@@ -1,7 +1,8 @@
 """Computes what each node must know from the swarm's views. Every manager computes the same at the same position.
 
-A node gets the specs, secrets and networks of its own tasks only, and only while those have not ended. For the secret
-of a plugin, each task has an item of its own until it starts, which the dispatcher fills in.
+A node gets the specs and secrets of its tasks that have not ended, the networks of those tasks and of its attached
+containers, its volumes, and the ingress ports of all services. For a secret that a plugin provides, each task has its
+own item until it starts, and the dispatcher fills it in.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Assignments:
         self._decrypt = decrypt
         self._revisions: tuple[int, ...] = ()
         self._services: dict[str, tuple[object, dict[str, BackendsItem | PortsItem]]] = {}
-        self._for_all_nodes: dict[str, AnyItem] = {}
+        self._ingress_ports: dict[str, AnyItem] = {}
         self._on_network: dict[str, dict[str, AnyItem]] = {}
         self._attached_networks: dict[str, set[str]] = {}
         self._peers_item = PeersItem()
@@ -75,13 +76,13 @@ class Assignments:
         if views.nodes.get(node_id) is None:
             return {}
         self._refresh()
-        items = dict(self._for_all_nodes)
+        items = dict(self._ingress_ports)
         network_ids = set(self._attached_networks.get(node_id, ()))
         for task in views.tasks.of(node_id):
             service = views.services.get(task.service_id)
             assert service is not None, "a service ends after its tasks"
             items[task.id] = TaskItem(
-                task=_visible_to_node(task), is_balanced=bool(service.vips) or service.id in self._for_all_nodes
+                task=_visible_to_node(task), is_balanced=bool(service.vips) or service.id in self._ingress_ports
             )
             if task.occupies and (key := spec_key(task)) not in items:
                 revision = service.revisions[task.revision]
@@ -97,7 +98,7 @@ class Assignments:
                         items[key] = previous.get(key) or FileItem(data=b"", is_awaited=True)
         for network_id in sorted(network_ids):
             items |= self._on_network.get(network_id, {})
-        if network_ids or self._for_all_nodes:
+        if network_ids or self._ingress_ports:
             items[PEERS] = self._peers_item
         return items | self._volume_items().get(node_id, {})
 
@@ -143,7 +144,7 @@ class Assignments:
             if (peers := _peers_item(views, self._networks, version)) != self._peers_item:
                 self._peers_item = peers
         self._on_network = {network.id: {network.id: NetworkItem(network=network)} for network in self._networks}
-        self._for_all_nodes = {}
+        self._ingress_ports = {}
         self._attached_networks = {}
         previous, self._services = self._services, {}
         for network in views.networks:
@@ -156,15 +157,15 @@ class Assignments:
             items = cached[1] if cached is not None and cached[0] == inputs else _service_items(views, service, down)
             self._services[service.id] = inputs, items
             for key, item in items.items():
-                audience = (
-                    self._for_all_nodes if isinstance(item, PortsItem) else self._on_network.get(item.network_id, {})
-                )
-                audience[key] = item
+                if isinstance(item, PortsItem):
+                    self._ingress_ports[key] = item
+                elif item.network_id in self._on_network:
+                    self._on_network[item.network_id][key] = item
         self._revisions = revisions
 
 
 def _visible_to_node(task: TaskState) -> TaskState:
-    """A node does not learn of a provisional shutdown, which the leader may take back."""
+    """Return a task as its node sees it: without a provisional shutdown, which the leader may take back."""
     return replace(task, desired=Phase.RUNNING) if task.provisional and task.occupies else task
 
 
@@ -195,7 +196,10 @@ def _peers_item(views: SwarmViews, networks: list[SwarmNetworkState], version: i
 def _service_items(
     views: SwarmViews, service: ServiceState, down: Collection[NodeID]
 ) -> dict[str, BackendsItem | PortsItem]:
-    """A task that was taken from a node that is down leaves its networks at once, although it keeps its addresses."""
+    """Return a service's backends on each network, and its ingress ports.
+
+    A task that was taken from a node that is down is no backend, although it keeps its addresses.
+    """
     backends: dict[str, list[Backend]] = {key: [] for key in (*service.vips, *service.spec.network_ids)}
     serving: list[TaskState] = []
     for task in views.tasks.of(service.id):
@@ -253,7 +257,11 @@ def _ports_item(
 
 
 def _former_targets(ports: tuple[PortConfig, ...], spec: ServiceSpec) -> dict[str, int]:
-    """A target that the spec publishes under another number serves the new number too."""
+    """Return the target ports of an older spec that differ from the current ones, by published port.
+
+    The target is 0 if the older spec has none. A target that it publishes under another number serves the new number
+    too.
+    """
     spec_ports = [port for port in spec.endpoint.ports if port.is_ingress]
     by_place = {port.place: port.target_port for port in spec_ports}
     by_target = {port.target: port.target_port for port in spec_ports}

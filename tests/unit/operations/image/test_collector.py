@@ -9,10 +9,10 @@ import trio
 
 from engine.errors import DriverError, ErrorKind
 from engine.operations.image.content.holds import Holds
-from engine.operations.image.removal import LEASE_CHECK_INTERVAL_S, Collector
+from engine.operations.image.removal import LEASE_CHECK_INTERVAL_S, ContentCollector
 
 
-class Refusing(Collector):
+class Refusing(ContentCollector):
     """Each of its operations fails the first time."""
 
     def __init__(self, holds: Holds) -> None:

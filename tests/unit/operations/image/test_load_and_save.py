@@ -51,7 +51,7 @@ async def test_a_docker_archive_is_loaded_with_its_names(tmp_path: Path, wrap: o
         tree = Path(inspected["GraphDriver"]["Data"]["UpperDir"])
         assert (tree / "etc/motd").read_bytes() == b"hello\n"
         assert engine.reactor_context.application.live(TRANSFER) == ()
-        assert await engine.images.collect() == 0, "nothing is left that is not the image's"
+        assert await engine.images.prune() == 0, "nothing is left that is not the image's"
 
 
 async def test_an_oci_layout_without_names_is_reported_by_its_id(tmp_path: Path) -> None:

@@ -83,7 +83,7 @@ async def test_a_loaded_archives_layers_are_compressed_once_and_remembered(tmp_p
         assert registry.manifests[f"{REPOSITORY}:latest"] == (kind, body)
         inodes = {name: os.stat(engine.storage.blobs.path(Digest(name))).st_ino for name in digests}
     async with running_engine(tmp_path, registry_port=registry) as engine:
-        assert await engine.images.collect() == 0
+        assert await engine.images.prune() == 0
         await load(engine, image_of(BASE, Cmd=["/other"]), "127.0.0.1:5001/other:latest")
         await engine.ask("POST", f"/images/{REPOSITORY}/tag?repo=127.0.0.1:5001/app")
         for repository in ("127.0.0.1:5001/app", "127.0.0.1:5001/other"):

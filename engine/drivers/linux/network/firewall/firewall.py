@@ -220,22 +220,22 @@ class NftablesFirewall:
         self._port_changed(publications, True)
 
     def withdraw(self, publications: Sequence[Publication]) -> None:
-        refused = {publication.place for publication in publications} & self._refused
+        refused = {publication.key for publication in publications} & self._refused
         self._refused -= refused
         published_ports.withdraw(
-            self._netfilter, [publication for publication in publications if publication.place not in refused]
+            self._netfilter, [publication for publication in publications if publication.key not in refused]
         )
         conntrack.forget_udp(self._netfilter, [publication.port for publication in publications])
         self._port_changed(publications, False)
 
     def _assert_free(self, publications: Sequence[Publication]) -> None:
         """Raise DriverError for a port that a container of another engine uses, even if that engine does not run."""
-        keys = {publication.place for publication in publications}
+        keys = {publication.key for publication in publications}
         own_publications = frozenset(self.published())
         for publication in self._all_published():
-            if publication.place in keys and publication not in own_publications:
-                self._refused.add(publication.place)
-                message = f"Bind for {publication.place.rpartition('/')[0]} failed: port is already allocated"
+            if publication.key in keys and publication not in own_publications:
+                self._refused.add(publication.key)
+                message = f"Bind for {publication.key.rpartition('/')[0]} failed: port is already allocated"
                 raise DriverError("publish", message, kind=ErrorKind.CONFLICT)
 
     def published(self) -> list[Publication]:

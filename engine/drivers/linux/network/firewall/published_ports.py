@@ -51,8 +51,8 @@ class Publication(msgspec.Struct, frozen=True, kw_only=True):
         return ipaddress.ip_address(self.address).version
 
     @property
-    def place(self) -> str:
-        """Return the key in nft's notation, which identifies the element in the kernel."""
+    def key(self) -> str:
+        """`address:port/protocol` of the packets that the element matches. No two elements have the same."""
         if self.routed:
             return f"{_bracketed(self.address)}:{self.port.container_port}/{self.port.protocol}"
         return f"{_bracketed(self.port.host_ip)}:{self.port.host_port}/{self.port.protocol}"

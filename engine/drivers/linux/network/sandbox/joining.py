@@ -11,36 +11,36 @@ from engine.aggregates.values.network.bridge_options import ROUTED
 from engine.aggregates.values.network.drivers import BRIDGED
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.network import Join
-from engine.drivers.linux.network import bridge as networks
+from engine.drivers.linux.network.bridge import gateway_mode,icc_of,mtu_of,trusted_interfaces
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import Policy
 from engine.drivers.linux.network.netlink import links
 
 
-def pair(join: Join, netns_fd: int, bridge: int) -> bytes:
+def veth_request(join: Join, netns_fd: int, bridge: int) -> bytes:
     """Return the request for an endpoint's veth pair, on the bridge with the index `bridge`.
 
-    The settings inside the namespace (`configuration`) and on the bridge's port (`bridge_port`) are separate.
+    The settings inside the namespace (`address_requests`) and on the bridge's port (`bridge_port_requests`) are separate.
     """
     return links.new_veth(
         veth_name(join.endpoint.endpoint_id),
         join.interface,
         netns_fd,
-        mtu=networks.mtu_of(join.network),
+        mtu=mtu_of(join.network),
         master=bridge,
         mac_address=join.endpoint.mac_address,
         up=True,
     )
 
 
-def attachment(join: Join, veth: int, bridge: int) -> list[bytes]:
+def reattach_requests(join: Join, veth: int, bridge: int) -> list[bytes]:
     """Return the requests that attach the host's end of an existing pair again. `veth` and `bridge` are indexes."""
-    return [links.set_link(veth, mtu=networks.mtu_of(join.network), master=bridge, up=True), *bridge_port(join)]
+    return [links.set_link(veth, mtu=mtu_of(join.network), master=bridge, up=True), *bridge_port_requests(join)]
 
 
-def bridge_port(join: Join) -> list[bytes]:
+def bridge_port_requests(join: Join) -> list[bytes]:
     """Return the settings of the bridge's port for an endpoint, if any."""
-    isolated = not networks.icc_of(join.network)
+    isolated = not icc_of(join.network)
     if not isolated and not join.ports:
         return []
     # With br_netfilter, a container that connects to its own published port gets the reply on the bridge, through the
@@ -70,17 +70,17 @@ def publications_of(join: Join, policy: Policy) -> list[Publication]:
         routed = is_routed(join, port)
         if address and (port.host_port or routed) and (policy.ipv6 or ":" not in address):
             publication = Publication(port=port, address=address, routed=routed)
-            by_key.setdefault(publication.place, publication)
-            if not routed and (policy.direct_routing or networks.trusted_interfaces(join.network)):
+            by_key.setdefault(publication.key, publication)
+            if not routed and (policy.direct_routing or trusted_interfaces(join.network)):
                 direct = Publication(port=port, address=address, routed=True)
-                by_key.setdefault(direct.place, direct)
+                by_key.setdefault(direct.key, direct)
     return list(by_key.values())
 
 
 def is_routed(join: Join, port: PublishedPort) -> bool:
     """Whether a port is reached at the container's own address, because other hosts route to the network."""
     version = _version(target_of(join, port) or port.host_ip)
-    return is_bridged(join) and networks.gateway_mode(join.network, version) == ROUTED
+    return is_bridged(join) and gateway_mode(join.network, version) == ROUTED
 
 
 def needs_relay(join: Join, port: PublishedPort) -> bool:
@@ -93,8 +93,9 @@ def needs_relay(join: Join, port: PublishedPort) -> bool:
 
 
 def target_of(join: Join, port: PublishedPort) -> str:
+    """Return the container's address to which a port leads, preferably of the family of the host's address."""
     version = _version(port.host_ip)
-    return _address_of_family(join, version) or _address_of_family(join, 10 - version)
+    return _address_of_family(join, version) or _address_of_family(join, 6 if version == 4 else 4)
 
 
 def _address_of_family(join: Join, version: int) -> str:
@@ -105,14 +106,14 @@ def _version(address: str) -> int:
     return ipaddress.ip_address(address).version
 
 
-def identity(join: Join, index: int) -> bytes:
+def link_settings_request(join: Join, index: int) -> bytes:
     """Return the request that sets the name and the MAC address of a container's end that was created without them."""
-    mtu = networks.mtu_of(join.network)
+    mtu = mtu_of(join.network)
     return links.set_link(index, name=join.interface, mac_address=join.endpoint.mac_address, mtu=mtu)
 
 
-def configuration(join: Join, index: int) -> list[bytes]:
-    """Return the addresses, up, and default routes for one send."""
+def address_requests(join: Join, index: int) -> list[bytes]:
+    """Return the requests that add the container's addresses, bring its link up, and add its routes."""
     endpoint = join.endpoint
     requests = []
     if endpoint.ipv4_address:

@@ -25,7 +25,7 @@ from engine.aggregates.values.network.endpoint_options import DEFAULT_PREFIX
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.drivers.interfaces.network import Join, PortInUseError
 from engine.drivers.interfaces.runtime import ConfirmPid
-from engine.drivers.linux.network import bridge as networks
+from engine.drivers.linux.network.bridge import bridge_name,icc_of
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.kernel import Kernel
@@ -37,14 +37,14 @@ from engine.drivers.linux.network.proxy.hostports import Reservation
 from engine.drivers.linux.network.proxy.userland_proxy import Relays
 from engine.drivers.linux.network.sandbox import plugin_links
 from engine.drivers.linux.network.sandbox.joining import (
-    bridge_port,
-    configuration,
+    bridge_port_requests,
+    address_requests,
     default_routes,
-    identity,
+    link_settings_request,
     is_bridged,
     is_routed,
     needs_relay,
-    pair,
+    veth_request,
     publications_of,
     target_of,
     veth_name,
@@ -345,22 +345,22 @@ class LinuxSandboxes:
         """Connect an endpoint to its bridge. In a `pristine` namespace, new interfaces have IPv6 off."""
         route = self._kernel.route
         try:
-            bridge = links.index_of(route, networks.bridge_name(join.network))
+            bridge = links.index_of(route, bridge_name(join.network))
         except OSError as error:
             message = f"network {join.network.network_id} has no bridge"
             raise DriverError("join", message, kind=ErrorKind.NOT_FOUND) from error
         name = veth_name(join.endpoint.endpoint_id)
         try:
-            self._make_pair(name, pair(join, netns_fd, bridge))
+            self._make_pair(name, veth_request(join, netns_fd, bridge))
             created.append(links.index_of(route, name))
             index = links.index_of(inside, join.interface)
-            transport.transact(route, bridge_port(join))
+            transport.transact(route, bridge_port_requests(join))
         except OSError as error:
             raise _attachment_failed(join, error) from error
         _disable_host_ipv6(join)
         if join.has_ipv6 or not pristine:
             _switch_ipv6(netns_fd, join)
-        transport.transact(inside, configuration(join, index))
+        transport.transact(inside, address_requests(join, index))
         _write_sysctls(netns_fd, join)
 
     def _make_pair(self, name: str, request: bytes) -> None:
@@ -415,7 +415,7 @@ class LinuxSandboxes:
                 transport.transact(inside, [links.delete_link_at(link.index)])
 
     def _icc_disabled(self, join: Join) -> bool:
-        return is_bridged(join) and self._kernel.options.firewall and not networks.icc_of(join.network)
+        return is_bridged(join) and self._kernel.options.firewall and not icc_of(join.network)
 
     def _open_between(self, join: Join) -> None:
         veth = veth_name(join.endpoint.endpoint_id)
@@ -473,7 +473,7 @@ def _addresses(join: Join) -> list[tuple[str, str]]:
 
 def _configure(netns_fd: int, inside: socket.socket, join: Join, index: int) -> None:
     _switch_ipv6(netns_fd, join)
-    transport.transact(inside, [identity(join, index), *configuration(join, index)])
+    transport.transact(inside, [link_settings_request(join, index), *address_requests(join, index)])
     _write_sysctls(netns_fd, join)
 
 
@@ -572,7 +572,7 @@ def _attachment_failed(join: Join, error: OSError) -> DriverError:
     """A bridge has at most 1,023 ports; otherwise the kernel returns EXFULL."""
     number = error.errno or 0
     veth = veth_name(join.endpoint.endpoint_id)
-    bridge = networks.bridge_name(join.network)
+    bridge = bridge_name(join.network)
     reason = f"adding interface {veth} to bridge {bridge} failed: {os.strerror(number).lower()}"
     if number == errno.EOPNOTSUPP:
         reason = "this kernel has no veth interfaces: load them with `modprobe veth`"

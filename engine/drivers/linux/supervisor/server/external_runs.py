@@ -137,12 +137,14 @@ class ExternalRuns:
         command = bundle.command(verb, tag, *options, terminal=tty)
         child_fds: list[int] = []
         try:
-            console = bundle.console(tag) if tty else None
+            console = bundle.listen_for_console(tag) if tty else None
             stdio = process.open_stdio(self._null, child_fds)
             pid = external_runtime.fork_runtime(command, stdio, self._settings, bundle, plan, netns_fd)
         except BaseException:
             process.close()
-            if not process.exec_id:
+            if process.exec_id:
+                bundle.remove_files(tag)
+            else:
                 self._groups.discard(process.id)
             raise
         finally:
@@ -155,7 +157,7 @@ class ExternalRuns:
         self, process: Process, bundle: external_runtime.Bundle, tag: str, console: socket.socket | None, status: int
     ) -> None:
         if console is not None:
-            process.master = external_runtime.received_master(console)
+            process.master = external_runtime.receive_pty_master(console)
             console.close()
         process.pid = 0 if status else bundle.pid(tag)
         if process.pid:

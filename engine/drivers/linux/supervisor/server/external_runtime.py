@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 _SAVE = 'to=$1; shift; umask 077; mkdir -p "${0%/*}" && mkdir "$0" && "$@" &&'
 _SAVE += ' sync -f "$0" && mv -T "$0" "$to" && sync -f "$to"'
-"""In one child, so that the supervisor does not wait for the disk."""
+"""Runs a command that writes into the draft folder `$0`, syncs that, and renames it to `$1`.
+
+It is one child process, so that the supervisor does not wait for the disk.
+"""
 
 
 class Bundle:
@@ -35,13 +38,13 @@ class Bundle:
         self.flags = flags
         self.container_id = container_id
         self.path = f"{exec_root}/bundles/{container_id}"
-        self.state = f"{exec_root}/{os.path.basename(runtime)}"
+        self.state_dir = f"{exec_root}/{os.path.basename(runtime)}"
 
     def write(self, config: bytes) -> None:
         """Create the bundle again, without files of an earlier run."""
         self.remove()
         os.makedirs(self.path + "/rootfs", 0o700)
-        os.makedirs(self.state, 0o700, exist_ok=True)
+        os.makedirs(self.state_dir, 0o700, exist_ok=True)
         for name, data in (("config.json", config), ("netns", b""), ("criu.conf", b"network-lock nftables\n")):
             with open(f"{self.path}/{name}", "wb") as file:
                 file.write(data)
@@ -86,7 +89,7 @@ class Bundle:
 
     def _base(self, tag: str) -> list[str]:
         log = ["--log", f"{self.path}/{tag}.log", "--log-format", "json"]
-        return [self.runtime, *self.flags, "--root", self.state, *log]
+        return [self.runtime, *self.flags, "--root", self.state_dir, *log]
 
     def pid(self, tag: str) -> int:
         """Return the pid that the runtime wrote; 0 if it wrote none."""
@@ -97,7 +100,7 @@ class Bundle:
             return 0
 
     def remove_files(self, tag: str) -> None:
-        """Delete the files of an exec that has started. One has its environment."""
+        """Delete the files of an exec or a checkpoint. An exec's JSON contains its environment."""
         for path in (f"{self.path}/{tag}.{ending}" for ending in ("json", "pid", "log", "sock")):
             if os.path.exists(path):
                 os.unlink(path)
@@ -110,7 +113,7 @@ class Bundle:
         except OSError:
             return ""
 
-    def console(self, tag: str) -> socket.socket:
+    def listen_for_console(self, tag: str) -> socket.socket:
         """Return a socket to which the runtime sends the master of the terminal.
 
         It is bound through the directory's descriptor, because AF_UNIX paths must be short.
@@ -124,7 +127,7 @@ class Bundle:
         return listener
 
 
-def received_master(listener: socket.socket) -> int:
+def receive_pty_master(listener: socket.socket) -> int:
     """Return the descriptor that the runtime sent before it exited; -1 if it sent none."""
     try:
         connection, _ = listener.accept()
@@ -183,7 +186,9 @@ def _child(
         os.execve(command[0], command, environment)
     except OSError as error:
         message = (error.strerror or str(error)).lower().replace('"', "'")
-        with open(command[command.index("--log") + 1], "a") as log:
+        # The user's flags for the runtime come first, and may name another log.
+        log_path = next(argument for argument in command if argument.startswith(bundle.path + "/"))
+        with open(log_path, "a") as log:
             log.write('{"level":"error","msg":"' + f"{command[0]}: {message}" + '"}\n')
     finally:
         os._exit(127)
