@@ -452,7 +452,7 @@ def _networking(
 
 
 def _host_profile(config: DaemonConfig, host: LinuxHost, id_map: IdMap | None) -> HostProfile:
-    """The facts about the host, with the capabilities of these drivers."""
+    """Return the facts about the host, with the capabilities of these drivers."""
     profile = read_host_profile(config, host.facts(), id_map)
     volume_quotas = quota.supported(config.data_root)
     rules = replace(

@@ -144,7 +144,7 @@ def encode(value: object) -> bytes:
 
 
 def end_supervisor(root: Path) -> None:
-    """The supervisor would outlive its engine, but no other engine will use it."""
+    # The supervisor would outlive its engine, but no other engine will use it.
     mark = f"{root}/exec".encode()
     for entry in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):

@@ -9,7 +9,6 @@ import trio
 
 from engine.errors import most_relevant_error
 
-
 T = TypeVar("T")
 U = TypeVar("U")
 

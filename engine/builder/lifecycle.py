@@ -11,14 +11,13 @@ from contextlib import asynccontextmanager, suppress
 
 import trio
 
-from engine.errors import most_relevant_error
 from engine.aggregates.builder.build import BeginBuild, ReportBuildFailed, ReportBuildFinished
 from engine.aggregates.decider import Cause, Command
 from engine.builder.build import Build, Settings
 from engine.builder.documents.redaction import without_arguments, without_values
 from engine.builder.progress import Progress
 from engine.builder.session.source_cache import SourceCache
-from engine.errors import DriverError
+from engine.errors import DriverError, most_relevant_error
 from engine.operations.context import EngineContext
 from engine.operations.image.content.staging import StagingArea
 

@@ -120,7 +120,7 @@ class Contexts:
             self._dockerfile = None
 
     def _open_url(self, address: str) -> Generator[Question, Any, None]:
-        """An archive is unpacked; any other file is the Dockerfile itself."""
+        # An archive is unpacked; any other file is the Dockerfile itself.
         source = Source(identifier=address, attributes={"http.filename": "context"})
         fetched = _source(source, "[internal] load remote build context")
         files = yield ReadFiles(graph=assemble(fetched), paths=("context",), length=1024)

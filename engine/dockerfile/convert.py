@@ -86,7 +86,7 @@ def convert(conversion: Conversion, is_all: bool = False) -> Generator[Question,
 
 
 def _set_platform(conversion: Conversion, target: StageState) -> None:
-    """The image has the requested platform, whatever its base has."""
+    # The image has the requested platform, whatever its base has.
     image = target.image.platform
     requested = conversion.target_platform
     if conversion.options.platforms:
@@ -274,7 +274,7 @@ def _on_build(context: InstructionContext, instruction: OnBuild) -> None:
 
 
 def _workdir(context: InstructionContext, instruction: Workdir) -> None:
-    """A folder other than the root is created, in a separate layer."""
+    # A folder other than the root is created, in a separate layer.
     state = context.state
     path = context.expand(instruction.path)
     if not state.has_directory and not path.startswith("/"):

@@ -175,7 +175,7 @@ def _script_mount() -> Mount:
 
 
 def _script(heredoc: Heredoc) -> Output:
-    """A heredoc that begins with `#!` becomes a separate file."""
+    # A heredoc that begins with `#!` becomes a separate file.
     mkfile = MakeFile(path=join("/", heredoc.name), mode=0o755, data=heredoc.text.encode(), timestamp=NONE)
     action = FileAction(input=NONE, secondary_input=NONE, mkfile=mkfile)
     return Output(StepDraft(operation=File(actions=(action,)), metadata=named("[internal] preparing inline document")))

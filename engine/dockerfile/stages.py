@@ -127,7 +127,10 @@ class StageState:
         self.arguments = {**self.arguments, **below.arguments}
 
     def set_variable(self, name: str, value: str) -> None:
-        """The newest variable is the last one."""
+        """Set an environment variable.
+
+        The newest variable is the last one.
+        """
         self.environment.pop(name, None)
         self.environment[name] = value
 
@@ -577,7 +580,10 @@ def _inner_instruction(trigger: str, ranges: Ranges) -> Instruction:
 
 
 def read_everything(state: StageState) -> None:
-    """A process may read any file of the stage's first tree."""
+    """Note that all files of the stage are read.
+
+    A process may read any file of the stage's first tree.
+    """
     state.paths[_EVERYTHING] = None
 
 

@@ -57,7 +57,7 @@ def is_full(folder: Path) -> bool:
 
 
 def _can_allocate(folder: Path, size: int) -> bool:
-    """The numbers of statvfs do not say how much root may use, so this tries it if they look bad."""
+    # The numbers of statvfs do not say how much root may use, so this tries it if they look bad.
     try:
         status = os.statvfs(folder)
         if status.f_bavail * status.f_frsize < 2 * size:

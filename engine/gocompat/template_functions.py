@@ -82,7 +82,7 @@ def _formatted_piece(template: str, values: list[object]) -> Iterator[str]:
 
 
 def _slice(value: str | list[object], start: int = 0, end: int | None = None) -> object:
-    """The indexes of a string count bytes."""
+    # The indexes of a string count bytes.
     sequence = value.encode(errors="surrogateescape") if isinstance(value, str) else value
     end = len(sequence) if end is None else end
     if not 0 <= start <= end <= len(sequence):

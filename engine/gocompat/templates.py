@@ -206,7 +206,7 @@ class Template:
         self._add(_Jump(word))
 
     def _define(self, name: str, parts: list[_Part], line: int) -> None:
-        """A definition of only white space gives way to another."""
+        # A definition of only white space gives way to another.
         if _is_blank(parts):
             self._named.setdefault(name, parts)
         elif name not in self._defined:
@@ -248,7 +248,7 @@ class Template:
         return None
 
     def _include(self, inclusion: _Inclusion, scope: _Scope) -> _Output:
-        """A named template sees none of its caller's variables."""
+        # A named template sees none of its caller's variables.
         name, argument, line, column = inclusion
         if name not in self._named:
             raise self.execution_error(line, column, f'{{{{template "{name}"}}}}', f'template "{name}" not defined')

@@ -130,7 +130,7 @@ class Metrics(Collector):
                 self._failures.labels("build_canceled").inc()
 
     def collect(self) -> Iterator[Metric]:
-        """Called for each scrape."""
+        """Yield the current metrics, for one scrape."""
         context = self._context
         views = context.views
         host = context.drivers.host.facts()

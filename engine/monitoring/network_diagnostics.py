@@ -113,7 +113,7 @@ def _peers(assigned: Assigned, nodes: Iterable[NodeID]) -> _Reply:
 
 
 def _entry(key: str, entry: Entry) -> _Reply:
-    """The value is protobuf: in base64, or raw with `unsafe`. With `decode`, which moby lacks, it is JSON."""
+    # The value is protobuf: in base64, or raw with `unsafe`. With `decode`, which moby lacks, it is JSON.
     json_value: object
     if "decode" in request.args:
         json_value = MessageToDict(

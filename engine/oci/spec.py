@@ -218,7 +218,7 @@ def capability_sets(names: Sequence[str]) -> dict[str, list[str]]:
 
 
 def rlimits(ulimits: Sequence[Ulimit], defaults: Sequence[Ulimit]) -> list[dict[str, object]]:
-    """The container's limits, and the daemon's for names that the container does not set."""
+    """Return the container's limits, and the daemon's for names that the container does not set."""
     merged = {limit.name: limit for limit in (*defaults, *ulimits)}
     return [
         {"type": f"RLIMIT_{limit.name.upper()}", "soft": limit.soft, "hard": limit.hard} for limit in merged.values()

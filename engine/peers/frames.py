@@ -12,8 +12,8 @@ small. `send` and `receive` have no deadline; their callers set one. Does not kn
 | `SessionHello` | each node, to the leader | `Report` one way, `SessionMessage`, `ReportAck` or `Refusal` back |
 | `RelayHello` | a follower, to the leader | the frames of another node's session |
 | `TasksHello` | each node, to any manager | assignments one way, reports of tasks the other (task_frames.py) |
-| `LogsRequest` | a manager | nothing |
-| `LogsHello` | a node, to the manager that wants its logs | `LogLines` one way, receipts the other |
+| `LogsRequest` | a manager | nothing | | `LogsHello` | a node, to the manager that wants its logs | `LogLines` one way,
+receipts the other |
 """
 
 from __future__ import annotations

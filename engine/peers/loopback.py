@@ -19,7 +19,7 @@ class _End(trio.abc.Stream):
         await trio.lowlevel.checkpoint()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """Returns a whole frame even if it is longer than max_bytes, which `Frames` allows."""
+        """Return a whole frame even if it is longer than max_bytes, which `Frames` allows."""
         return await anext(self._incoming, b"")
 
     async def aclose(self) -> None:

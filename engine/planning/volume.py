@@ -49,7 +49,7 @@ def check_driver(
 def mount_options(
     driver: str, options: Mapping[str, str], drivers: Mapping[str, VolumeDriver]
 ) -> Mapping[str, str] | None:
-    """What a volume's options are to the driver local; None where they are its own."""
+    """Return the options with which the driver local mounts a volume; None if the volume's own apply."""
     record = drivers.get(driver)
     return record.local_options(options) if record is not None and record.local_options is not None else None
 

@@ -35,5 +35,5 @@ class Execs(States[ExecState]):
         return state
 
     def of(self, container_id: str) -> list[ExecState]:
-        """The execs of a container, oldest first."""
+        """Return the execs of a container, oldest first."""
         return [state for key in self._by_container.get(container_id, {}) if (state := self.get(key)) is not None]

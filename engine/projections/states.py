@@ -87,10 +87,10 @@ class States(Generic[S]):
         self._states.clear()
 
     def changed(self, key: str, before: S | None, after: S | None) -> None:
-        """Hook for indexes: called once for each event; after is None when the stream has ended."""
+        """Update indexes. It is called once for each event; `after` is None when the stream has ended."""
 
     def keys(self) -> tuple[str, ...]:
-        """The keys of all states, oldest first."""
+        """Return the keys of all states, oldest first."""
         return tuple(self._states)
 
     def get(self, key: str) -> S | None:

@@ -300,7 +300,7 @@ class ClusterLog:
         return committed
 
     async def _decide(self, commands: Sequence[Command], cause: Cause, term: int | None) -> Committed:
-        """Calls that concern the rules between streams take turns, so that each is checked after the one before."""
+        # Calls that concern the rules between streams take turns, so that each is checked after the one before.
         rules = self._me.rules
         if rules is None or not any(map(rules.concern, commands)):
             return await self.application.execute(*commands, cause=cause, term=term)

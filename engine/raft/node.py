@@ -89,7 +89,10 @@ class State(Protocol):
         ...
 
     def abandon_queue(self, error: DriverError) -> None:
-        """This member may no longer decide: decided but unproposed events are discarded."""
+        """Discard the queue.
+
+        This member may no longer decide: decided but unproposed events are discarded.
+        """
         ...
 
 

@@ -175,7 +175,7 @@ class Snapshots:
     async def _next_segment(
         self, sources: list[PeerID], after: int, upto: int, chain_hashes: Mapping[int, bytes]
     ) -> SegmentEntry:
-        """A source that fails moves to the end of the list, so that a dead one delays only one segment."""
+        # A source that fails moves to the end of the list, so that a dead one delays only one segment.
         adopt = partial(segments.adopt, self._archive, after=after, upto=upto, chain_hashes=chain_hashes)
         for path in segments.fetched_earlier(self._archive, after + 1):
             try:

@@ -224,7 +224,10 @@ class ClusterRecorder(LogRecorder):
         return self._applied.entry
 
     def mark_applied(self, entry: int) -> None:
-        """An entry is committed: its events are now visible to all readers."""
+        """Publish an applied entry.
+
+        An entry is committed: its events are now visible to all readers.
+        """
         self._applied = self._unapplied.pop(entry)
         self.position, self.chain_hash = self._applied.position, self._applied.chain_hash
 

@@ -40,7 +40,7 @@ def _variable(environment: Mapping[str, str], name: str) -> str:
 
 
 def _matches(entry: str, host: str, port: int) -> bool:
-    """An entry is `*`, a subnet, or an address or a domain with an optional port. A leading dot means subdomains."""
+    # An entry is `*`, a subnet, or an address or a domain with an optional port. A leading dot means subdomains.
     if entry == "*":
         return True
     address = _address(host)

@@ -171,7 +171,7 @@ _shtab_replay_report_options=(
   "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   {-o,--output}"[the file to write\; - is standard output]:FILE:"
-  "--events[the number of events on the page (20000)\; 0 is all]:N:"
+  "--events[the number of events of each log on the page (20000)\; 0 is all]:N:"
   "--since[only events from then on]:MOMENT:"
   "--until[only events until then]:MOMENT:"
 )
@@ -189,7 +189,7 @@ _shtab_replay_serve_options=(
   "--control[let the page start, stop, restart, pause and remove containers\; needs TLS beyond loopback]"
   "--tlscert[serve HTTPS with this certificate]:FILE:"
   "--tlskey[its key, unless the certificate\'s file has it]:FILE:"
-  "--events[the number of events on the page (20000)\; 0 is all]:N:"
+  "--events[the number of events of each log on the page (20000)\; 0 is all]:N:"
 )
 
 # guard to ensure default positional specs are added only once per session

@@ -230,7 +230,7 @@ def _files(paths: Sequence[str], step: Step, since: Iterable[_Build]) -> str:
 
 
 def _is_below(name: str, folders: Sequence[str]) -> bool:
-    """A pattern may match anything below the directory with which it begins."""
+    # A pattern may match anything below the directory with which it begins.
     for folder in folders:
         wild = regexp.search(r"[*?\[]", folder)
         if wild is not None and name.startswith(folder[: wild.start()]):

@@ -84,7 +84,7 @@ def command_events(history: Sequence[Recorded]) -> Iterable[Recorded]:
 
 
 def _from_outside(recorded: Recorded) -> bool:
-    """The configuration determines the predefined networks."""
+    # The configuration determines the predefined networks.
     actor = recorded.cause.actor
     return not actor.startswith("reactor:") or actor == "reactor:defaults"
 
@@ -208,7 +208,7 @@ def _of_settings(recorded: Recorded, state: ContainerState) -> tuple[Command, ..
 
 
 def _of_checkpoint(recorded: Recorded, state: ContainerState) -> tuple[Command, ...]:
-    """The model of the host has no CRIU, so the outcomes are the recorded ones."""
+    # The model of the host has no CRIU, so the outcomes are the recorded ones.
     container_id = state.container_id
     pending = state.checkpointing
     match recorded.event:

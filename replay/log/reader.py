@@ -51,7 +51,7 @@ def streams_of(stream: str) -> tuple[str, ...]:
 
 
 def name_of(event: Event) -> str:
-    """The stored name."""
+    """Return the stored name."""
     return event.stored_name if isinstance(event, UnknownEvent) else event.NAME
 
 

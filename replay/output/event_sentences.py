@@ -290,7 +290,7 @@ def _address(endpoint: Endpoint) -> str:
 
 
 def _once(describe: Callable[[PublishedPort], str], ports: Iterable[PublishedPort]) -> Iterable[str]:
-    """A port of the host with both address families is described once."""
+    # A port of the host with both address families is described once.
     return dict.fromkeys(map(describe, ports))
 
 

@@ -114,7 +114,10 @@ class _Connections:
             self._trusted.discard(connection)
 
     def end_overdue(self) -> None:
-        """A socket's timeout is not enough: it begins again with each byte."""
+        """Close the anonymous connections whose deadline has passed.
+
+        A socket's timeout is not enough: it begins again with each byte.
+        """
         with self._lock:
             for connection, client in list(self._anonymous.items()):
                 if client.deadline < time.monotonic():

@@ -184,7 +184,10 @@ class _Checker:
         removals.check(self._segments, self._missing, recorded, heads, self.find, self._notes.append)
 
     def check_derived(self, path: Path, saved: derived.SavedViews, feed: FeedComparison | None) -> None:
-        """Derived state of a damaged log cannot be compared."""
+        """Check the derived state, unless the log is damaged.
+
+        Derived state of a damaged log cannot be compared.
+        """
         if not self._findings:
             derived.check(path, saved, self.find, self._notes.append, feed)
 

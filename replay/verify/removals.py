@@ -104,7 +104,7 @@ def _check_unrecorded(missing: Mapping[int, int], heads: Sequence[int], find: Fi
 
 
 def _check_found(recorded: Sequence[Record], find: Find) -> None:
-    """An archive is registered once, by the first engine that keeps records."""
+    # An archive is registered once, by the first engine that keeps records.
     previous_manifest = recorded[0].event.manifest
     for record in recorded:
         if record.event.change is SegmentChange.FOUND and record.event.manifest != previous_manifest:

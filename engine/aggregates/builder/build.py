@@ -279,7 +279,10 @@ def evolve(state: BuildState, event: BuildEvent) -> BuildState:
 
 
 def decide(state: BuildState, command: BuildCommands) -> tuple[Event, ...]:
-    """Reports about a build that has ended change nothing."""
+    """Return the events for a command.
+
+    Reports about a build that has ended change nothing.
+    """
     if isinstance(command, BeginBuild):
         assert state.status is BuildStatus.ABSENT, "build ids are drawn at random"
         started = BuildStarted(

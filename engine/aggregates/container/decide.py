@@ -320,7 +320,7 @@ def _disconnect(state: ContainerState, command: c.DisconnectContainer) -> Events
 
 
 def _is_attachment_to(attachment: NetworkAttachment, network_id: str, name: str) -> bool:
-    """An attachment that was never joined has only the network's name."""
+    # An attachment that was never joined has only the network's name.
     return attachment.network_id == network_id if attachment.network_id else attachment.name == name
 
 

@@ -46,7 +46,7 @@ def inherit(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
 
 
 def merge_env(user: tuple[str, ...], image: tuple[str, ...]) -> tuple[str, ...]:
-    """The user's variables, followed by those of the image that the user does not set."""
+    """Return the user's variables, followed by those of the image that the user does not set."""
     user_names = {variable.partition("=")[0] for variable in user}
     return (*user, *(variable for variable in image if variable.partition("=")[0] not in user_names))
 

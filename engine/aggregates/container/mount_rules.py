@@ -270,7 +270,7 @@ def _volume(mount: Mount, destination: str, new_name: NewName) -> MountPoint:
 
 
 def _image(mount: Mount, destination: str) -> MountPoint:
-    """An image's files, read-only; the caller looks up the image."""
+    """Return an image's files, read-only; the caller looks up the image."""
     if not mount.source:
         raise _invalid_mount(mount, "field Source must not be empty")
     subpath = _subpath(mount, mount.image_options.subpath if mount.image_options is not None else "")

@@ -237,5 +237,8 @@ def _auto_remove(state: ContainerState, at: int) -> Events:
 
 
 def thawed(state: ContainerState, at: int) -> Events:
-    """A frozen process cannot handle a signal, so a container is unpaused before a signal is sent, as in moby."""
+    """Return the event that unpauses a paused container.
+
+    A frozen process cannot handle a signal, so a container is unpaused before a signal is sent, as in moby.
+    """
     return (e.ContainerUnpauseRequested(at=at),) if state.status is Status.PAUSED else ()

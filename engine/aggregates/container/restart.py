@@ -33,7 +33,7 @@ def wait_ns(due_at: int, delay_ms: int, now_ns: int) -> int:
 
 
 def next_delay_ms(previous_delay_ms: int, ran_for_ns: int) -> int:
-    """The delay before the next start, 100 to 60,000 ms."""
+    """Return the delay before the next start, 100 to 60,000 ms."""
     if previous_delay_ms == 0 or ran_for_ns >= STEADY_RUN_NS:
         return DELAY_MS_MIN
     return min(previous_delay_ms * 2, DELAY_MS_MAX)

@@ -24,13 +24,13 @@ class Kind(Enum):
 
 
 def namespace_owners(host: HostConfig) -> dict[Kind, str]:
-    """The containers whose namespaces are shared, by id."""
+    """Return the containers whose namespaces are shared, by id."""
     modes = {Kind.NETWORK: host.network_mode, Kind.PID: host.pid_mode, Kind.IPC: host.ipc_mode}
     return {kind: mode.partition(":")[2] for kind, mode in modes.items() if mode.startswith("container:")}
 
 
 def dependencies(state: ContainerState) -> tuple[ContainerID, ...]:
-    """The other containers that must run before this one starts."""
+    """Return the other containers that must run before this one starts."""
     shared = (ContainerID(reference) for reference in namespace_owners(state.host).values())
     container_ids = dict.fromkeys((*shared, *(link.container_id for link in state.links)))
     return tuple(other for other in container_ids if other != state.container_id)

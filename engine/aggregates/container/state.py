@@ -36,7 +36,7 @@ class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
     at: int = 0
 
     def left_ns(self, now_ns: int) -> int:
-        """The time until the deadline: at most the stop's timeout, even if the host's clock was set back meanwhile."""
+        """Return the time until the deadline: at most the stop's timeout, even if the host's clock was set back."""
         return max(0, min(self.deadline - now_ns, self.deadline - self.at))
 
 
@@ -356,7 +356,7 @@ def _stop_requested(state: ContainerState, event: e.ContainerStopRequested) -> C
 
 
 def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *, by_policy: bool) -> ContainerState:
-    """A start that the policy did not cause resets the policy's backoff, as moby's ResetRestartManager does."""
+    # A start that the policy did not cause resets the policy's backoff, as moby's ResetRestartManager does.
     networks = event.networks if event.networks is not None else state.networks
     state = replace(
         state,

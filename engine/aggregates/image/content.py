@@ -60,7 +60,10 @@ def evolve(state: ContentState, event: ContentDiscarded) -> ContentState:
 
 
 def decide(_state: ContentState, command: DiscardContent) -> tuple[Event, ...]:
-    """A collection that found nothing appends no event."""
+    """Return the events for a command.
+
+    A collection that found nothing appends no event.
+    """
     if not (command.blobs or command.layers):
         return ()
     return (ContentDiscarded(why=command.why, blobs=command.blobs, layers=command.layers),)

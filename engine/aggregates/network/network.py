@@ -361,7 +361,7 @@ def _is_created_again(state: NetworkState, settings: NetworkSettings) -> bool:
 
 
 def _addresses(state: NetworkState, endpoint: Endpoint) -> list[str]:
-    """The endpoint's address in each pool, in the pools' order."""
+    """Return the endpoint's address in each pool, in the pools' order."""
     return [endpoint.ipv6_address if ":" in pool.subnet else endpoint.ipv4_address for pool in state.settings.pools]
 
 

@@ -137,7 +137,7 @@ def _published(request: PortRequest, number: int) -> PublishedPort:
 
 
 def _groups(requests: tuple[PortRequest, ...]) -> list[tuple[PortRequest, ...]]:
-    """Requests that must get the same number: 0.0.0.0 and :: of one dual-stack publication, as in moby."""
+    """Return requests that must get the same number: 0.0.0.0 and :: of one dual-stack publication, as in moby."""
     groups: list[tuple[PortRequest, ...]] = []
     for request in requests:
         if groups and groups[-1] == (replace(request, host_ip="0.0.0.0"),) and request.host_ip == "::":  # noqa: S104 - compared
@@ -160,7 +160,7 @@ def _candidates(request: PortRequest, command: ReservePorts, cursor: int) -> Ite
 
 
 def _is_free(holders: frozenset[str], host_ip: str) -> bool:
-    """A wildcard address collides with every address of its family."""
+    # A wildcard address collides with every address of its family.
     family = ipaddress.ip_address(host_ip).version
     for holder in holders:
         if ipaddress.ip_address(holder).version != family:

@@ -123,7 +123,7 @@ def _caller_of(pid: int) -> str:
 
 
 def _field(name: str, value: str) -> str:
-    """The client chooses the value, so it must not look like other fields or another line."""
+    # The client chooses the value, so it must not look like other fields or another line.
     return f"{name}={printable(value)}".replace(" ", r"\x20")
 
 

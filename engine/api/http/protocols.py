@@ -79,7 +79,10 @@ class Client(Protocol):
         """Shut down sending, and close the connection soon."""
 
     def await_rest_of_head(self) -> None:
-        """A part of a request's head has arrived. The first call starts the deadline for the rest."""
+        """Limit the wait for the rest of a request's head.
+
+        A part of a request's head has arrived. The first call starts the deadline for the rest.
+        """
 
     async def reserve_memory(self, size: int) -> bool:
         """Charge the client for the bytes that the protocol now keeps. If that fails, refuse, and return False."""
@@ -425,7 +428,7 @@ class EngineProtocol(H11Protocol):
 
 @functools.lru_cache(maxsize=16)
 def _response(status: int, fields: tuple[tuple[bytes, bytes], ...]) -> h11.Response:
-    """Cached, because h11 checks every field. Names are capitalised as by Go, because scripts grep for that."""
+    # Cached, because h11 checks every field. Names are capitalised as by Go, because scripts grep for that.
     headers = [(name.title(), value) for name, value in fields]
     return h11.Response(status_code=status, headers=headers, reason=_REASONS.get(status, b""))
 

@@ -50,7 +50,7 @@ class ContentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 def file(state: FileState) -> dict[str, Any]:
-    """A secret or a config. The response never contains an encrypted value."""
+    """Return a secret or a config. The response never contains an encrypted value."""
     spec: dict[str, Any] = {"Name": state.name, "Labels": dict(state.labels)}
     if isinstance(state.value, bytes):
         spec["Data"] = base64.b64encode(state.value).decode()

@@ -80,7 +80,7 @@ class ServiceSerializer:
         return document
 
     def _status(self, state: ServiceState) -> Document:
-        """A task on a node that is down does not count as running, whatever that node has reported last."""
+        # A task on a node that is down does not count as running, whatever that node has reported last.
         mode = state.spec.mode
         nodes = self._views.nodes
         tasks = [task for task in self._views.tasks.of(state.id) if not mode.is_job or task.revision == state.version]

@@ -119,7 +119,7 @@ class CacheTransfers:
         return () if image is None else images.of_index(images.index_of(image, name)) or (image,)
 
     def _add_steps(self, build: Build, store: Store, config: CacheConfig, layers: Sequence[Descriptor]) -> None:
-        """The first cache that has the files of a step is its source."""
+        # The first cache that has the files of a step is its source.
         blobs = dict(zip(config.rootfs.diff_ids, layers, strict=False))
         fetch = partial(self._content.fetch, store, hold=build.hold)
         for step in config.steps:
@@ -161,7 +161,10 @@ class CacheTransfers:
         cached_steps = self._packer.cached_steps(build, vertices, packed, origins.keys() if output.is_max_mode else ())
 
         async def send(diff_id: DiffID) -> Descriptor:
-            """A layer from a cache is neither fetched nor compressed if the store has it."""
+            """Store a layer's blob, and return its descriptor.
+
+            A layer from a cache is neither fetched nor compressed if the store has it.
+            """
             origin = origins.get(diff_id)
             layer = local_layers.get(diff_id)
             if origin is not None and not output.codec.is_forced and await store.has(origin.blobs[diff_id]):

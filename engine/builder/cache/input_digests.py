@@ -119,7 +119,7 @@ class InputDigests:
 
 
 def _is_excluded(path: str, pin: Pin) -> bool:
-    """Runs in a thread, because the client may have sent thousands of patterns."""
+    # Runs in a thread, because the client may have sent thousands of patterns.
     source = pin.vertex.operation
     if not isinstance(source, Source):
         return False

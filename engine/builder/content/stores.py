@@ -110,7 +110,10 @@ class ClientStore:
             return bool(await grpc.Messages(stream).one())
 
     async def write(self, blob: Descriptor, chunks: Chunks) -> None:
-        """The client acknowledges each message. It ends the call early if it has the blob by now."""
+        """Upload a blob to the client's store.
+
+        The client acknowledges each message. It ends the call early if it has the blob by now.
+        """
         ref = f"{self._session.id}-{blob.digest}"
         request = partial(pb.ContentWrite, ref=ref, total=blob.size, expected=blob.digest)
         offset = 0

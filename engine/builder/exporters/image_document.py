@@ -97,7 +97,7 @@ def _history(entries: Sequence[dict[str, Any]], layers: Sequence[LayerInfo]) -> 
 
 
 def _fill_times(history: Sequence[dict[str, Any]]) -> None:
-    """An entry without a time gets that of the next layer, or else of the previous one."""
+    # An entry without a time gets that of the next layer, or else of the previous one.
     first_undated = next((number for number, entry in enumerate(history) if not entry.get("created")), len(history))
     next_time = next((entry["created"] for entry in history[first_undated:] if entry.get("created")), None)
     previous_time = history[first_undated - 1]["created"] if first_undated else None
@@ -113,7 +113,7 @@ def _base_history(base_config: bytes) -> Sequence[Any]:
 
 
 def _clamp_times(history: Sequence[dict[str, Any]], base: Sequence[Any], epoch_s: int) -> None:
-    """Times of the base image's own layers are not changed."""
+    # Times of the base image's own layers are not changed.
     latest = fixed_time_of(epoch_s * SECOND_NS)
     is_from_base = True
     for number, entry in enumerate(history):

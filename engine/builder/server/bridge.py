@@ -238,7 +238,7 @@ class Bridge:
         return result
 
     async def _import_caches(self, backends: Sequence[Exporter]) -> None:
-        """Imported results enter the cache of all builds, so only the client may name them, not a frontend's image."""
+        # Imported results enter the cache of all builds, so only the client may name them, not a frontend's image.
         if not self._is_image:
             await self._dependencies.caches.load(self._build, backends)
 

@@ -106,6 +106,6 @@ async def transcript(
 
 
 def _next_vertex(steps: Sequence[ListedInstruction]) -> Digest | None:
-    """An instruction that only changes the configuration came from the cache if the next step of its stage did."""
+    # An instruction that only changes the configuration came from the cache if the next step of its stage did.
     stage = takewhile(lambda instruction: not instruction.is_from, steps)
     return next((instruction.vertices[-1] for instruction in stage if instruction.vertices), None)

@@ -17,7 +17,6 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.errors import most_relevant_error
 from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.container.config import HostConfig, Ulimit
 from engine.builder.build import Build
@@ -27,7 +26,7 @@ from engine.builder.solver.processes import OnOutput, StepProcess, StepProcesses
 from engine.drivers.interfaces.build_trees import BuildTrees, Permissions, SecretDirectory, Tree, is_layer
 from engine.drivers.interfaces.runtime import Exit
 from engine.drivers.interfaces.storage import ImportedLayer
-from engine.errors import DriverError, Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected, most_relevant_error
 from engine.llb.graph import Resources
 from engine.llb.operations import (
     NONE,
@@ -341,7 +340,7 @@ def _from_sources(name: str, destination: str, *, readonly: bool) -> dict[str, o
 
 
 def _absolute(mount: Mount, directory: str) -> Mount:
-    """A relative mount point is below the working directory."""
+    # A relative mount point is below the working directory.
     if posixpath.isabs(mount.dest):
         return mount
     return replace(mount, dest=posixpath.normpath(posixpath.join("/", directory, mount.dest)))

@@ -147,7 +147,7 @@ class Sources:
         return Result(outputs=((snapshot,),))
 
     async def _image(self, name: str, source: Source, build: Build, vertex: Vertex) -> Result:
-        """An image is identified by the contents of its layers: its manifest does not affect a step."""
+        # An image is identified by the contents of its layers: its manifest does not affect a step.
         if name == SCRATCH:
             return Result(outputs=((),), key=source_ingredients(vertex, "").key)
         platform = _image_platform(vertex.platform or build.settings.platform)
@@ -166,7 +166,7 @@ class Sources:
         return _layers_result(build, vertex, state.layers, digest)
 
     async def _from_layout(self, name: str, layout: tuple[str, str], build: Build, vertex: Vertex) -> Result:
-        """The layers belong to no image, so they are discarded after the build unless its result has them."""
+        # The layers belong to no image, so they are discarded after the build unless its result has them.
         store, manifest, body = await self._in_layout(name, layout, build, vertex.platform or build.settings.platform)
         config = parse_image_config(body)
         check_config(config, len(manifest.layers))

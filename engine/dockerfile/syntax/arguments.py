@@ -174,7 +174,7 @@ def _no_constant(name: str) -> None:
 
 
 def _without_surrogates(text: str) -> str:
-    """A single `"\\ud800"` is not a character; Go replaces it by U+FFFD."""
+    # A single `"\ud800"` is not a character; Go replaces it by U+FFFD.
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 

@@ -53,7 +53,7 @@ async def call(address: str, method: str, request: Message, answer: type[M]) -> 
 
 
 async def _exchange(path: str, method: str, request: bytes) -> bytes | grpc.Status:
-    """A status is returned, because the nursery would wrap it."""
+    # A status is returned, because the nursery would wrap it.
     async with await trio.open_unix_socket(path) as stream, trio.open_nursery() as nursery:
         connection = Connection(stream)
         await nursery.start(connection.run)

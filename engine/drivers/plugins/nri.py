@@ -162,7 +162,7 @@ class HostNriPlugins:
                     await process.wait()
 
     async def _serve(self, plugin: _Plugin, listing: Listing) -> None:
-        """A validator that has ended stays in the list, so that requests fail instead of passing unchecked."""
+        # A validator that has ended stays in the list, so that requests fail instead of passing unchecked.
         try:
             reason = await self._converse(plugin, listing)
             plugin.settled.set()

@@ -47,7 +47,10 @@ class Adjustments:
         self._plugins: list[pb.Plugin] = []
 
     def request(self) -> pb.Create:
-        """The next plugin sees the changes of the earlier ones."""
+        """Return the request for the next plugin.
+
+        The next plugin sees the changes of the earlier ones.
+        """
         request = pb.Create(pod=self._pod, container=self._original)
         request.container.env[:] = self._env.values()
         request.container.mounts.extend(self._mounts.values())

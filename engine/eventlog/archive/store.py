@@ -95,7 +95,7 @@ class SegmentEntry(msgspec.Struct, frozen=True, kw_only=True):
             raise SegmentError(f"the list of segments is damaged: {error}") from error
 
     def row(self) -> tuple[object, ...]:
-        """The parameters of `INSERT`. The snapshot's digest is stored with `INSERT_STATES`."""
+        """Return the parameters of `INSERT`. The snapshot's digest is stored with `INSERT_STATES`."""
         return msgspec.structs.astuple(self)[:-1]
 
 

@@ -165,7 +165,7 @@ class _StreamBuffer:
 
 @contextlib.contextmanager
 def _gc_disabled() -> Iterator[None]:
-    """A fold creates millions of values without cycles, and the search for cycles would take half of the time."""
+    # A fold creates millions of values without cycles, and the search for cycles would take half of the time.
     enabled = gc.isenabled()
     gc.disable()
     try:

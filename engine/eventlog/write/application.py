@@ -435,7 +435,7 @@ class Application:
         self._housekeeper.note(position)
 
     def _commit_fold(self, stream: str, fold: Fold) -> None:
-        """A pending fold is now committed."""
+        # A pending fold is now committed.
         kind = kind_of(stream)
         ended = self._deciders[kind].terminal(fold.state)
         self._folds.put(stream, fold, ended=ended)
@@ -444,7 +444,7 @@ class Application:
         self._derived.note(kind, stream, fold, ended=ended)
 
     def _forget_pending(self) -> None:
-        """The waiting events were not appended, so the next command must be decided on the committed state."""
+        # The waiting events were not appended, so the next command must be decided on the committed state.
         assert self._recorder.position == self.position, "a failed commit is in the log: only a restart can tell"
         self._decided = self.position
         self._pending.clear()

@@ -15,7 +15,6 @@ from typing import Any
 import msgspec
 import trio
 
-from engine.errors import most_relevant_error
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.lifecycle import Status
@@ -31,7 +30,7 @@ from engine.aggregates.values.image.layers import chain_id
 from engine.aggregates.values.image.manifest import parse_image_config
 from engine.dockerfile.changes import apply_changes
 from engine.drivers.interfaces.storage import ImportedLayer
-from engine.errors import Reason, Rejected
+from engine.errors import Reason, Rejected, most_relevant_error
 from engine.gocompat.rfc3339 import fixed_time_of
 from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Hold

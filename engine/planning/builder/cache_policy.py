@@ -70,7 +70,7 @@ class Prune(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def policy_of(config: BuilderConfig, disk: Disk) -> tuple[Prune, ...]:
-    """The rules of the regular cleanup, in order. Raises Rejected(INVALID) for an invalid filter."""
+    """Return the rules of the regular cleanup, in order. Raises Rejected(INVALID) for an invalid filter."""
     if not config.cleans_up:
         return ()
     if config.rules is None:
@@ -126,7 +126,7 @@ def default_policy(disk: Disk, bounds: CacheRule = NO_BOUNDS) -> tuple[Prune, ..
 
 
 def chosen(records: Sequence[Record], prune: Prune, disk: Disk, now_ns: int) -> tuple[Record, ...]:
-    """The entries to remove, least recently used first. Raises Rejected(INVALID) for an invalid filter."""
+    """Return the entries to remove, least recently used first. Raises Rejected(INVALID) for an invalid filter."""
     matches = matcher(prune.filters)
     total = sum(record.size for record in records)
     target_bytes = _target_bytes(total, prune, disk)
@@ -149,7 +149,7 @@ def chosen(records: Sequence[Record], prune: Prune, disk: Disk, now_ns: int) -> 
 
 
 def _target_bytes(total: int, prune: Prune, disk: Disk) -> int | None:
-    """The total size at which a prune stops; None if there is no limit."""
+    """Return the total size at which a prune stops; None if there is no limit."""
     if not (prune.reserved or prune.max_used or prune.min_free):
         return None
     target = prune.max_used

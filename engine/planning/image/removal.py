@@ -160,7 +160,7 @@ def _needs_tag(name: str, tag: str) -> bool:
 
 
 def names_of(state: ImageState) -> tuple[str, ...]:
-    """The tags, then the digests."""
+    """Return the tags, then the digests."""
     return (*sorted(state.references), *sorted(state.repository_digests))
 
 

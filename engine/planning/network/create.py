@@ -155,6 +155,9 @@ class NetworkPlanner:
 
 
 def taken_subnets(networks: Iterable[NetworkState]) -> tuple[str, ...]:
-    """Configuration networks use no subnet, and plugins say "any address" with the prefix length 0."""
+    """Return the subnets that networks occupy.
+
+    Configuration networks use no subnet, and plugins say "any address" with the prefix length 0.
+    """
     pools = (pool for state in networks if not state.settings.config_only for pool in state.settings.pools)
     return tuple(pool.subnet for pool in pools if not pool.subnet.endswith("/0"))

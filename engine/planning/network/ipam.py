@@ -117,7 +117,10 @@ def _boolean(option: str, text: str) -> bool:
 
 
 def check_default_gateways(driver: str, pools: Sequence[Pool], *, internal: bool) -> None:
-    """An internal bridge has no gateway. Raises Rejected(INVALID) if one is set."""
+    """Check the gateways that the options name.
+
+    An internal bridge has no gateway. Raises Rejected(INVALID) if one is set.
+    """
     named = any(name in pool.auxiliary for pool in pools for name in DEFAULT_GATEWAYS.values())
     if driver == BRIDGE.name and internal and named:
         raise Rejected(Reason.INVALID, "no gateway can be set on an internal bridge network")
@@ -237,7 +240,7 @@ def check_endpoint(network: NetworkState | None, config: EndpointConfig) -> None
 
 
 def _address_errors(network: NetworkState | None, config: EndpointIPAMConfig) -> Iterator[str]:
-    """Static addresses are allowed only on a user's network with a subnet that contains them (NET-11)."""
+    # Static addresses are allowed only on a user's network with a subnet that contains them (NET-11).
     for text in config.link_local_ips or ():
         if not parse_address(text).is_link_local or "%" in text:
             yield f"invalid link local IP address: {text}"

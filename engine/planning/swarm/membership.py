@@ -259,7 +259,7 @@ def _advertised(
 
 
 def _resolve(text: str, interfaces: Sequence[HostInterface], message: str, *, any_address: bool = False) -> str:
-    """The only address of an interface (IPv4 before IPv6), or the given address. Raises Rejected."""
+    """Return the only address of an interface (IPv4 before IPv6), or the given address. Raises Rejected."""
     interface = next((candidate for candidate in interfaces if candidate.name == text), None)
     if interface is not None:
         return _only_address(interface, f"interface {text} has")

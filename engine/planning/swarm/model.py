@@ -116,7 +116,7 @@ class SwarmModel:
         return len(self.log) > before
 
     def _grant_addresses(self, network: SwarmNetworkState) -> None:
-        """An IPAM plugin is assumed to give any free address."""
+        # An IPAM plugin is assumed to give any free address.
         if not network.ipam_plugin or (ledger := self.views.grants.get(network.id)) is None:
             return
         self.execute(*(ReportGrantReleased(network_id=network.id, grant=entry) for entry in ledger.withdrawn))

@@ -49,7 +49,10 @@ def checked_availability(availability: str) -> str:
 
 
 def forget_cluster_volume(volume: ClusterVolumeState, at: int) -> tuple[Command, ...]:
-    """The name is free only now, because a plugin would return the old volume for it."""
+    """Return the commands that end a removed volume and release its name.
+
+    The name is free only now, because a plugin would return the old volume for it.
+    """
     return (
         ForgetClusterVolume(volume_id=volume.id, at=at),
         ReleaseName(kind=NameKind.VOLUME, name=volume.name, owner=volume.id),

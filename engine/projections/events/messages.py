@@ -325,7 +325,7 @@ class EventTranslator:
         return [(event.type, event.action, event.actor_id, event.attributes)]
 
     def _drift(self, _key: str, recorded: Recorded) -> list[Draft]:
-        """A message that Docker does not have: a difference was repaired, or could not be."""
+        """Return a message that Docker does not have: a difference was repaired, or could not be."""
         event = recorded.event
         assert isinstance(event, drift.DriftRepaired | drift.DriftLeft), "no other event of drift makes a message"
         attributes = {"kind": event.difference.kind, "deviation": event.difference.deviation.value}
@@ -334,7 +334,7 @@ class EventTranslator:
         return [("daemon", "drift", "", described)]
 
     def _condition(self, _key: str, recorded: Recorded) -> list[Draft]:
-        """A message that Docker does not have: something is wrong, or no longer is."""
+        """Return a message that Docker does not have: something is wrong, or no longer is."""
         event = recorded.event
         assert isinstance(event, conditions.ConditionRaised | conditions.ConditionCleared), "these are all its events"
         action = "condition_raised" if isinstance(event, conditions.ConditionRaised) else "condition_cleared"

@@ -72,7 +72,10 @@ class Progress:
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def start_over(self, next: int) -> None:
-        """The follower has lost entries that it had acknowledged, so nothing is known of its log."""
+        """Probe the follower from the beginning.
+
+        The follower has lost entries that it had acknowledged, so nothing is known of its log.
+        """
         self.match = self.sent_commit = 0
         self._begin(Sending.PROBE, next)
 
@@ -102,7 +105,7 @@ class Progress:
         self.sent_commit = commit
 
     def matched(self, index: int) -> bool:
-        """The follower has everything up to an index. Return whether this is new."""
+        """Note that the follower has everything up to an index, and return whether this is new."""
         if index <= self.match:
             return False
         self.match = index

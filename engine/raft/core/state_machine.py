@@ -217,7 +217,10 @@ class Raft:
         return True
 
     def forget_leader(self) -> None:
-        """The leader is known to be gone (its connection was refused): vote for others without waiting."""
+        """Treat the leader as unknown.
+
+        The leader is known to be gone (its connection was refused): vote for others without waiting.
+        """
         if self.role is Role.FOLLOWER and not self.options.lease_reads:
             self.leader = NOBODY
 

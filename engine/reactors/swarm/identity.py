@@ -144,7 +144,7 @@ class NodeIdentity:
             await self._write(replace(self.keys, values=values), unlock_key)
 
     async def _write(self, keys: NodeKeys, unlock_key: bytes) -> None:
-        """The keys are on disk when it returns. If it raises, nothing has changed."""
+        # The keys are on disk when it returns. If it raises, nothing has changed.
         if (keys, unlock_key) == (self.keys, self.unlock_key):
             return
         await trio.to_thread.run_sync(partial(self._file.write, keys, unlock_key))

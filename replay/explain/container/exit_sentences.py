@@ -30,7 +30,11 @@ CRASHES = {
 }
 """Signals that the kernel sends to a program for its own errors."""
 NEAR_LIMIT = 0.9
-_KERNEL_SIGNAL_CAUSES = {13: "it wrote to a closed pipe or socket", 24: "its CPU time was used up", 25: "a file grew too large"}
+_KERNEL_SIGNAL_CAUSES = {
+    13: "it wrote to a closed pipe or socket",
+    24: "its CPU time was used up",
+    25: "a file grew too large",
+}
 """Other signals that the kernel sends."""
 OOM_WINDOW_NS = 10 * SECOND_NS
 """A lack of memory explains an end that follows within this time."""

@@ -11,7 +11,6 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from engine.errors import most_relevant_error
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image import transfer

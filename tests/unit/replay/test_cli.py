@@ -362,3 +362,9 @@ def test_the_log_of_a_running_engine_is_about_the_present(replay: Replay, tmp_pa
         assert growing("why") == "Nothing went wrong in the last 24 hours.\n"
         assert growing("why", "lone").startswith("lone has been running since 14 November 2023 at ")
     assert growing("why", "lone").startswith("lone was running when the log ends")
+
+
+@pytest.mark.parametrize("arguments", [("log", "--limit=-1"), ("report", "--events=-1")])
+def test_a_negative_number_of_events_is_refused(replay: Replay, arguments: tuple[str, ...]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        replay(*arguments)

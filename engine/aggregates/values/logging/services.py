@@ -59,7 +59,10 @@ def check_awslogs(options: Options) -> None:
 
 
 def check_splunk(options: Options) -> None:
-    """The address and the token may be missing: the engine's defaults may leave them to each container."""
+    """Check the options of the log driver splunk.
+
+    The address and the token may be missing: the engine's defaults may leave them to each container.
+    """
     url = urllib.parse.urlsplit(options.get("splunk-url", "https://any"))
     if url.scheme not in ("http", "https") or not url.hostname or url.path.strip("/") or url.query or url.fragment:
         raise ValueError("splunk: expected format scheme://dns_name_or_ip:port for splunk-url")

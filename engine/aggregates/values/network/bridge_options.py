@@ -44,6 +44,6 @@ def is_routed(options: Mapping[str, str], version: int) -> bool:
 
 
 def needs_gateway(options: Mapping[str, str], version: int, *, internal: bool) -> bool:
-    """False if the host has no address of this family on the bridge, and containers have no route to one."""
+    """Whether the host has an address of this family on the bridge, to which containers have a route."""
     inhibited = version == 4 and options.get(INHIBIT_IPV4, "") in TRUE
     return not (internal and (inhibited or options.get(GATEWAY_MODES[version], "") == "isolated"))

@@ -77,7 +77,10 @@ BUILT_IN = Available(drivers=DOCKERS)
 
 
 def is_encrypted(options: Mapping[str, str]) -> bool:
-    """The value of the option does not matter, as in moby."""
+    """Whether a network's options ask for encryption.
+
+    The value of the option does not matter, as in moby.
+    """
     return "encrypted" in options
 
 

@@ -63,7 +63,7 @@ def sysctls(options: Mapping[str, str] | None) -> Mapping[str, str]:
 
 
 def wants_ipv6(options: Mapping[str, str] | None, container_sysctls: Mapping[str, str] | None) -> bool:
-    """False if the endpoint's sysctls or those of its container turn IPv6 off."""
+    """Whether neither the endpoint's sysctls nor those of its container turn IPv6 off."""
     return has_ipv6(container_sysctls) and sysctls(options).get("net.ipv6.conf.IFNAME.disable_ipv6", "0").strip() == "0"
 
 

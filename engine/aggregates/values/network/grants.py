@@ -33,5 +33,8 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def bare_name(plugin: str) -> str:
-    """A managed plugin has two names."""
+    """Return a plugin's name without the tag `latest`.
+
+    A managed plugin has two names.
+    """
     return plugin.removesuffix(":latest")

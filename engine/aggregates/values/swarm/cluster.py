@@ -48,7 +48,7 @@ _REASONS = {
 
 
 def base36(data: bytes, length: int) -> str:
-    """A number in base 36, with leading zeros."""
+    """Return a number in base 36, with leading zeros."""
     number, digits = int.from_bytes(data, "big"), ""
     while number:
         number, digit = divmod(number, 36)

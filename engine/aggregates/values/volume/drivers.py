@@ -37,7 +37,10 @@ class VolumeDriver(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def of_plugin(name: str) -> VolumeDriver:
-    """The plugin checks the options itself."""
+    """Return the record of a plugin's volume driver.
+
+    The plugin checks the options itself.
+    """
     return VolumeDriver(name=name, check=lambda _options, _quotas: None, local_options=lambda _options: {PLUGIN: name})
 
 

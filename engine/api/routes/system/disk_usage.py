@@ -153,7 +153,7 @@ class DiskUsage:
         return _section("VolumeUsage", usage, "Volumes", items, legacy=legacy, verbose=verbose)
 
     async def build_cache(self, *, legacy: bool, verbose: bool) -> dict[str, Any]:
-        """The build cache. Results that an image also uses are not reclaimable."""
+        """Return the build cache. Results that an image also uses are not reclaimable."""
         builds = self._builder
         records = await (await builds.load()).cached() if builds is not None and await builds.has_cache() else ()
         usage = {

@@ -132,7 +132,7 @@ def _mapping(kind: str, own_id: int) -> str:
 
 
 def _create(uids: str, gids: str) -> None:
-    """The two setuid programs work only outside the new namespace, so their shell is started first."""
+    # The two setuid programs work only outside the new namespace, so their shell is started first.
     command = ["/bin/sh", "-c", _MAP_IDS_SCRIPT, uids, gids]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as mapper:
         kernel.unshare(_NAMESPACES)

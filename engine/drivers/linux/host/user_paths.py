@@ -157,7 +157,7 @@ def _is_within(path: str, directory: str) -> bool:
 
 
 def _unescaped(field: bytes) -> str:
-    """The kernel writes spaces, tabs, newlines and backslashes in octal."""
+    # The kernel writes spaces, tabs, newlines and backslashes in octal.
     return os.fsdecode(field.decode("unicode_escape").encode("latin-1") if b"\\" in field else field)
 
 

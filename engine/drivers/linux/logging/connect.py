@@ -57,7 +57,10 @@ async def connect_to_log(plan: dict[str, Any]) -> int:
 
 async def _connect_shipper(server: Mapping[str, object]) -> int:
     def connected() -> socket.socket:
-        """An object, which is closed even if the start was cancelled meanwhile."""
+        """Return the connected socket.
+
+        An object, which is closed even if the start was cancelled meanwhile.
+        """
         message, fds = connect_to_shipper(dict(server))
         if not fds:
             raise LogServerError(message)

@@ -26,7 +26,10 @@ class Format(Protocol):
     """How entries are stored in a file. Each reader has one instance, and passes it the bytes of its files in order."""
 
     def begin(self) -> None:
-        """The next bytes belong to another file."""
+        """Start a new file.
+
+        The next bytes belong to another file.
+        """
         ...
 
     def entries(self, data: bytes) -> list[LogEntry]:

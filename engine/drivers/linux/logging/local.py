@@ -210,7 +210,7 @@ class LocalFormat:
 
 
 def _seek_from_start(file: IO[bytes], lines: int) -> int:
-    """The end is damaged: count complete entries from the beginning."""
+    # The end is damaged: count complete entries from the beginning.
     starts: list[int] = []
     end = file.seek(0, os.SEEK_END)
     position = 0

@@ -55,7 +55,7 @@ class EntryFilter:
         return entries
 
     def _fixed(self, text: str) -> str:
-        """Cached, because thousands of lines that were read from the pipe together have the same time."""
+        # Cached, because thousands of lines that were read from the pipe together have the same time.
         if self._last[0] != text:
             self._last = (text, fixed_time(text))
             if self._last[1] > self._until:

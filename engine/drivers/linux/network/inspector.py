@@ -19,9 +19,8 @@ from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.network import drivers
 from engine.drivers.interfaces.drift import Ledger, LiveEndpoint
 from engine.drivers.interfaces.network import NetworkSpec
-from engine.drivers.linux.network.bridge import bridge_name,host_addresses
 from engine.drivers.linux.network import marks
-from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, rules_of
+from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name, host_addresses, rules_of
 from engine.drivers.linux.network.firewall import host_firewall
 from engine.drivers.linux.network.firewall.drift import TABLE_PART
 from engine.drivers.linux.network.firewall.libnftables import Nftables
@@ -30,7 +29,7 @@ from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.netlink.links import Link
-from engine.drivers.linux.network.sandbox.joining import reattach_requests, is_bridged, publications_of, veth_name
+from engine.drivers.linux.network.sandbox.joining import is_bridged, publications_of, reattach_requests, veth_name
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.errors import DriverError, ErrorKind
 
@@ -159,7 +158,7 @@ class LinuxNetworkInspector:
         ]
 
     def _ports(self, ledger: Ledger) -> list[Difference]:
-        """The kernel identifies a port by its host side; the target is not part of the key."""
+        # The kernel identifies a port by its host side; the target is not part of the key.
         required = {
             element.key: (element, owner) for element, owner in _publications(ledger, self._kernel.options.policy)
         }

@@ -220,7 +220,10 @@ class Kernel:
         return True
 
     def enable_ipv6_forwarding(self) -> None:
-        """The first network with IPv6 requests this, as in moby; without one the host's setting is not changed."""
+        """Turn on forwarding of IPv6, if the options allow it.
+
+        The first network with IPv6 requests this, as in moby; without one the host's setting is not changed.
+        """
         if self.ipv6 and self.options.forwarding:
             _keep_router_advertisements()
             # Interfaces created later get the value of `default`, which may differ from that of `all`.

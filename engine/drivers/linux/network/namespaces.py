@@ -252,7 +252,10 @@ class SandboxPool:
         return await self._make()
 
     def refill(self) -> None:
-        """A sandbox has joined its networks. The engine now waits for the process, so there is time for the next."""
+        """Let the pool prepare the next namespace.
+
+        A sandbox has joined its networks. The engine now waits for the process, so there is time for the next.
+        """
         self._joined.set()
 
     async def _make(self) -> ReadySandbox:

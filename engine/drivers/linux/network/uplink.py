@@ -106,7 +106,7 @@ class Uplink:
         return process.returncode
 
     def _spawn(self, name: str) -> subprocess.Popen[bytes]:
-        """The kernel kills the program when the thread that started it ends, so this runs on the main thread."""
+        # The kernel kills the program when the thread that started it ends, so this runs on the main thread.
         arguments = (self._path if word == "NAMESPACE" else word for word in ARGUMENTS[name].split())
         command = ["setpriv", "--pdeathsig", "KILL", name, *arguments]
         with self._log.open("wb") as log:

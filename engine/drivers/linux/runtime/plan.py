@@ -224,7 +224,7 @@ def _host_id(ranges: Iterable[tuple[int, int, int]], inside: int) -> int:
 
 
 def _shifted(entry: MountPlan, user: UserNamespace) -> MountPlan:
-    """The host mounts the file system, so convert the owners in its options to ids of the host."""
+    # The host mounts the file system, so convert the owners in its options to ids of the host.
     if entry["type"] not in ("tmpfs", "devpts"):
         return entry
     options = []
@@ -315,7 +315,7 @@ def devices(linux: Mapping[str, Any]) -> list[tuple[str, int, int, int, int, int
 
 
 def _bound_devices(destinations: set[str]) -> list[MountPlan]:
-    """A user namespace cannot create the usual device nodes."""
+    # A user namespace cannot create the usual device nodes.
     paths = (path for path, *_ in DEFAULT_DEVICES if path not in destinations)
     return [mount_entry({"destination": path, "source": path, "options": ["bind"]}) for path in paths]
 

@@ -126,7 +126,10 @@ class BusSession:
         return await self._send_and_wait(new_method_call(MANAGER, method, signature or None, body))
 
     async def greet(self) -> None:
-        """A bus requires this before any other call."""
+        """Send `Hello`.
+
+        A bus requires this before any other call.
+        """
         (self._connection.unique_name,) = await self._send_and_wait(message_bus.Hello())
 
     async def listen(self, member: str) -> None:
@@ -182,7 +185,7 @@ async def _open() -> DBusConnection:
 
 
 async def _authenticated(path: str) -> DBusConnection:
-    """The other end knows the user by its id on the host, while jeepney would send the one in the user namespace."""
+    # The other end knows the user by its id on the host, while jeepney would send the one in the user namespace.
     stream = await trio.open_unix_socket(path)
     await stream.send_all(f"\0AUTH EXTERNAL {str(rootless.user_id()).encode().hex()}\r\n".encode())
     if not (await stream.receive_some()).startswith(b"OK "):

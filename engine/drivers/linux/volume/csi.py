@@ -106,7 +106,10 @@ class CsiStorage:
         return sorted_dict(published.publish_context)
 
     async def detach(self, volume: CsiVolume, csi_node_id: str) -> None:
-        """Here NOT_FOUND is a failure: CSI uses it for a volume that cannot be assumed to be detached."""
+        """Detach a volume from a node.
+
+        Here NOT_FOUND is a failure: CSI uses it for a volume that cannot be assumed to be detached.
+        """
         if plugin := await self._controller(volume, PUBLISH_UNPUBLISH_VOLUME):
             request = pb.ControllerUnpublishVolume(
                 volume_id=volume.info.volume_id, node_id=csi_node_id, secrets=volume.secrets
@@ -218,7 +221,7 @@ def _capability(volume: CsiVolume) -> pb.VolumeCapability:
 
 
 async def _in_thread(work: Callable[[Plugin, str], T], plugin: Plugin, path: str) -> T:
-    """The paths may be on a server that does not answer."""
+    # The paths may be on a server that does not answer.
     with as_driver_error("mount volume"):
         return await user_paths.run_apart(f"{plugin.name}:{path}", partial(work, plugin, path), user_paths.TIMEOUT_S)
 

@@ -17,7 +17,6 @@ from typing import Any, cast
 
 import trio
 
-from engine.errors import most_relevant_error
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.reference import Reference
@@ -25,7 +24,7 @@ from engine.concurrency.bulkhead import Bulkhead
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore
-from engine.errors import DriverError, ErrorKind
+from engine.errors import DriverError, ErrorKind, most_relevant_error
 from engine.operations.image.content.ranges import RANGED_BYTES_MIN, read_ranges
 
 logger = logging.getLogger("ishmael.images")

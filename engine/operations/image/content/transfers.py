@@ -11,12 +11,11 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from engine.errors import most_relevant_error
 from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.transfer import CANCELLED, BeginTransfer, LeaseContent, ReportTransferFailed
 from engine.aggregates.values.ids import ChainID, Digest
-from engine.errors import DriverError, ErrorKind, Rejected
+from engine.errors import DriverError, ErrorKind, most_relevant_error
 from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Holds
 from engine.operations.image.content.leases import superseded

@@ -54,7 +54,10 @@ class Freshness:
         }
 
     def is_current(self, task: TaskState) -> bool:
-        """New constraints alone do not replace a task whose node satisfies them."""
+        """Whether a task matches the service's spec.
+
+        New constraints alone do not replace a task whose node satisfies them.
+        """
         placement = self._equivalent_revisions.get(task.revision)
         if placement is None or placement.constraints == self._placement.constraints:
             return placement is not None

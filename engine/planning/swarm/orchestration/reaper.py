@@ -9,7 +9,10 @@ from engine.planning.swarm.orchestration.draft import Draft
 
 
 def reap(draft: Draft) -> None:
-    """The newest task of a slot always stays, because it records whether the restart policy has given up."""
+    """Remove old tasks and the revisions that no task uses.
+
+    The newest task of a slot always stays, because it records whether the restart policy has given up.
+    """
     swarm = draft.views.swarm
     service = draft.service
     limit = (swarm.spec if swarm is not None else SwarmSpec()).task_history_limit

@@ -28,7 +28,10 @@ PREDECESSOR_NS = 60 * SECOND_NS
 
 
 def restart_ended(draft: Draft) -> None:
-    """A completed task of a job stays wanted: it is the record of its completion."""
+    """Replace the tasks that have ended, as the restart policy says.
+
+    A completed task of a job stays wanted: it is the record of its completion.
+    """
     is_job = draft.service.spec.mode.is_job
     for task in draft.limited(draft.tasks):
         if not (task.is_wanted and task.has_ended):
@@ -76,7 +79,7 @@ def _restart(draft: Draft, task: TaskState) -> None:
 
 
 def _has_crashed(task: TaskState, policy: TaskRestartPolicy) -> bool:
-    """A longer delay than the default is a way to run a command periodically, so its successes never count."""
+    # A longer delay than the default is a way to run a command periodically, so its successes never count.
     ran_ns = task.seen_at - task.running_at if task.running_at else 0
     if task.seen.phase is Phase.COMPLETE:
         return ran_ns < INSTANT_EXIT_NS and policy.delay_ns <= RESTART_DELAY_NS

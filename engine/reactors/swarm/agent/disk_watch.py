@@ -37,6 +37,6 @@ async def watch_disk(
 
 
 async def _lacks_space(path: Path) -> bool:
-    """The engine of a swarm's node is root, which can also use the reserved blocks."""
+    # The engine of a swarm's node is root, which can also use the reserved blocks.
     usage = await trio.to_thread.run_sync(os.statvfs, path)
     return usage.f_bfree * usage.f_frsize < FREE_BYTES_MIN or (usage.f_files > 0 and usage.f_ffree == 0)

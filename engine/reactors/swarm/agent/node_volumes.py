@@ -59,7 +59,7 @@ class NodeVolumes:
         }
 
     async def mount(self, volume_id: str) -> MountedVolume:
-        """Waits until the leader has attached the volume. Raises DriverError if that, or mounting, keeps failing."""
+        """Wait until the leader has attached the volume. Raises DriverError if that, or mounting, keeps failing."""
         for _ in range(RETRIES):
             with contextlib.suppress(DriverError):
                 return await self._try_mount(volume_id)

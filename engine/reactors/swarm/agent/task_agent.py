@@ -119,7 +119,7 @@ class TaskAgent:
             self._changed.notify()
 
     async def _find_plugins(self) -> None:
-        """The scheduler needs to know a node's plugins before their first use. One search finds all kinds."""
+        # The scheduler needs to know a node's plugins before their first use. One search finds all kinds.
         while True:
             await self._context.drivers.plugins.available(NETWORK)
             await trio.sleep(PLUGINS_S)
@@ -196,7 +196,7 @@ class TaskAgent:
 
 
 def _in_frames(reports: Sequence[tuple[TaskID, Observation]]) -> Iterator[dict[TaskID, Observation]]:
-    """A report with ports may be long, and gets a frame of its own."""
+    # A report with ports may be long, and gets a frame of its own.
     yield from ({key: seen} for key, seen in reports if seen.ports or seen.ipv6_ports)
     short = [(key, seen) for key, seen in reports if not (seen.ports or seen.ipv6_ports)]
     yield from (dict(short[start : start + REPORTS_MAX]) for start in range(0, len(short), REPORTS_MAX))

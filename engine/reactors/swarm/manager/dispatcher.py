@@ -105,7 +105,7 @@ class Dispatcher:
             await log_grows(application.pump, after)
 
     async def _send_keepalives(self) -> None:
-        """A manager that no longer follows the log falls silent, so that its nodes go to another one."""
+        # A manager that no longer follows the log falls silent, so that its nodes go to another one.
         while True:
             await trio.sleep(QUIET_S)
             await self._log.node.read_index()
@@ -115,7 +115,7 @@ class Dispatcher:
                     await trio.lowlevel.checkpoint()
 
     async def _shed_workers(self) -> None:
-        """A new leader gives up its workers a few at a time, because all nodes are just connecting to it."""
+        # A new leader gives up its workers a few at a time, because all nodes are just connecting to it.
         while True:
             await trio.sleep(QUIET_S)
             if not self._log.node.may_decide:
@@ -243,7 +243,9 @@ class Dispatcher:
         return AttachmentReply(report, network.id)
 
     async def _check_new_attachment(self, network: SwarmNetworkState, container_id: str, node_id: NodeID) -> None:
-        """An attachment gives its node access to the network, so only a node that may get tasks can add one.
+        """Check that a node may add an attachment.
+
+        An attachment gives its node access to the network, so only a node that may get tasks can add one.
 
         Raises:
             Rejected: The node may not add this attachment.

@@ -89,7 +89,7 @@ class SwarmEventForwarder:
         )
 
     def _attributes(self, recorded: Recorded, action: str) -> Mapping[str, str]:
-        """The streams of services and networks are long, so their events carry what the message needs."""
+        # The streams of services and networks are long, so their events carry what the message needs.
         match event := recorded.event:
             case service.ServiceCreated():
                 return {"name": event.revision.spec.name}

@@ -160,7 +160,7 @@ class Manager:
         run_forever(nursery, "orchestrator", partial(orchestrate, log, views, context.clock.now_ns, leadership.term))
 
     async def _first_position_to_forward(self) -> int:
-        """A manager that joins does not report what happened before it came."""
+        # A manager that joins does not report what happened before it came.
         if self._is_new_swarm:
             return 0
         await self.replica.wait_until_prepared()

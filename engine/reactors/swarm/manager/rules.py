@@ -46,7 +46,10 @@ class SwarmRules:
         return isinstance(command, _CONCERNED)
 
     def check(self, command: Command) -> None:
-        """A command for an object that is gone passes, because its decider refuses it."""
+        """Check a command against the rules between streams.
+
+        A command for an object that is gone passes, because its decider refuses it.
+        """
         views = self._views
         match command:
             case CreateService() | UpdateService():

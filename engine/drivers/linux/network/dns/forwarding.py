@@ -100,7 +100,7 @@ class Forwarder:
 
 
 async def _ask_udp(client: trio.socket.SocketType, packet: bytes) -> bytes:
-    """A connected socket receives only replies of that server; the query's id must match, too."""
+    # A connected socket receives only replies of that server; the query's id must match, too.
     await client.send(packet)
     while True:
         answer = await client.recv(_ANSWER_BYTES_MAX)

@@ -44,7 +44,7 @@ def redirect(netfilter: socket.socket, address: str, port: int, *, udp: int, tcp
 
 @functools.lru_cache(maxsize=16)
 def _requests(address: str, port: int, udp: int, tcp: int) -> tuple[bytes, ...]:
-    """Cached, because nearly all resolvers listen on the same ports, and pyroute2 takes 1 ms to encode these."""
+    # Cached, because nearly all resolvers listen on the same ports, and pyroute2 takes 1 ms to encode these.
     hook = [("NFTA_HOOK_HOOKNUM", _LOCAL_OUT), ("NFTA_HOOK_PRIORITY", _DSTNAT_PRIORITY)]
     chain = [
         ("NFTA_CHAIN_TABLE", _TABLE),

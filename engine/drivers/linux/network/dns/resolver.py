@@ -276,7 +276,7 @@ class LinuxResolver:
         return SandboxSockets(request.netns_inode, udp.detach(), tcp.detach())
 
     async def _send_everything(self) -> None:
-        """The zones come first, so that no query for a container's name is forwarded."""
+        # The zones come first, so that no query for a container's name is forwarded.
         for key, request in self._records.items():
             self._send(key, request)
         for container_id in list(self._sandboxes):

@@ -27,7 +27,10 @@ class NamedZone(msgspec.Struct, frozen=True, kw_only=True):
     links: Mapping[str, str] = {}
 
     def lookup(self, name: str) -> tuple[NameRecord, ...]:
-        """A link has priority over a name of the zone."""
+        """Return the records for a name.
+
+        A link has priority over a name of the zone.
+        """
         return self.zone.names.get(self.links.get(name, name), ())
 
 

@@ -277,7 +277,7 @@ class NftablesFirewall:
         return drift.compare(actual, allowed, required)
 
     def _expected_tables(self, networks: Sequence[BridgeRules]) -> drift.Tables:
-        """Cached until the networks change, because checks are repeated."""
+        # Cached until the networks change, because checks are repeated.
         if self._expected is None or self._expected[0] != networks:
             self._expected = (networks, drift.expected(self._policy, self._marked(networks)))
         return self._expected[1]

@@ -130,7 +130,7 @@ class HostFirewall:
         return self._nft.tables() if self._families else []
 
     def _tell_firewalld(self, change: Callable[[firewalld.Firewalld], None]) -> None:
-        """The table shows that the firewalld on the system bus is the one of this namespace."""
+        # The table shows that the firewalld on the system bus is the one of this namespace.
         if firewalld.TABLE in self._tables():
             with contextlib.suppress(firewalld.NotRunningError), firewalld.connect() as daemon:
                 change(daemon)

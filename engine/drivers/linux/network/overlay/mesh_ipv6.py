@@ -42,7 +42,10 @@ def _is_set(setting: str) -> bool:
 
 
 def switch(interface: str, *, on: bool) -> None:
-    """Turning IPv6 off removes the interface's addresses and routes."""
+    """Turn IPv6 on or off for the interface.
+
+    Turning IPv6 off removes the interface's addresses and routes.
+    """
     prefix = f"net.ipv6.conf.{interface.replace('.', '/')}"
     namespaces.ensure_sysctls({f"{prefix}.accept_ra": "0", f"{prefix}.disable_ipv6": "0" if on else "1"})
 

@@ -11,7 +11,7 @@ from engine.aggregates.values.network.bridge_options import ROUTED
 from engine.aggregates.values.network.drivers import BRIDGED
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.network import Join
-from engine.drivers.linux.network.bridge import gateway_mode,icc_of,mtu_of,trusted_interfaces
+from engine.drivers.linux.network.bridge import gateway_mode, icc_of, mtu_of, trusted_interfaces
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import Policy
 from engine.drivers.linux.network.netlink import links
@@ -20,7 +20,8 @@ from engine.drivers.linux.network.netlink import links
 def veth_request(join: Join, netns_fd: int, bridge: int) -> bytes:
     """Return the request for an endpoint's veth pair, on the bridge with the index `bridge`.
 
-    The settings inside the namespace (`address_requests`) and on the bridge's port (`bridge_port_requests`) are separate.
+    The settings inside the namespace (`address_requests`) and on the bridge's port (`bridge_port_requests`) are
+    separate.
     """
     return links.new_veth(
         veth_name(join.endpoint.endpoint_id),

@@ -49,7 +49,10 @@ def _exempt_from_policy(route: socket.socket, link: links.Link) -> None:
 
 
 def move_out(inside: socket.socket, index: int, endpoint: Endpoint) -> None:
-    """The plugin expects the interface under its old name. A failure must not hold up the end of the container."""
+    """Move a plugin's interface back to the host.
+
+    The plugin expects the interface under its old name. A failure must not hold up the end of the container.
+    """
     home = namespaces.open_current()
     try:
         transport.transact(inside, [links.move_link(index, home, endpoint.source, "")])

@@ -25,8 +25,8 @@ from engine.aggregates.values.network.endpoint_options import DEFAULT_PREFIX
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.drivers.interfaces.network import Join, PortInUseError
 from engine.drivers.interfaces.runtime import ConfirmPid
-from engine.drivers.linux.network.bridge import bridge_name,icc_of
 from engine.drivers.linux.network import namespaces
+from engine.drivers.linux.network.bridge import bridge_name, icc_of
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.link_driver import LinkDriver
@@ -37,17 +37,17 @@ from engine.drivers.linux.network.proxy.hostports import Reservation
 from engine.drivers.linux.network.proxy.userland_proxy import Relays
 from engine.drivers.linux.network.sandbox import plugin_links
 from engine.drivers.linux.network.sandbox.joining import (
-    bridge_port_requests,
     address_requests,
+    bridge_port_requests,
     default_routes,
-    link_settings_request,
     is_bridged,
     is_routed,
+    link_settings_request,
     needs_relay,
-    veth_request,
     publications_of,
     target_of,
     veth_name,
+    veth_request,
 )
 from engine.errors import DriverError, ErrorKind
 
@@ -364,7 +364,7 @@ class LinuxSandboxes:
         _write_sysctls(netns_fd, join)
 
     def _make_pair(self, name: str, request: bytes) -> None:
-        """A killed engine may have left a pair of this name for a container that still runs."""
+        # A killed engine may have left a pair of this name for a container that still runs.
         try:
             transport.transact(self._kernel.route, [request])
         except transport.NetlinkError as error:
@@ -569,7 +569,7 @@ def _join_failed(error: OSError) -> DriverError:
 
 
 def _attachment_failed(join: Join, error: OSError) -> DriverError:
-    """A bridge has at most 1,023 ports; otherwise the kernel returns EXFULL."""
+    # A bridge has at most 1,023 ports; otherwise the kernel returns EXFULL.
     number = error.errno or 0
     veth = veth_name(join.endpoint.endpoint_id)
     bridge = bridge_name(join.network)

@@ -390,7 +390,10 @@ class LinuxBuildTrees:
     async def pack(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
     ) -> list[ImportedLayer]:
-        """The blob is recorded beside the snapshot."""
+        """Return the snapshots as layers.
+
+        The blob is recorded beside the snapshot.
+        """
         layers = {
             snapshot: layer for snapshot in snapshots if (layer := await self._existing_blob(snapshot, claim, latest_s))
         }
@@ -573,7 +576,7 @@ def _write_files(directory: str, files: Mapping[str, bytes], mode: int, mtime_ns
 
 
 def _read_metadata(path: str) -> bytes:
-    """Notes have a few bytes and are not synced, so a thread would take longer than the call."""
+    # Notes have a few bytes and are not synced, so a thread would take longer than the call.
     with open(path, "rb") as file:
         return file.read()
 

@@ -107,7 +107,7 @@ class LinuxFiles:
         return OpenFile(fd)
 
     def _source(self, root: FilesRoot, mount: FilesMount) -> Bind | Overlay:
-        """The kernel protects what is read-only for the container, because a link in an archive may lead there."""
+        # The kernel protects what is read-only for the container, because a link in an archive may lead there.
         if mount.lowers:
             return Overlay(mount.lowers, subpath=mount.subpath)
         id_map = encode_id_map(self._id_map if root.remapped else None)

@@ -216,7 +216,7 @@ class LinuxImageArchives:
 
 
 def _file_of(directory: str, member: Mapping[str, Any]) -> str:
-    """A worker names a file only by its number, so it cannot make the engine open another one."""
+    # A worker names a file only by its number, so it cannot make the engine open another one.
     return f"{directory}/{int(member.get('number', -1))}"
 
 

@@ -193,7 +193,7 @@ class TarReader:
             self._pax_sparse(entry, pax)
 
     def _old_gnu_sparse(self, entry: Entry, header: bytes) -> None:
-        """The map is in the header and in extension blocks before the data, which the size does not include."""
+        # The map is in the header and in extension blocks before the data, which the size does not include.
         entry.kind = REGULAR
         segments: list[tuple[int, int]] = []
         more = _sparse_fields(header[386:482], segments)
@@ -227,7 +227,7 @@ class TarReader:
         entry.sparse = _checked_sparse(segments, entry)
 
     def _sparse_1_0(self) -> list[tuple[int, int]]:
-        """The map is at the start of the data: decimal numbers, one per line, padded to a block."""
+        # The map is at the start of the data: decimal numbers, one per line, padded to a block.
         numbers: list[int] = []
         text = b""
         count = -1

@@ -85,7 +85,7 @@ def _enter_bare_root(process: int, own_process: int, attributes: int) -> bool:
 
 
 def _enter_stopped(fields: RootFields, mounts: Sequence[Mount]) -> None:
-    """The mount points are resolved in the empty root, so even a mistake here could not reach the host."""
+    # The mount points are resolved in the empty root, so even a mistake here could not reach the host.
     enter_empty_root(mounts)
     root = os.open(fields["root"], _DIRECTORY)
     for source, destination, _ in sorted(fields["mounts"], key=lambda mount: mount[1].count("/")):

@@ -58,7 +58,7 @@ def _size_of(root: Root) -> int:
 
 
 def _children(root: Root, directory: bytes) -> Iterator[tuple[str, os.stat_result]]:
-    """A running container or step may have replaced the directory by a link to the host, which is not followed."""
+    # A running container or step may have replaced the directory by a link to the host, which is not followed.
     try:
         fd = root.directory(directory)
     except OSError as error:

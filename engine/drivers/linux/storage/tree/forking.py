@@ -37,7 +37,7 @@ def run_all(jobs: Sequence[Job]) -> None:
 
 
 def _run_as_child(jobs: Sequence[Job]) -> NoReturn:
-    """The exit code is an errno."""
+    # The exit code is an errno.
     code = errno.EIO
     try:
         for job in jobs:

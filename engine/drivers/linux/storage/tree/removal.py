@@ -22,7 +22,7 @@ def remove_tree(directory: int, base: bytes, on_removed: Callable[[int], None] |
 
 
 def _empty(fd: int, top: int, depth: int, on_removed: Callable[[int], None] | None) -> None:
-    """A container can nest directories without limit, so very deep ones are moved to the top and deleted from there."""
+    # A container can nest directories without limit, so very deep ones are moved to the top and deleted from there.
     while True:
         with os.scandir(fd) as entries:
             children = [

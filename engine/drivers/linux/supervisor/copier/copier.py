@@ -254,7 +254,7 @@ class Copier:
             self._end_output(stream, fd)
 
     def _on_abort(self, fds: list[int], container_id: str, exec_id: str) -> None:
-        """The start failed or was never requested: disconnect the clients that waited for output."""
+        # The start failed or was never requested: disconnect the clients that waited for output.
         for client in self._early_clients.pop((container_id, exec_id), []):
             self._detach(None, client, "aborted")
 
@@ -262,7 +262,7 @@ class Copier:
         self._held_fds += fds
 
     def _on_release(self, fds: list[int]) -> None:
-        """The supervisor has closed what it sent with `hold`, so these may be the last descriptors of their pipes."""
+        # The supervisor has closed what it sent with `hold`, so these may be the last descriptors of their pipes.
         while self._held_fds:
             self._loop.call_later(0, object(), partial(self._pipes.close, self._held_fds.pop()))
 
@@ -349,7 +349,7 @@ class Copier:
                     self._watch_output(stream, fd)
 
     def _drain_and_close(self, stream: Stream) -> None:
-        """The process has ended and its grace period is over: read what is available and close the output."""
+        # The process has ended and its grace period is over: read what is available and close the output.
         stream.deadline = time.monotonic() + GRACE_S  # a slow client delays the end, because nothing is dropped
         for fd in list(stream.outputs):
             for _ in range(LAST_READS):
@@ -400,7 +400,7 @@ class Copier:
             self._detach(stream, client, "eof")
 
     def _hurry_log(self, stream: Stream) -> None:
-        """An unreachable log server must not delay the last output, and the report of the exit, without limit."""
+        # An unreachable log server must not delay the last output, and the report of the exit, without limit.
         if stream.log is not None:
             stream.log.hurry()
             self._resume(stream)

@@ -46,7 +46,10 @@ class Fifo:
         return os.write(self._fd, data)
 
     def recv(self, size: int) -> bytes:
-        """A writing end reports only that its reader is gone."""
+        """Raise BrokenPipeError.
+
+        A writing end reports only that its reader is gone.
+        """
         raise BrokenPipeError(errno.EPIPE, "closed by the plugin")
 
     def close(self) -> None:
@@ -90,7 +93,7 @@ def _connect_local(paths: list[tuple[str, str]]) -> tuple[int, str]:
 
 
 def _connect_remote(server: LogPlan) -> tuple[str, tuple[int, ...]]:
-    """Called in the child. The host is passed as bytes, because encoding it would import a codec first."""
+    # Called in the child. The host is passed as bytes, because encoding it would import a codec first.
     reason = "no address"
     kind = SOCKET_TYPES.get(server["network"], socket.SOCK_STREAM)
     try:

@@ -174,7 +174,7 @@ class JsonFile:
             self._file.write(rest)
 
     def hurry(self) -> None:
-        """Does nothing: a file is full only during a compression."""
+        """Do nothing: a file is full only during a compression."""
 
     def leave(self, done: Callable[[], None]) -> None:
         self._file.close()

@@ -92,7 +92,7 @@ class Local(ByLine):
         self._file.write(encode(lines, stream.encode(), now_ns, self._attrs))
 
     def hurry(self) -> None:
-        """Does nothing: a file is full only during a compression."""
+        """Do nothing: a file is full only during a compression."""
 
     def leave(self, done: Callable[[], None]) -> None:
         self._file.close()

@@ -58,7 +58,7 @@ def _connect(sock: socket.socket, server: LogPlan) -> None:
 
 
 def _start(path: str, log_fd: int, server: LogPlan) -> None:
-    """The shipper gets its listening socket as stdin. Its first process ends at once."""
+    # The shipper gets its listening socket as stdin. Its first process ends at once.
     if os.path.exists(path):
         os.unlink(path)
     with socket.socket(socket.AF_UNIX) as listener:

@@ -234,7 +234,7 @@ class CopierLink:
         self._handlers[verb](*arguments)
 
     def _on_idle(self, received: int) -> None:
-        """The copier has nothing to do. Let it exit, unless a message is on its way to it."""
+        # The copier has nothing to do. Let it exit, unless a message is on its way to it.
         if received == self._sent and not self._outbox:
             self._disconnect()
             gc.collect()

@@ -62,7 +62,10 @@ class OomWatcher:
             self._check(process)
 
     def forget(self, process: Process) -> None:
-        """The process has ended; its exit has the final count."""
+        """Stop counting for a process.
+
+        The process has ended; its exit has the final count.
+        """
         self._loop.cancel((self, process))
         fd = self._eventfds.pop(process.pid, -1)
         if fd >= 0:

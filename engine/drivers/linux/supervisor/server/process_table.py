@@ -221,7 +221,10 @@ class ProcessTable:
         self._ooms.watch(process)
 
     def fail(self, process: Process, message: str, exit_code: int, error_number: int, *, reaped: bool) -> None:
-        """The child failed before it executed its program: clean up, then reply."""
+        """Report a failed start.
+
+        The child failed before it executed its program: clean up, then reply.
+        """
         self._undo(process, reaped=reaped)
         self._copier.abort(*process.run_key)
         self._reply_error(process, {"message": message, "errno": error_number, "exit_code": exit_code})

@@ -123,7 +123,7 @@ class Supervisor:
         return not (self._has_processes() or helpers or self._copier.is_needed or self._groups)
 
     def _is_abandoned(self) -> bool:
-        """The supervisor ends after a time without engines and processes."""
+        # The supervisor ends after a time without engines and processes.
         if self._engines or self._has_processes():
             self._idle_since = time.monotonic()
             return False

@@ -100,7 +100,7 @@ class NetworkController:
         return [step for step, is_due in due.items() if is_due]
 
     def _unmet_demands(self, network: SwarmNetworkState) -> list[Demand]:
-        """A chosen address waits for the planner, because its last owner may just have left."""
+        # A chosen address waits for the planner, because its last owner may just have left.
         unmet = PluginAddresses(self._views, network).unmet() if network.ipam_plugin else []
         if any(demand.wanted for demand in unmet) and plan_withdrawals(self._views, network):
             return [demand for demand in unmet if not demand.wanted]
@@ -128,7 +128,7 @@ class NetworkController:
         )
 
     async def _create(self, network_id: str) -> None:
-        """A network whose plugin fails is removed, and its creator gets the reason."""
+        # A network whose plugin fails is removed, and its creator gets the reason.
         network = self._views.networks.find(network_id)
         try:
             await self._catch_up(network_id)  # What an interrupted attempt has taken.
@@ -168,7 +168,7 @@ class NetworkController:
         )
 
     async def _serve_attachment(self, network_id: str) -> None:
-        """A user waits for an attachment's address, so a failure is final."""
+        # A user waits for an attachment's address, so a failure is final.
         network = self._views.networks.find(network_id)
         demand = next(unmet for unmet in self._unmet_demands(network) if unmet.owner in network.attachments)
         try:
