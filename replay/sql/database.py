@@ -17,6 +17,12 @@ from replay.log.reader import LogReader
 from replay.sql.rows import RowCollector
 from replay.sql.schema import ROW_TYPES, SEARCHABLE_COLUMNS, referenced_table
 
+_READING_PRAGMAS = frozenset({
+    "data_version", "foreign_key_check", "foreign_key_list", "function_list", "index_info", "index_list", "table_info",
+    "table_list", "table_xinfo",
+})  # fmt: skip
+"""The pragmas that a query may use. FTS5 itself needs `data_version`."""
+
 
 class SqlError(Exception):
     """A query is invalid, or the tables cannot be written."""
@@ -69,6 +75,7 @@ def query(logs: Sequence[LogRange], statement: str) -> QueryResult:
         _write_tables(connection, logs)
         connection.execute("PRAGMA query_only=ON")
         connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)  # forbids ATTACH and VACUUM INTO
+        connection.set_authorizer(_authorize)
         # Python code must run now and then, or Ctrl-C could not end a long query.
         connection.set_progress_handler(lambda: 0, 100_000)
         try:
@@ -79,6 +86,15 @@ def query(logs: Sequence[LogRange], statement: str) -> QueryResult:
         if cursor.description is None:
             raise SqlError("the statement is not a query")
         return QueryResult(tuple(column[0] for column in cursor.description), rows)
+
+
+def _authorize(action: int, first: str | None, second: str | None, *_context: str | None) -> int:
+    """Deny what `query_only` lets through: pragmas that change settings, and a function that takes a raw pointer."""
+    if action == sqlite3.SQLITE_PRAGMA and (first or "").lower() not in _READING_PRAGMAS:
+        return sqlite3.SQLITE_DENY
+    if action == sqlite3.SQLITE_FUNCTION and second == "fts3_tokenizer":
+        return sqlite3.SQLITE_DENY
+    return sqlite3.SQLITE_OK
 
 
 def _query_error_message(error: Exception) -> str:

@@ -64,6 +64,9 @@ def test_a_query_is_printed_as_a_table(replay: Replay) -> None:
         ("attach 'other.db' as other", "too many attached databases"),
         ("vacuum into 'other.db'", "too many attached databases"),
         ("select load_extension('other')", "not authorized"),
+        ("select fts3_tokenizer('simple', x'4141414141414141')", "not authorized"),
+        ("pragma temp_store_directory", "not authorized"),
+        ("pragma journal_mode = delete", "not authorized"),
         ("select 1 as id, 2 as id", "rename them with AS"),
     ],
 )
@@ -75,6 +78,13 @@ def test_anything_but_a_valid_query_is_refused(
     assert replay.code == 2
     assert message in replay.complaint
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_query_can_search_and_describe_the_tables(replay: Replay) -> None:
+    assert replay.json("sql", "select name from containers_fts('httpd')") == [{"name": "web"}]
+    assert replay.json("sql", "PRAGMA TABLE_INFO(runs)") == replay.json(
+        "sql", "select * from pragma_table_info('runs')"
+    )
 
 
 def test_the_export_is_private_and_has_foreign_keys_and_search(replay: Replay, tmp_path: Path) -> None:
