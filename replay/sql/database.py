@@ -45,6 +45,8 @@ class QueryResult(NamedTuple):
 def export(logs: Sequence[LogRange], path: Path) -> None:
     """Write the tables to a new file with mode 0600. After an error there is no file.
 
+    The tables are copied to it in one transaction, so a process that is killed leaves an empty database.
+
     Raises:
         SqlError: The file exists, or SQLite cannot write it.
         LogError: A log cannot be read.
@@ -55,9 +57,8 @@ def export(logs: Sequence[LogRange], path: Path) -> None:
     except FileExistsError as error:
         raise SqlError(f"{path} exists: remove it, or name another file") from error
     try:
-        # SQLite gives a meaning to relative names such as `:memory:`.
-        with contextlib.closing(sqlite3.connect(path.absolute())) as connection:
-            _write_tables(connection, logs)
+        with _temporary_tables(logs) as connection:
+            _copy(connection, path)
     except BaseException:
         path.unlink(missing_ok=True)
         raise
@@ -70,9 +71,7 @@ def query(logs: Sequence[LogRange], statement: str) -> QueryResult:
         SqlError: The statement is invalid, or is not a query.
         LogError: A log cannot be read.
     """
-    # The empty name is a private database that SQLite keeps in an unlinked file once it outgrows its cache.
-    with contextlib.closing(sqlite3.connect("")) as connection:
-        _write_tables(connection, logs)
+    with _temporary_tables(logs) as connection:
         connection.execute("PRAGMA query_only=ON")
         connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)  # forbids ATTACH and VACUUM INTO
         connection.set_authorizer(_authorize)
@@ -107,13 +106,30 @@ def _query_error_message(error: Exception) -> str:
             return str(error)
 
 
+@contextlib.contextmanager
+def _temporary_tables(logs: Sequence[LogRange]) -> Iterator[sqlite3.Connection]:
+    # The empty name is a private database that SQLite keeps in an unlinked file once it outgrows its cache.
+    with contextlib.closing(sqlite3.connect("")) as connection:
+        _write_tables(connection, logs)
+        yield connection
+
+
+def _copy(connection: sqlite3.Connection, path: Path) -> None:
+    try:
+        # SQLite gives a meaning to relative names such as `:memory:`.
+        with contextlib.closing(sqlite3.connect(path.absolute())) as target:
+            connection.backup(target)
+    except sqlite3.Error as error:
+        raise SqlError(f"{path} cannot be written: {error}") from error
+
+
 def _write_tables(connection: sqlite3.Connection, logs: Sequence[LogRange]) -> None:
     import sqlite_utils  # noqa: PLC0415 - it would add a sixth to the start of other commands
 
     database = sqlite_utils.Database(connection)
     collector = RowCollector()
     try:
-        # A file that is not finished is deleted, so it need not survive a crash.
+        # The database is temporary, so it need not survive a crash.
         database.execute("PRAGMA journal_mode=MEMORY")
         database.execute("PRAGMA synchronous=OFF")
         for name, row_type in ROW_TYPES.items():

@@ -133,6 +133,23 @@ def test_a_failed_export_leaves_no_file(replay: Replay, tmp_path: Path, monkeypa
     assert list(tmp_path.iterdir()) == []
 
 
+def test_the_file_stays_empty_until_all_tables_are_complete(
+    replay: Replay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A killed export once left a valid database with all events and no containers."""
+    path = tmp_path / "audit.db"
+    sizes = []
+    tables = RowCollector.tables
+
+    def measure(collector: RowCollector) -> object:
+        sizes.append(path.stat().st_size)
+        return tables(collector)
+
+    monkeypatch.setattr(RowCollector, "tables", measure)
+    replay("export", "--sqlite", str(path))
+    assert (replay.code, sizes) == (0, [0])
+
+
 def test_the_guide_lists_every_column() -> None:
     table_rows = [re.findall(r"`(\w+)`", line) for line in GUIDE.read_text().splitlines() if line.startswith("| `")]
     documented = {name: tuple(columns) for name, *columns in table_rows}
