@@ -5,9 +5,12 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import os
 import sys
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
+from pathlib import Path
 from typing import Any, TextIO, TypeVar
 
 from msgspec.structs import replace
@@ -26,6 +29,7 @@ from replay.output.local_time import LocalTime
 T = TypeVar("T")
 
 STDOUT = "-"
+_SQLITE_HEADER = b"SQLite format 3\0"
 
 
 class UsageError(ValueError):
@@ -162,9 +166,41 @@ class Invocation:
 
 @contextlib.contextmanager
 def open_output(target: str) -> Iterator[TextIO]:
-    """Open the file that `--output` names, or standard output."""
+    """Open the file that `--output` names, or standard output.
+
+    A regular file gets mode 0600, like the log, and replaces an existing one only when it is complete.
+
+    Raises:
+        UsageError: The file is a database, such as the log itself.
+        OSError: The file cannot be written.
+    """
     if target == STDOUT:
         yield sys.stdout
         return
-    with open(target, "w", encoding="utf-8") as file:
+    path = Path(target)
+    if path.is_file():
+        with path.open("rb") as existing:
+            if existing.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER:
+                raise UsageError(f"{target} is a database, and is not replaced: name another file")
+    elif path.exists():  # a pipe or a device
+        with path.open("w", encoding="utf-8") as file:
+            yield file
+        return
+    with _replacing(Path(os.path.realpath(path))) as file:
         yield file
+
+
+@contextlib.contextmanager
+def _replacing(path: Path) -> Iterator[TextIO]:
+    """Open a private file that takes the place of `path` if the block ends without an error."""
+    try:
+        descriptor, unfinished = tempfile.mkstemp(prefix=".replay-", dir=path.parent)
+    except OSError as error:
+        raise OSError(f"{path} cannot be written: {error.strerror}") from error
+    try:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            yield file
+        os.replace(unfinished, path)
+    except BaseException:
+        Path(unfinished).unlink(missing_ok=True)
+        raise
