@@ -197,7 +197,7 @@ $(VENV)/.compiled: $(SETUP) $(shell find engine replay -name '*.py')
 	@$(BIN)/python -m compileall -q engine replay
 	@touch $@
 
-# Optional: without it, the interpreter makes the first steps of containers (docs/design/runtime.md).
+# Optional: without it, the interpreter makes the first steps of containers (docs/internals/design/runtime.md).
 $(RUNNER).bin: $(RUNNER).c
 	@rm -f $@
 	@command -v $(firstword $(CC)) >/dev/null && $(CC) -O2 -Wall -Wextra -static -s -o $@ $< \

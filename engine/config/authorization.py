@@ -1,4 +1,7 @@
-"""The rules of the built-in authorization, as in daemon.json, and their decision. Pure. See docs/design/access.md."""
+"""The rules of the built-in authorization, as in daemon.json, and their decision. Pure.
+
+See docs/internals/design/access.md.
+"""
 
 from __future__ import annotations
 

@@ -225,7 +225,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def classic_store(self) -> bool:
-        """Whether clients are offered only what dockerd's graph drivers can do (docs/design/images.md)."""
+        """Whether clients are offered only what dockerd's graph drivers can do (docs/internals/design/images.md)."""
         return self.features.get(SNAPSHOTTER) is False
 
 

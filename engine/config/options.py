@@ -164,7 +164,9 @@ OPTIONS: tuple[Option, ...] = (
     _option("tlscert", Kind.TEXT, "the engine's certificate (~/.docker/cert.pem)"),
     _option("tlskey", Kind.TEXT, "the engine's key (~/.docker/key.pem)"),
     _option("authorization-plugin", Kind.LIST, "plugins that must allow each request", key="authorization-plugins"),
-    _option("authorization-rules", Kind.RULES, "who may do what; see docs/design/access.md", in_file_only=True),
+    _option(
+        "authorization-rules", Kind.RULES, "who may do what; see docs/internals/design/access.md", in_file_only=True
+    ),
     _option(
         "plugin-dir", Kind.LIST, "folders with sockets and files of plugins, instead of Docker's", key="plugin-dirs"
     ),
@@ -203,7 +205,11 @@ OPTIONS: tuple[Option, ...] = (
     _option("seccomp-profile", Kind.TEXT, "builtin, unconfined or a path"),
     _option("selinux-enabled", Kind.BOOLEAN, "new containers get SELinux labels, if the host has SELinux"),
     _option("userns-remap", Kind.TEXT, "default or user[:group]: the containers' root is another user of the host"),
-    _option("rootless", Kind.BOOLEAN, "run as an ordinary user, with that user's paths; see docs/design/rootless.md"),
+    _option(
+        "rootless",
+        Kind.BOOLEAN,
+        "run as an ordinary user, with that user's paths; see docs/internals/design/rootless.md",
+    ),
     _option("rootless-network", Kind.TEXT, "slirp4netns or pasta; by default the first that is installed"),
     _option("storage-driver", Kind.TEXT, "overlay2, or vfs (whole copies) where it cannot be mounted", short="s"),
     _option("log-driver", Kind.TEXT, "default log driver"),
@@ -277,7 +283,7 @@ OPTIONS: tuple[Option, ...] = (
         Kind.FEATURES,
         f"buildkit=false tells clients to use the classic builder; {' and '.join(ABSENT_FEATURES)} are refused; "
         "from the next start on, cdi=false turns CDI off, and containerd-snapshotter=false offers clients only the "
-        "classic image store (docs/design/images.md); others have no effect",
+        "classic image store (docs/internals/design/images.md); others have no effect",
         key="features",
     ),
     _accept("network-control-plane-mtu", Kind.NUMBER, "the nodes of a swarm talk over TCP, which finds the MTU"),
@@ -300,7 +306,11 @@ OPTIONS: tuple[Option, ...] = (
     _refuse("cpu-rt-runtime", Kind.NUMBER, 0, "the parent cgroup gets no real-time share"),
     _refuse("cri-containerd", Kind.BOOLEAN, False, "there is no containerd"),
     _refuse("firewall-backend", Kind.TEXT, "nftables", "the rules are written with nftables", also=("",)),
-    _option("nri-opts", Kind.NRI, "enable, plugin-path, plugin-config-path, socket-path; see docs/design/plugins.md"),
+    _option(
+        "nri-opts",
+        Kind.NRI,
+        "enable, plugin-path, plugin-config-path, socket-path; see docs/internals/design/plugins.md",
+    ),
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
 )
 

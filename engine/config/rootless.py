@@ -1,4 +1,4 @@
-"""The user of a rootless engine, and that user's default paths. See docs/design/rootless.md."""
+"""The user of a rootless engine, and that user's default paths. See docs/internals/design/rootless.md."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ class Request(Value, frozen=True):
         session: The session of the client whose files are read.
         platform: The host's.
         inputs: Graphs that the client named. Their image configurations are in `options` (`input-metadata:NAME`).
-        is_classic: Use the rules of Docker's classic builder (docs/design/build.md).
+        is_classic: Use the rules of Docker's classic builder (docs/internals/design/build.md).
     """
 
     options: Mapping[str, str]

@@ -3,7 +3,7 @@
 Requests that come during a measurement share its result, as in moby. A stopped container is measured again only after
 something may have written to it: a start, or `docker cp`. Volumes are measured each time, because programs of the host
 may write to them. Layers of images are not measured, because the log has their sizes. See
-docs/decisions/0013-sizes-on-disk.md.
+docs/internals/decisions/0013-sizes-on-disk.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Raft's snapshots are the archived segments of the log (docs/decisions/0021-snapshots-are-segments.md).
+"""Raft's snapshots are the archived segments of the log (docs/internals/decisions/0021-snapshots-are-segments.md).
 
 One task per manager does two things, never both at once:
 

@@ -11,8 +11,9 @@ from scripts.outline import outline
 PAGE = Path("docs/reference/actions.md")
 _HEAD = """# Actions
 
-Generated from the code by `python -m scripts.reference.actions`; do not edit. [Rules](../design/access.md#rules) allow
-or deny these actions. The engine warns of rules that allow an action of the first two classes.
+Generated from the code by `python -m scripts.reference.actions`; do not edit.
+[Rules](../internals/design/access.md#rules) allow or deny these actions. The engine warns of rules that allow an action
+of the first two classes.
 """
 
 

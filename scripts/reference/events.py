@@ -26,7 +26,7 @@ PAGE = Path("docs/reference/events.md")
 _HEAD = """# Events
 
 Generated from the code by `python -m scripts.reference.events`; do not edit. What a row of the log looks like is told
-in [the log](../design/log.md); fields that have their default are left out of the stored payload.
+in [the log](../internals/design/log.md); fields that have their default are left out of the stored payload.
 """
 
 _TABLE = "| field | type | default | meaning |\n|---|---|---|---|\n"

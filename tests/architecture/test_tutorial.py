@@ -1,4 +1,4 @@
-"""The code in docs/tutorial.md works: each snippet is loaded as the module that its first line names."""
+"""The code in docs/internals/tutorial.md works: each snippet is loaded as the module that its first line names."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SNIPPET = re.compile(r"```python\n# (\S+)\.py\n(.*?)```", re.DOTALL)
 def tutorial(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, Any]:
     """The snippets as modules, by the last part of their names."""
     modules: dict[str, Any] = {}
-    for path, code in SNIPPET.findall((ROOT / "docs/tutorial.md").read_text()):
+    for path, code in SNIPPET.findall((ROOT / "docs/internals/tutorial.md").read_text()):
         name = path.replace("/", ".")
         package, _, last = name.rpartition(".")
         assert not (ROOT / f"{path}.py").exists(), f"the tutorial adds {path}.py, which is there"
@@ -48,7 +48,7 @@ def test_the_driver_of_the_tutorial_can_be_chosen(tutorial: dict[str, Any]) -> N
 
 
 def test_files_that_the_tutorial_names_are_there() -> None:
-    text = SNIPPET.sub("", (ROOT / "docs/tutorial.md").read_text())
+    text = SNIPPET.sub("", (ROOT / "docs/internals/tutorial.md").read_text())
     named = re.findall(r"`((?:engine|tests|scripts)/[\w/.]+)`", text)
     assert named
     assert [path for path in named if not (ROOT / path).exists()] == []

@@ -1,6 +1,6 @@
 """Maps rows of Docker's behaviour to the tests that name them. `python -m tests.support.rows` writes the table.
 
-Owns: reading tests/support/rows.txt and the docstrings of tests, and docs/reference/rows.md. A docstring names a row
+Owns: reading tests/support/rows.txt and the docstrings of tests, and docs/internals/rows.md. A docstring names a row
 ("CTR-07: ...") or a range of them ("CTR-30..33"). Does not know: whether a test is sufficient.
 """
 
@@ -15,7 +15,7 @@ import msgspec
 
 ROOT = Path(__file__).parents[2]
 LIST = Path(__file__).with_name("rows.txt")
-PAGE = ROOT / "docs/reference/rows.md"
+PAGE = ROOT / "docs/internals/rows.md"
 _NAMED = re.compile(r"\b([A-Z]{3})-(\d\d)((?:(?:, |/)\d\d\b)*)(?:\.\.(\d\d))?")
 HEAD = """# Rows and tests
 

@@ -1,4 +1,4 @@
-"""How a container starts: on the fast path (the runner), or by the fallback (docs/design/runtime.md).
+"""How a container starts: on the fast path (the runner), or by the fallback (docs/internals/design/runtime.md).
 
 A module with the mark `both_start_paths` runs once with each. Its fixtures that start engines must ask for the fixture
 `start_path`.

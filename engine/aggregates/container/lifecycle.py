@@ -1,7 +1,7 @@
 """The lifecycle of a container as a table: which event leads from which status to which, and who may cause it.
 
-`evolve` follows the table, and `decide` never returns an event without a row. The diagram in docs/design/container.md
-is generated from it.
+`evolve` follows the table, and `decide` never returns an event without a row. The diagram in
+docs/internals/design/container.md is generated from it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A volume of the whole swarm, which a CSI plugin provides. Stored in the swarm's log.
 
-Its status and its publications say which call of the plugin is due: docs/design/cluster-volumes.md.
+Its status and its publications say which call of the plugin is due: docs/internals/design/cluster-volumes.md.
 """
 
 from __future__ import annotations

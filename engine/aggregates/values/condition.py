@@ -1,4 +1,4 @@
-"""Something that is wrong with an engine, its host or its swarm. See docs/health.md."""
+"""Something that is wrong with an engine, its host or its swarm. See docs/guides/monitor.md."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     """One problem. Kind and subject identify it.
 
     Attributes:
-        kind: A word from the table in docs/health.md.
+        kind: A word from the table in docs/guides/monitor.md.
         subject: The path, container, plugin or node that it is about, or "".
         cause: What is wrong, as a sentence without its full stop.
         remedy: What to do, as full sentences.

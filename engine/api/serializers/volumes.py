@@ -26,7 +26,7 @@ class CreateVolumeBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal
 
 
 def mountpoint(data_root: str, name: str) -> str:
-    """Return the path of a local volume (docs/design/storage.md), which depends only on its name."""
+    """Return the path of a local volume (docs/internals/design/storage.md), which depends only on its name."""
     return f"{data_root}/volumes/{name}/_data"
 
 

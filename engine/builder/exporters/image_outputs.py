@@ -1,7 +1,7 @@
 """Results as images with manifests: in the engine's store, in a registry, or as an OCI layout for the client.
 
 Manifests name compressed layers, and compressing takes time. An image that only stays here therefore gets no manifest,
-unless it needs one for its platforms, attestations or annotations (docs/design/build.md, "Outputs").
+unless it needs one for its platforms, attestations or annotations (docs/internals/design/build.md, "Outputs").
 """
 
 from __future__ import annotations

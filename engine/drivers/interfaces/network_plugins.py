@@ -1,4 +1,4 @@
-"""The interface to plugins for networks and for their addresses (IPAM). See docs/design/plugins.md.
+"""The interface to plugins for networks and for their addresses (IPAM). See docs/internals/design/plugins.md.
 
 All methods raise DriverError: `PluginRefused` if the plugin answered with an error, a retriable one if it has not seen
 the request. Returned addresses are valid and in their normal form.

@@ -1,4 +1,7 @@
-"""The interface to plugins of the Node Resource Interface, which adjust new containers (docs/design/plugins.md)."""
+"""The interface to plugins of the Node Resource Interface, which adjust new containers.
+
+See docs/internals/design/plugins.md.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Plugins: other programs that extend the engine. See docs/design/plugins.md."""
+"""Plugins: other programs that extend the engine. See docs/internals/design/plugins.md."""

@@ -1,7 +1,7 @@
 """Records actions that change no state but appear in `/events`: attach, top, export, resize, ...
 
-A note is an event like any other (docs/decisions/0007-notes.md). It never makes its request fail: not if the container
-was removed meanwhile, and not if the disk is full.
+A note is an event like any other (docs/internals/decisions/0007-notes.md). It never makes its request fail: not if the
+container was removed meanwhile, and not if the disk is full.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A name belongs to one image. Moving it to another image affects two streams, so names are moved under one lock, which
 covers the look-up of the current owner and the transaction. A name that refers to an index belongs to the image of the
-index that best fits the host; the others are its parts (docs/decisions/0012-names-of-indexes.md).
+index that best fits the host; the others are its parts (docs/internals/decisions/0012-names-of-indexes.md).
 """
 
 from __future__ import annotations

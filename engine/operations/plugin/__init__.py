@@ -1,1 +1,1 @@
-"""Managed plugins. See docs/design/plugins.md."""
+"""Managed plugins. See docs/internals/design/plugins.md."""

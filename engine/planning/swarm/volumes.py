@@ -1,4 +1,4 @@
-"""Gives cluster volumes to tasks (docs/design/cluster-volumes.md)."""
+"""Gives cluster volumes to tasks (docs/internals/design/cluster-volumes.md)."""
 
 from __future__ import annotations
 

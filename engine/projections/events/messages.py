@@ -5,7 +5,7 @@ have. Does not know: where messages are stored, who reads them, API versions.
 
 One recorded event makes no message, or several in a fixed order, so the order that Docker's clients rely on (EVT-05) is
 always right. An action without a change of state (attach, top, export) has its own event, `container.noted`
-(docs/design/api.md).
+(docs/internals/design/api.md).
 """
 
 from __future__ import annotations

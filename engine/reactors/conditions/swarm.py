@@ -15,7 +15,7 @@ from engine.reactors.conditions.checks import is_near_expiry, listed
 from engine.reactors.swarm.reactor import SwarmReactor
 
 _OF_OTHER_NODES_MAX = 10
-_GUIDE = "See docs/swarm-in-trouble.md."
+_GUIDE = "See docs/guides/swarm-in-trouble.md."
 
 
 def swarm_conditions(context: EngineContext, swarm: SwarmReactor) -> Iterator[Condition]:

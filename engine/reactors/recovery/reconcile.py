@@ -1,7 +1,7 @@
 """Recovery: compares the log with the machine once, before anything else.
 
-Every intent without an outcome becomes a command: adopt, report as lost, complete (docs/design/recovery.md). Remaining
-differences are drift (drift.py). After an orderly stop, the same steps find nothing to do.
+Every intent without an outcome becomes a command: adopt, report as lost, complete (docs/internals/design/recovery.md).
+Remaining differences are drift (drift.py). After an orderly stop, the same steps find nothing to do.
 
 The comparison (`compare`) is pure; `Reconcile.run` gets the data and executes the results.
 """

@@ -1,4 +1,4 @@
-"""A list of system calls and a child of the interpreter make the same container (docs/design/runtime.md)."""
+"""A list of system calls and a child of the interpreter make the same container (docs/internals/design/runtime.md)."""
 
 from __future__ import annotations
 

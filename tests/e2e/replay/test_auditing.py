@@ -1,4 +1,4 @@
-"""WIN-43: docs/auditing.md, with a real engine."""
+"""WIN-43: docs/guides/auditing.md, with a real engine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
-GUIDE = Path(__file__).parents[3] / "docs/auditing.md"
+GUIDE = Path(__file__).parents[3] / "docs/guides/auditing.md"
 
 
 def query(engine: Engine, statement: str) -> list[dict[str, object]]:

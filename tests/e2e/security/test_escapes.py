@@ -1,4 +1,4 @@
-"""Tries known escapes from containers. Each must be refused or harmless. docs/design/security.md lists them.
+"""Tries known escapes from containers. Each must be refused or harmless. docs/internals/design/security.md lists them.
 
 Races are tried several times, and the assertion must hold regardless of who wins.
 """

@@ -1,4 +1,4 @@
-"""The table of processes in docs/design/security.md is what /proc shows."""
+"""The table of processes in docs/internals/design/security.md is what /proc shows."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.root
 
 
 def documented() -> dict[str, list[str]]:
-    text = (ROOT / "docs/design/security.md").read_text()
+    text = (ROOT / "docs/internals/design/security.md").read_text()
     table = text[text.index("| process | user |") :].partition("\n\n")[0].splitlines()[2:]
     return {name: cells for name, *cells in ([cell.strip() for cell in row.split("|")[1:-1]] for row in table)}
 

@@ -334,7 +334,7 @@ def test_a_node_that_leaves_keeps_nothing_but_its_plain_containers(node: Engine)
 
 def test_the_page_for_users_works_as_it_is_written(node: Engine, tmp_path: Path) -> None:
     """SWM-27."""
-    page = (Path(__file__).parents[3] / "docs/services.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guides/swarm.md").read_text()
     script = "\n".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))
     environment = {**node.environment, "PATH": f"{Path(tool('docker')).parent}:{os.environ['PATH']}", "no_proxy": "*"}
     node.cli("swarm", "leave", "--force")

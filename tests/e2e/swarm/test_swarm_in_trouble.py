@@ -1,4 +1,4 @@
-"""Runs the commands of docs/swarm-in-trouble.md on a swarm that loses one manager after the other."""
+"""Runs the commands of docs/guides/swarm-in-trouble.md on a swarm that loses one manager after the other."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.servers.registry import tool
 from tests.support.swarm import node_id, nodes, running_hosts
 
 pytestmark = pytest.mark.root
-PAGE = Path(__file__).parents[3] / "docs/swarm-in-trouble.md"
+PAGE = Path(__file__).parents[3] / "docs/guides/swarm-in-trouble.md"
 
 
 def run_block(block: str, engine: Engine, **variables: str) -> str:

@@ -1,4 +1,4 @@
-"""Follows the tutorial docs/three-managers.md step by step."""
+"""Follows the tutorial docs/guides/three-managers.md step by step."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs/three-managers.md"
+PAGE = ROOT / "docs/guides/three-managers.md"
 NAMESPACES = ("host1", "host2", "host3", "switch")
 
 

@@ -117,7 +117,7 @@ class TroubleSimulation:
         restore = host.snapshot(self._random.choice(("", "cluster")))
         await self._update()
         await host.stay_off()
-        await trio.sleep(3)  # See "A disk that goes back in time" in docs/design/cluster-log.md.
+        await trio.sleep(3)  # See "A disk that goes back in time" in docs/internals/design/cluster-log.md.
         restore()
         host.heal()
         yield

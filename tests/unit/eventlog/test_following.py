@@ -1,4 +1,4 @@
-"""The programs of docs/following-the-log.md work as they are printed."""
+"""The programs of docs/guides/following-the-log.md work as they are printed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.architecture.imports import ROOT
 from tests.support.models.counter import SteppingClock
 from tests.support.models.story import tell
 
-PAGE = ROOT / "docs" / "following-the-log.md"
+PAGE = ROOT / "docs" / "guides" / "following-the-log.md"
 
 
 async def output_of(program: str, log: Path) -> list[str]:

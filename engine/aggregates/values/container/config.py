@@ -2,7 +2,7 @@
 
 Owns: ContainerConfig, HostConfig and their parts, as frozen values whose JSON is Docker's JSON (`renamed` to
 PascalCase). The request body, the log and `inspect` use one schema, so no field is lost between them
-(docs/decisions/0003-docker-vocabulary.md).
+(docs/internals/decisions/0003-docker-vocabulary.md).
 Does not know: which combinations are legal (rules.py beside the deciders), or what they mean to the kernel.
 
 Go's encoder sends `null` for empty lists and maps, so those fields accept None; readers use `or ()`. A stored

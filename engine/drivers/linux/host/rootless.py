@@ -1,7 +1,7 @@
 """Moves the process of an ordinary user into the user and mount namespaces of a rootless engine (SEC-11).
 
 The supervisor outlives the engine, so its namespaces are joined if it runs. Otherwise new ones are created. The process
-keeps its pid, its descriptors and the host's network. See docs/design/rootless.md.
+keeps its pid, its descriptors and the host's network. See docs/internals/design/rootless.md.
 """
 
 from __future__ import annotations

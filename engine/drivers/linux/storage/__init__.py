@@ -1,1 +1,1 @@
-"""Blobs, layers, root file systems and build snapshots under the data root. See docs/design/storage.md."""
+"""Blobs, layers, root file systems and build snapshots under the data root. See docs/internals/design/storage.md."""

@@ -1,7 +1,7 @@
 """Paths under the data root, and the deletion of what is there.
 
-Owns paths (docs/design/storage.md) and the trash: deleted trees are renamed into it at once, and the sweeper (store.py)
-deletes them later, so that no request waits for it. The constructor creates nothing.
+Owns paths (docs/internals/design/storage.md) and the trash: deleted trees are renamed into it at once, and the sweeper
+(store.py) deletes them later, so that no request waits for it. The constructor creates nothing.
 """
 
 from __future__ import annotations

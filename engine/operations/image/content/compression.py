@@ -1,7 +1,7 @@
 """Compresses layers that were created here for registries, once, and records the result.
 
 The log records the compressed blob with the image, so that it is kept as long as a pushed image with that layer exists
-(docs/decisions/0011-compressed-once.md).
+(docs/internals/decisions/0011-compressed-once.md).
 """
 
 from __future__ import annotations

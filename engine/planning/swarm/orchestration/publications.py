@@ -1,4 +1,4 @@
-"""Publishes each cluster volume on the nodes of its tasks (docs/design/cluster-volumes.md)."""
+"""Publishes each cluster volume on the nodes of its tasks (docs/internals/design/cluster-volumes.md)."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from engine.aggregates.container.log_options import (
 from engine.aggregates.values.container.config import LogConfig
 from engine.errors import Reason, Rejected
 
-DESIGN = Path(__file__).parents[4] / "docs/design/logging.md"
+DESIGN = Path(__file__).parents[4] / "docs/internals/design/logging.md"
 GELF = {"gelf-address": "udp://127.0.0.1:12201"}
 GELF_TCP = {"gelf-address": "tcp://127.0.0.1:12201"}
 

@@ -1,1 +1,4 @@
-"""The shipper: a process that sends the output of containers to services over HTTP. See docs/design/logging.md."""
+"""The shipper: a process that sends the output of containers to services over HTTP.
+
+See docs/internals/design/logging.md.
+"""

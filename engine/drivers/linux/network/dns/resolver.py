@@ -2,7 +2,7 @@
 
 Owns: the sockets at 127.0.0.11 inside sandboxes, the zones, and the lifetime of the process, which gets a copy of both.
 The engine never reads a query. It keeps the sockets open, so queries wait in them while a resolver starts, and neither
-a container's start nor a change of a zone waits for the process. See docs/design/network.md.
+a container's start nor a change of a zone waits for the process. See docs/internals/design/network.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The engine's nftables rules, as text: tables `ip ishmael` and `ip6 ishmael`.
 
-Owns: the static rules (docs/design/network.md explains the order) and the set elements of one network. Does not know:
-how the text is loaded, and the elements of published ports (published_ports.py).
+Owns: the static rules (docs/internals/design/network.md explains the order) and the set elements of one network. Does
+not know: how the text is loaded, and the elements of published ports (published_ports.py).
 """
 
 from __future__ import annotations

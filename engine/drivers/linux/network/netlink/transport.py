@@ -4,8 +4,8 @@ Owns: the socket, a transaction over rtnetlink, a batch over nfnetlink, queries.
 messages (links.py, published_ports.py, conntrack.py, redirect.py).
 
 pyroute2's message classes encode and decode everything. Its sockets are not used, because each call on them runs an
-asyncio loop and waits for its own reply (docs/decisions/0016-pyroute2.md). The sockets here are blocking: the kernel
-executes a request inside `send`, so its replies are available when `send` returns. Callers use a separate thread
+asyncio loop and waits for its own reply (docs/internals/decisions/0016-pyroute2.md). The sockets here are blocking: the
+kernel executes a request inside `send`, so its replies are available when `send` returns. Callers use a separate thread
 (namespaces.py), because `send` may wait for the RTNL lock.
 """
 

@@ -1,7 +1,7 @@
 """IPv6 for the routing mesh, on the host and in the namespaces of tasks. On the link thread; raises OSError.
 
 The gateway network has no IPv6, unless its user has given it some. A task that listens on IPv6 gets an address with
-which it can answer the mesh's clients, and do nothing else. docs/design/overlay.md gives the reasons.
+which it can answer the mesh's clients, and do nothing else. docs/internals/design/overlay.md gives the reasons.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Implements `Overlays` on Linux: VXLAN devices, the routing mesh, and virtual addresses (docs/design/overlay.md).
+"""Implements `Overlays` on Linux: VXLAN devices, the routing mesh, and virtual addresses.
+
+See docs/internals/design/overlay.md.
 
 A swarm of one node gets no VXLAN device at all. Does not know: services and tasks, and the bridges (bridge.py).
 """

@@ -1,4 +1,4 @@
-"""Sends and answers the probes of the data path (docs/design/overlay.md, "Probes").
+"""Sends and answers the probes of the data path (docs/internals/design/overlay.md, "Probes").
 
 A probe is a VXLAN packet of a real network, so it passes the same routes, firewalls and encryption as the packets of
 containers. The receiver's VXLAN device unpacks it, and the engine reads the frame from a packet socket.

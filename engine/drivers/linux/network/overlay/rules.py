@@ -1,4 +1,4 @@
-"""The nftables rules of a cluster's data path, as text. docs/design/overlay.md follows a packet through them.
+"""The nftables rules of a cluster's data path, as text. docs/internals/design/overlay.md follows a packet through them.
 
 Each function returns one transaction that replaces its tables. Conntrack keeps open connections where they are.
 """

@@ -1,4 +1,6 @@
-"""The virtual addresses of services: DNAT rules in the network namespace of each client (docs/design/overlay.md).
+"""The virtual addresses of services: DNAT rules in the network namespace of each client.
+
+See docs/internals/design/overlay.md.
 
 When a task starts or ends, every container on its networks needs new rules. Each address therefore has a chain of its
 own, which is replaced without touching the others.

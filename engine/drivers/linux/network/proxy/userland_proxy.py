@@ -1,4 +1,6 @@
-"""The userland proxy: relays from a host port to a container port what DNAT cannot serve (docs/design/network.md).
+"""The userland proxy: relays from a host port to a container port what DNAT cannot serve.
+
+See docs/internals/design/network.md.
 
 Owns: copying TCP streams with half-close, and UDP datagrams with one upstream socket per client. Does not know:
 hostports.py, which binds the socket, and closes it after the relay was cancelled.

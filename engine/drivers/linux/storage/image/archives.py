@@ -2,8 +2,9 @@
 
 Owns the formats: OCI image layout, and Docker's own (`manifest.json`) with old and new member names. A worker splits an
 incoming archive into files; this module decides which of them become blobs, and the rest is deleted. Layers are kept
-exactly as they are in the archive (docs/decisions/0004-blobs-as-received.md). A saved archive is an OCI layout with
-Docker's `manifest.json` and `repositories`, as dockerd writes since version 25, so that any tool can load it.
+exactly as they are in the archive (docs/internals/decisions/0004-blobs-as-received.md). A saved archive is an OCI
+layout with Docker's `manifest.json` and `repositories`, as dockerd writes since version 25, so that any tool can load
+it.
 
 Does not unpack layers, but reports possible layers to speculative_unpack.py.
 """

@@ -5,8 +5,8 @@ layer exists. So the layers of an image can be unpacked concurrently, and two pu
 Directories without an entry in the archive take their attributes from the layers below, as a copy-up of the overlay
 would do.
 
-Durability: see docs/design/storage.md. `sync` makes new layers durable. `possibly_damaged` returns those that a crash
-may have damaged, and `repair` unpacks them again.
+Durability: see docs/internals/design/storage.md. `sync` makes new layers durable. `possibly_damaged` returns those that
+a crash may have damaged, and `repair` unpacks them again.
 """
 
 from __future__ import annotations
