@@ -182,6 +182,7 @@ proto: setup
 serve: setup
 	$(BIN)/ishmaeld
 
+# Regenerates the reference, and builds the site in build/site. A dead link or anchor is an error.
 docs: setup
 	$(BIN)/python -m scripts.reference.actions
 	$(BIN)/python -m scripts.reference.commands
@@ -189,6 +190,7 @@ docs: setup
 	$(BIN)/python -m scripts.reference.lifecycles
 	$(BIN)/python -m scripts.reference.config > docs/reference/config.md
 	$(BIN)/python -m tests.support.rows
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 setup: $(SYSTEM) $(SETUP) $(RUNNER).bin $(VENV)/.compiled
 

@@ -3,6 +3,8 @@ site_description: A container engine that remembers everything
 site_dir: build/site
 strict: true
 exclude_docs: man/
+use_directory_urls: false  # so that build/site/index.html works without a server
+not_in_nav: internals/decisions/0*.md  # their index lists them
 
 theme:
   name: material
@@ -29,3 +31,63 @@ markdown_extensions:
   - pymdownx.superfences
   - toc:
       permalink: true
+
+nav:
+  - Home: index.md
+  - Guides:
+      - operating.md
+      - guides/building.md
+      - guides/monitor.md
+      - guides/auditing.md
+      - guides/following-the-log.md
+      - guides/swarm.md
+      - guides/three-managers.md
+      - guides/swarm-in-trouble.md
+  - Concepts:
+      - Reliability: reliability.md
+      - Performance: performance.md
+  - Reference:
+      - reference/config.md
+      - reference/differences.md
+      - reference/events.md
+      - reference/actions.md
+      - reference/lifecycles.md
+      - reference/glossary.md
+  - Internals:
+      - internals/index.md
+      - internals/design/architecture.md
+      - internals/tutorial.md
+      - Decisions: internals/decisions/index.md
+      - internals/rows.md
+      - Core:
+          - internals/design/log.md
+          - internals/design/api.md
+          - internals/design/recovery.md
+          - internals/design/drift.md
+          - internals/design/replay.md
+          - internals/design/simulation.md
+      - Containers:
+          - internals/design/container.md
+          - internals/design/runtime.md
+          - internals/design/streams.md
+          - internals/design/logging.md
+          - internals/design/resources.md
+          - internals/design/health.md
+          - internals/design/restart.md
+      - Images and networks:
+          - internals/design/images.md
+          - internals/design/storage.md
+          - internals/design/build.md
+          - internals/design/network.md
+          - internals/design/plugins.md
+      - Security:
+          - internals/design/security.md
+          - internals/design/sandbox.md
+          - internals/design/access.md
+          - internals/design/rootless.md
+      - Swarm:
+          - internals/design/cluster.md
+          - internals/design/cluster-log.md
+          - internals/design/services.md
+          - internals/design/overlay.md
+          - internals/design/cluster-volumes.md

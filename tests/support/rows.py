@@ -20,7 +20,7 @@ _NAMED = re.compile(r"\b([A-Z]{3})-(\d\d)((?:(?:, |/)\d\d\b)*)(?:\.\.(\d\d))?")
 HEAD = """# Rows and tests
 
 Which test shows which row of Docker's behaviour. A test names its rows in its docstring; the rows and their titles are
-in [tests/support/rows.txt](../../tests/support/rows.txt). Written by `python -m tests.support.rows`.
+in `tests/support/rows.txt`. Written by `python -m tests.support.rows`.
 
 | row | what | tests |
 |---|---|---|
