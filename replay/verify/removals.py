@@ -89,8 +89,8 @@ def check_complete(missing: Mapping[int, int], find: Find) -> None:
 
 
 def _check_unrecorded(missing: Mapping[int, int], heads: Sequence[int], find: Find, note: Note) -> None:
-    """Check a log from before removals were recorded."""
-    note("the log has no record of its segments, as release 0.1.0 left it: the next start of the engine begins one")
+    """Check a log that has an archive, but no event about it."""
+    note("the log has no record of its segments: the next start of the engine begins one")
     for first, count in missing.items():
         if not count:
             continue

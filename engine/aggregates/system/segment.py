@@ -24,7 +24,7 @@ class SegmentChange(enum.Enum):
         SEALED: It was written.
         THINNED: Events with low retention were removed from it.
         RESTATED: Only its state snapshot was written again.
-        FOUND: It was written before changes were recorded. Events that are missing now were missing then.
+        FOUND: The engine found it at its start, but the log did not record it in that form.
     """
 
     SEALED = "sealed"

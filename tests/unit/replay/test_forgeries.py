@@ -39,7 +39,7 @@ from tests.support.models.counter import CAUSE, SteppingClock
 from tests.support.models.story import JOB, tell
 
 POLICY = Policy(kept_events=5, segment_events=12, low_days=0)
-OLD_LOG = Path(__file__).parent / "logs" / "0.1.0.tar.xz"
+OLD_LOG = Path(__file__).parent / "logs" / "unrecorded-archive.tar.xz"
 OLD_HEAD = (37, "fde05f6f87df1c93afa7664fd2c5f7aab690883aafd1310ff3fa2c1a96ee46ae")
 
 
@@ -341,7 +341,7 @@ def test_the_records_are_events_of_the_chain(log: Path, statement: str) -> None:
 
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
-    """Return a log of release 0.1.0, from whose archive two events were removed."""
+    """Return a log without any record of its archive, from which two events were removed."""
     (tmp_path / "old").mkdir()
     subprocess.run(["tar", "-xf", OLD_LOG, "-C", tmp_path / "old"], check=True)
     return tmp_path / "old"

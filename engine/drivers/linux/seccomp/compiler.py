@@ -4,8 +4,8 @@ The input is the plain OCI form. For each architecture, the program does a binar
 leaves return an action or test arguments. The numbers are in data/syscalls.json. engine/oci/seccomp.py resolves
 Docker's conditions before.
 
-libseccomp is not used, because it took ten times as long (docs/internals/design/runtime.md). SCMP_ACT_NOTIFY needs a
-listener and is refused.
+libseccomp is not used, because it is slower and writes longer programs (docs/internals/design/runtime.md).
+SCMP_ACT_NOTIFY needs a listener and is refused.
 """
 
 from __future__ import annotations
