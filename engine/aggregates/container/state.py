@@ -163,6 +163,10 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     def listed_mounts(self) -> tuple[MountPoint, ...]:
         return tuple(point for point in self.mounts if not point.is_task_file)
 
+    def in_data_root(self, data_root: str) -> ContainerState:
+        """Return this state with the current paths of its volumes."""
+        return replace(self, mounts=tuple(point.in_data_root(data_root) for point in self.mounts))
+
     @property
     def stays_stopped(self) -> bool:
         """Whether a user has asked for the end of this run, by a stop or by a checkpoint."""

@@ -11,6 +11,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from engine.aggregates.values.container.config import Value
+from engine.aggregates.values.container.mounts import volume_mountpoint
 from engine.aggregates.values.swarm.cluster_volume import ClusterVolumeSpec, VolumeSettings
 from engine.aggregates.volume import VolumeState
 from engine.api.http.json_bodies import decode_body, decode_json
@@ -41,7 +42,7 @@ def blueprint(volumes: VolumeOperations, swarm: SwarmAccess, data_root: str) -> 
     routes = Blueprint("volumes", __name__)
 
     def document(state: VolumeState) -> dict[str, object]:
-        return serializers.volume(volumes.decrypted(state), serializers.mountpoint(data_root, state.name))
+        return serializers.volume(volumes.decrypted(state), volume_mountpoint(data_root, state.name))
 
     @routes.get("/volumes")
     async def list_volumes() -> Response:

@@ -47,8 +47,9 @@ def _format_of(api_version: tuple[int, int]) -> int:
 class ContainerRows:
     """The cached rows of one engine's API."""
 
-    def __init__(self, views: Views, *, shows_manifests: bool = True) -> None:
+    def __init__(self, views: Views, data_root: str, *, shows_manifests: bool = True) -> None:
         self._views = views
+        self._data_root = data_root
         self._shows_manifests = shows_manifests
         self._rows: dict[tuple[str, int], _Row] = {}
         self._listings: dict[tuple[bool, int], _Listing] = {}
@@ -103,7 +104,7 @@ class ContainerRows:
     def _head(self, state: ContainerState, api_version: tuple[int, int]) -> bytes:
         """Return everything up to the value of the last key, `Status`."""
         document = summary(
-            state,
+            state.in_data_root(self._data_root),
             now_ns=0,
             image_name=image_name(state, self._views.images),
             networks=self._views.networks,

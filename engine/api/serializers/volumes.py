@@ -25,11 +25,6 @@ class CreateVolumeBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal
     cluster_volume_spec: Mapping[str, Any] | None = None
 
 
-def mountpoint(data_root: str, name: str) -> str:
-    """Return the path of a local volume (docs/internals/design/storage.md), which depends only on its name."""
-    return f"{data_root}/volumes/{name}/_data"
-
-
 def volume(state: VolumeState, mountpoint: str, size: int | None = None) -> dict[str, Any]:
     """Return a local volume, with `UsageData` if its size in bytes is given."""
     document: dict[str, Any] = {

@@ -115,7 +115,7 @@ class ContainerFiles:
             await self._create_volume_directories(state)
         mounts = tuple(
             FilesMount(
-                source=point.source,
+                source=point.in_data_root(self._context.config.data_root).source,
                 destination=point.destination,
                 rw=point.rw,
                 subpath=point.subpath,

@@ -232,7 +232,7 @@ class ContainerPlanner:
         if existing is None:
             drivers, quotas = self._facts.volume_drivers, self._facts.volume_quotas
             check_driver(point.name, point.driver, point.volume_options or {}, drivers, quotas=quotas)
-        return replace(point, source=f"{self._daemon.data_root}/volumes/{point.name}/_data")
+        return point.in_data_root(self._daemon.data_root)
 
     def _attachments(self, host: HostConfig, networking: NetworkingConfig) -> tuple[NetworkAttachment, ...]:
         """Return the requested networks: first that of the network mode, then the others in the given order.

@@ -336,7 +336,8 @@ class StartHandler:
                 await self._paths.ensure(point.source, create=point.create_source)
                 if is_propagation_requested(point, state.host):
                     await self._paths.check_propagation(point.source, point.propagation)
-        return tuple(replace(point, lowers=self._rootfs.lowers(point.layers)) for point in state.mounts)
+        mounts = state.in_data_root(self._context.config.data_root).mounts
+        return tuple(replace(point, lowers=self._rootfs.lowers(point.layers)) for point in mounts)
 
     async def _open_netns(self, state: ContainerState, *, joined: bool) -> Sandboxing:
         """Return the network namespace: a new one, another container's, or the host's."""

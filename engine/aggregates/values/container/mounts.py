@@ -5,8 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.values.ids import ChainID, ImageID
+
+
+def volume_mountpoint(data_root: str, name: str) -> str:
+    """Return the path of a volume on the host (docs/internals/design/storage.md), which depends only on its name."""
+    return f"{data_root}/volumes/{name}/_data"
 
 
 class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -14,7 +20,8 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         type: `bind`, `volume`, `tmpfs` or `image`.
-        source: The path on the host. For a volume its mountpoint, for an image the requested name, for a tmpfs "".
+        source: The path on the host. For an image the requested name, for a tmpfs "". For a volume its mountpoint when
+            the container was created; `in_data_root` gives the current one.
         name: Of the volume.
         driver: Of the volume.
         mode: The options for relabelling and consistency, for inspect.
@@ -52,3 +59,7 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Requested by HostConfig.Mounts (`--mount`), not by `-v`: a missing bind source is an error."""
     is_task_file: bool = False
     """A secret or config. As in moby, it is not listed, copied out, or passed on by `--volumes-from`."""
+
+    def in_data_root(self, data_root: str) -> MountPoint:
+        """Return this mount with its volume's current path, because the data root can be moved or copied."""
+        return replace(self, source=volume_mountpoint(data_root, self.name)) if self.type == "volume" else self

@@ -76,7 +76,9 @@ class _ContainerSerializer:
         self._sizes = sizes
         self._recent_health = recent_health
         self._context = context
-        self._rows = ContainerRows(context.views, shows_manifests=not context.config.classic_store)
+        self._rows = ContainerRows(
+            context.views, context.config.data_root, shows_manifests=not context.config.classic_store
+        )
 
     def unfiltered_listing(self, api_version: ApiVersion, *, include_stopped: bool) -> bytes:
         return self._rows.listing(self._context.clock.now_ns(), api_version, include_stopped=include_stopped)
@@ -111,6 +113,7 @@ class _ContainerSerializer:
         context = self._context
         decrypt = context.vault.decrypt_if_possible
         networks = tuple(attachment.opened(decrypt) for attachment in state.networks)
+        state = state.in_data_root(context.config.data_root)
         state = replace(state, health=self._recent_health(state), networks=networks)
         execs = context.views.execs.of(state.container_id)
         inspection = serializers.inspection(

@@ -12,6 +12,7 @@ from typing import Any
 from quart import Blueprint, Response
 
 from engine.aggregates.image.image import ImageStatus
+from engine.aggregates.values.container.mounts import volume_mountpoint
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
 from engine.api.params import Query
@@ -118,7 +119,7 @@ class DiskUsage:
         items = []
         for state, size in measured:
             row = container_serializers.summary(
-                state,
+                state.in_data_root(self._context.config.data_root),
                 now_ns=self._context.clock.now_ns(),
                 image_name=image_name(state, views.images),
                 networks=views.networks,
@@ -141,7 +142,7 @@ class DiskUsage:
         root = self._context.config.data_root
         decrypt = self._context.vault.decrypt_if_possible
         items = [
-            volume_serializers.volume(state.opened(decrypt), volume_serializers.mountpoint(root, state.name), size)
+            volume_serializers.volume(state.opened(decrypt), volume_mountpoint(root, state.name), size)
             for state, size in measured
         ]
         usage = {

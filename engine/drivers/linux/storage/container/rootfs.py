@@ -99,13 +99,15 @@ class LinuxRootFilesystems(Roots):
         return await archived_diff(self._layout, self._workers, self._limiter, fields, claim)
 
     def _layer_fields(self, container_id: ContainerID) -> dict[str, object]:
-        return diff_fields(self._layout.container(container_id))
+        return diff_fields(self._layout, container_id)
 
 
-def diff_fields(directory: str) -> dict[str, object]:
-    """Describe the read-write layer in a container's directory for tasks/diffing.py. Raises DriverError."""
+def diff_fields(layout: DataRootLayout, container_id: ContainerID) -> dict[str, object]:
+    """Describe a container's read-write layer for tasks/diffing.py. Raises DriverError."""
+    directory = layout.container(container_id)
     with as_driver_error("read rootfs"), open(f"{directory}/lowers") as file:
-        lowers = file.read().split("\n")
+        # The data root may have been moved since these paths were written.
+        lowers = [f"{layout.layers}/{path.rpartition('/layers/')[2]}" for path in file.read().split("\n")]
     return {"upper": Bind(f"{directory}/upper", follow_links=False), "lowers": [Bind(lower) for lower in lowers]}
 
 

@@ -72,7 +72,7 @@ class VfsRootFilesystems(Roots):
             self._layout.discard(temporary)
 
     def _fields(self, container_id: ContainerID) -> dict[str, object]:
-        return {**diff_fields(self._layout.container(container_id)), "is_full_tree": True}
+        return {**diff_fields(self._layout, container_id), "is_full_tree": True}
 
 
 def _new_root_directory(layout: DataRootLayout, lowers: Sequence[str]) -> str:
