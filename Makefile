@@ -166,6 +166,11 @@ install uninstall: setup
 package: setup
 	$(BIN)/python -m scripts.package deb --python "$(FOR_PYTHON)"
 
+# Keeps a data root of this version for the tests of upgrades (docs/internals/releasing.md).
+.PHONY: release-root
+release-root: setup tools
+	$(BIN)/python -m tests.e2e.daemon.roots
+
 # The life of a package in two guests with Debian 13: installation, a boot, an upgrade under load, removal.
 guest-package: setup tools
 	ENGINE_VM=$(ENGINE_VM) scripts/package-trial.sh

@@ -1,7 +1,6 @@
-"""This engine can open the data root of release 0.1.0: its log, archive, views, keys, images and containers.
+"""This engine can open the data root of every release: its log, archive, views, keys, images, containers and swarm.
 
-roots/0.1.0.tar.xz is the data root of an engine of that release: an imported image with a program that prints `hello`
-and exits with 3, a container that ran it, one that never started, a network and a volume.
+roots/__main__.py says what such a root contains.
 """
 
 from __future__ import annotations
@@ -15,15 +14,16 @@ import pytest
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
-ROOT = Path(__file__).parent / "roots" / "0.1.0.tar.xz"
+ROOTS = sorted((Path(__file__).parent / "roots").glob("*.tar.xz"))
 
 
-@pytest.fixture(scope="module")
-def engine() -> Iterator[Engine]:
+@pytest.fixture(scope="module", params=ROOTS, ids=lambda root: root.name.removesuffix(".tar.xz"))
+def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
     engine = Engine()
     try:
         engine.data_root.mkdir(parents=True)
-        subprocess.run(["tar", "--numeric-owner", "-xJf", str(ROOT), "-C", str(engine.data_root)], check=True)
+        subprocess.run(["tar", "--numeric-owner", "-xJf", request.param, "-C", engine.data_root], check=True)
+        engine.add_uplink()
         engine.start()
         yield engine
     except BaseException:
@@ -59,3 +59,11 @@ def test_its_history_is_explained_and_verified(engine: Engine) -> None:
     assert "created as 'greeter' from hello:1" in engine.replay("why", "--all", "greeter").stdout
     verified = engine.replay("verify")
     assert (verified.returncode, verified.stdout.partition(":")[0]) == (0, "whole"), verified.stdout + verified.stderr
+
+
+def test_its_swarm_runs_tasks(engine: Engine) -> None:
+    engine.wait_for(lambda: engine.cli("node", "ls", "--format", "{{.Status}}", check=False).stdout == "Ready\n")
+    assert engine.out("secret", "ls", "--format", "{{.Name}}") == "token"
+    assert "a setting" in engine.out("config", "inspect", "--pretty", "settings")
+    engine.cli("service", "scale", "--detach", "greeters=1")
+    engine.wait_for(lambda: "non-zero exit (3)" in engine.out("service", "ps", "--no-trunc", "greeters"))
