@@ -43,6 +43,7 @@ FILES = {
     "share/man/man1/replay.1": "docs/man/replay.1",
     "share/man/man8/ishmaeld.8": "docs/man/ishmaeld.8",
     "share/doc/ishmael/copyright": "LICENSE",
+    "share/doc/ishmael/NOTICE": "NOTICE",
     "share/doc/ishmael/operating.md": "docs/operating.md",
     "share/doc/ishmael/grafana.json": "deploy/grafana.json",
 }
@@ -75,7 +76,7 @@ def build_wheel(scratch: Path) -> Path:
     source = scratch / "source"
     for name in ("engine", "replay"):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "README.md", "LICENSE", "NOTICE"):
         shutil.copy(ROOT / name, source)
     # The compiled runner ties the wheel to this kind of processor.
     platform = f"--config-settings=--build-option=--plat-name=linux_{os.uname().machine}"
@@ -126,9 +127,17 @@ def deb(scratch: Path, output: Path, python: str, versions: Sequence[str]) -> No
     architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
     for version in versions:
         values = {"VERSION": f"{version}+py{python}", "ARCHITECTURE": architecture, "PYTHON": python}
+        values["MAINTAINER"] = _packager()
         for source in (ROOT / "deploy/debian").iterdir():
             _copy(source, tree / "DEBIAN" / source.name, values)
         subprocess.run(["dpkg-deb", "--root-owner-group", "-Zzstd", "--build", tree, output], check=True)
+
+
+def _packager() -> str:
+    """Return who builds the package, from the variables that Debian's own tools read."""
+    name = os.environ.get("DEBFULLNAME", "Ishmael contributors")
+    address = os.environ.get("DEBEMAIL")
+    return f"{name} <{address}>" if address else name
 
 
 def _compile(folder: Path, python: str, installed_as: str) -> None:
