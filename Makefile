@@ -197,6 +197,10 @@ docs: setup
 	$(BIN)/python -m tests.support.rows
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
+# The only step of the set-up that needs root.
+.PHONY: system-packages
+system-packages: $(SYSTEM)
+
 setup: $(SYSTEM) $(SETUP) $(RUNNER).bin $(VENV)/.compiled
 
 # Where Python may not write bytecode (PYTHONDONTWRITEBYTECODE, another user), every start would take twice as long.

@@ -59,6 +59,7 @@ nav:
       - internals/tutorial.md
       - Decisions: internals/decisions/index.md
       - internals/rows.md
+      - internals/releasing.md
       - Core:
           - internals/design/log.md
           - internals/design/api.md

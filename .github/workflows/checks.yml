@@ -1,0 +1,49 @@
+name: Checks
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  lint:
+    name: Lint, types and quick tests
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install the system packages
+        run: sudo make system-packages
+      - run: sudo chown -R "$USER" .tools
+      - run: make check quick
+
+  test:
+    name: Tests on Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.13"]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        id: python
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Prepare the host
+        # Rootless engines need user namespaces and a checkout that other users can read.
+        run: |
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+          chmod o+x "$HOME"
+      - run: sudo make test PYTHON="$INTERPRETER"
+        env:
+          INTERPRETER: ${{ steps.python.outputs.python-path }}

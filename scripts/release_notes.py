@@ -1,0 +1,39 @@
+"""Prints the changelog's section for a release: `python -m scripts.release_notes v0.1.0`."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from pathlib import Path
+
+from engine.version import ENGINE_VERSION
+
+CHANGELOG = Path(__file__).parents[1] / "CHANGELOG.md"
+
+
+def release_notes(tag: str) -> str:
+    """Return the text below the heading `## VERSION (DATE)`.
+
+    Raises:
+        ValueError: If the tag does not name the engine's version, or the changelog has no such heading.
+    """
+    if tag != f"v{ENGINE_VERSION}":
+        raise ValueError(f"the tag is {tag}, but engine/version.py says {ENGINE_VERSION}")
+    heading = rf"^## {re.escape(ENGINE_VERSION)} \(\d{{4}}-\d\d-\d\d\)$"
+    section = re.search(rf"{heading}(.*?)(?=^## |\Z)", CHANGELOG.read_text(), re.MULTILINE | re.DOTALL)
+    if section is None:
+        raise ValueError(f"CHANGELOG.md has no dated section for {ENGINE_VERSION}")
+    return section[1].strip()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("tag")
+    try:
+        print(release_notes(parser.parse_args().tag))
+    except ValueError as error:
+        raise SystemExit(str(error)) from error
+
+
+if __name__ == "__main__":
+    main()
