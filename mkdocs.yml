@@ -51,6 +51,7 @@ nav:
       - reference/differences.md
       - reference/events.md
       - reference/actions.md
+      - reference/api-extensions.md
       - reference/lifecycles.md
       - reference/glossary.md
   - Internals:

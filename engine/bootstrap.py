@@ -46,6 +46,7 @@ from engine.drivers.linux.host import apparmor, user_namespaces
 from engine.drivers.linux.host.cgroups import HostFacts as CgroupFacts
 from engine.drivers.linux.host.cgroups import discover
 from engine.drivers.linux.host.devices import LinuxHostDevices
+from engine.drivers.linux.host.explainer import ReplayExplainer
 from engine.drivers.linux.host.inotify import watches
 from engine.drivers.linux.host.process_table import ProcessTable
 from engine.drivers.linux.host.selinux import usual_labels
@@ -365,6 +366,7 @@ def _drivers(
         inspectors=(networking.inspector, LinuxMountInspector(config.data_root, config.exec_root, volumes)),
         watching_inspector=networking.inspector,
         process_table=ProcessTable(),
+        explainer=ReplayExplainer(config.data_root),
         registry=registry,
         plugins=plugins,
         plugin_files=LinuxPluginFiles(storage.layout, storage.workers, config.exec_root),

@@ -32,6 +32,8 @@ OWN_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 HOME = "lib/ishmael"
 UNPACKED = f"{HOME}/unpacked"
 """Where a build is laid out. An upgrade of the package replaces these files, so nothing runs from here."""
+CLI_PLUGINS = "libexec/docker/cli-plugins"
+"""The docker CLI looks here, below /usr and /usr/local."""
 FILES = {
     f"{HOME}/lifecycle": "deploy/lifecycle",
     "lib/systemd/system/ishmael.service": "deploy/ishmael.service",
@@ -88,17 +90,23 @@ def lay_out_files(tree: Path, prefix: str, python: str, build: str) -> Path:
     """Write all files but the Python packages into `tree`, which will be `prefix`. Returns the folder for those."""
     for target, source in FILES.items():
         _copy(ROOT / source, tree / target, {"PREFIX": prefix})
-    (tree / "bin").mkdir(exist_ok=True)
     interpreter = f"{prefix}/{HOME}/versions/{build}/bin/python"
     for command, entry in PROJECT["scripts"].items():
         module, _, function = entry.partition(":")
         text = f"#!{interpreter} -I\nfrom {module} import {function}\n\nraise SystemExit({function}())\n"
         _write(tree / UNPACKED / "bin" / command, text, 0o755)
-        (tree / "bin" / command).symlink_to(f"{prefix}/{HOME}/current/bin/{command}")
+        link = tree / _link_of(command)
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(f"{prefix}/{HOME}/current/bin/{command}")
     _write(tree / UNPACKED / "build", f"{build}\n", 0o644)
     _write(tree / UNPACKED / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n", 0o644)
     (tree / UNPACKED / "bin/python").symlink_to(f"/usr/bin/python{python}")
     return tree / UNPACKED / f"lib/python{python}/site-packages"
+
+
+def _link_of(command: str) -> str:
+    """Return where a command is found, below the prefix."""
+    return f"{CLI_PLUGINS if command.startswith('docker-') else 'bin'}/{command}"
 
 
 def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> str:
@@ -183,7 +191,7 @@ def uninstall(prefix: str, destination: str) -> None:
     target = Path(destination + prefix)
     if not destination and (target / HOME).exists():
         subprocess.run([target / HOME / "lifecycle", "removing"], check=True)
-    for name in (*FILES, *(f"bin/{command}" for command in PROJECT["scripts"])):
+    for name in (*FILES, *map(_link_of, PROJECT["scripts"])):
         (target / name).unlink(missing_ok=True)
     for name in (HOME, "share/doc/ishmael"):
         shutil.rmtree(target / name, ignore_errors=True)

@@ -19,6 +19,7 @@ _IRREGULAR = {
     "GET info": "system.info",
     "GET events": "system.events",
     "GET health": "system.health",
+    "GET why": "system.why",
     "POST auth": "system.login",
     "POST commit": "container.commit",
     "GET containers/archive": "container.copy-from",

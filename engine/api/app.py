@@ -29,7 +29,7 @@ from engine.api.routes.container import (
 )
 from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.swarm import nodes, secrets, services, swarm
-from engine.api.routes.system import diagnosis, disk_usage, drift, events, info
+from engine.api.routes.system import diagnosis, disk_usage, drift, events, info, why
 from engine.config.daemon import DaemonConfig
 from engine.operations.context import EngineContext
 from engine.operations.network.lifecycle import NetworkOperations
@@ -61,6 +61,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         diagnosis.blueprint(context, settings, backends.conditions),
         disk_usage.blueprint(context, backends.sizes, backends.builder),
         drift.blueprint(backends.drift),
+        why.blueprint(context.drivers.explainer),
         lifecycle.blueprint(backends.containers, backends.checkpoints, backends.refusals, settings, backends.nursery),
         inspect.blueprint(context, settings, backends.sizes, backends.recent_health),
         update.blueprint(backends.containers, settings),

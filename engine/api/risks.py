@@ -60,7 +60,7 @@ GROUPS = (
         "They show environments, arguments and options.",
     ),
     ActionGroup(Risk.SECRETS, "container.top-options", "Options of `ps` show environments, also of other processes."),
-    ActionGroup(Risk.SECRETS, "container.logs service.logs task.logs", "They show what programs print."),
+    ActionGroup(Risk.SECRETS, "container.logs service.logs task.logs system.why", "They show what programs print."),
     ActionGroup(
         Risk.SECRETS,
         "container.copy-from container.export config.inspect config.list",

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from argparse import Namespace
+from argparse import SUPPRESS, Namespace
 from operator import attrgetter
 from typing import Any
 
@@ -58,6 +58,7 @@ def add(commands: Commands) -> None:
     parser.add_argument("object", nargs="?", default="", metavar="OBJECT", help=help_)
     parser.add_argument("-a", "--all", action="store_true", help="also print all its events")
     parser.add_argument("--since", metavar="MOMENT", default="", help="without an object: list the failures since then")
+    parser.add_argument("--for-docker", action="store_true", help=SUPPRESS)  # The engine runs this for `docker why`.
     summary = "why a build did steps again: the last one, or one by its id or its image's name"
     rebuilt = commands.add(
         "why-rebuilt", summary, run=_why_rebuilt, examples="why-rebuilt\nwhy-rebuilt app:v2 'pip install'"
@@ -141,7 +142,12 @@ def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tupl
     # With the user's own argument, because the object's name may belong to another one by now.
     command = f"replay why --all {shlex.quote(arguments.object)}"
     facts = tuple((name, command if text.startswith("replay why --all ") else text) for name, text in facts)
-    return tuple((name, program + text.removeprefix("replay ") if name == "more" else text) for name, text in facts)
+
+    def runnable(hint: str) -> str:
+        is_plugin = arguments.for_docker and hint.startswith("replay why ")
+        return ("docker " if is_plugin else program) + hint.removeprefix("replay ")
+
+    return tuple((name, runnable(text) if name == "more" else text) for name, text in facts)
 
 
 def _what_went_wrong(invocation: Invocation) -> int:

@@ -19,10 +19,12 @@ EXCEPTIONS = {
     f"{LINUX}.host.apparmor": "loads the engine's own profile",
     f"{LINUX}.diagnostics.facts": "asks a configured OCI runtime for its features",
     f"{LINUX}.host.process_table": "`ps` must see the host's processes",
+    f"{LINUX}.host.explainer": "`replay why` reads the engine's own log",
     f"{LINUX}.host.rootless": "runs the engine again in a user namespace",
     f"{LINUX}.host.user_namespaces": "adds the user for userns-remap, and creates namespaces",
     "engine.drivers.plugins.nri": "starts plugins that the administrator has installed",
     "engine.eventlog.archive.archiver": "compresses the engine's own log",
+    "engine.cli_plugins.client": "a client, which connects through the user's docker CLI",
     "engine.cli.restore": "syncs a restored backup",
     "replay.verify.segments": "verifies the engine's own log on several processors",
 }

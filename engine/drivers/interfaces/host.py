@@ -107,3 +107,31 @@ class ProcessTable(Protocol):
             DriverError: `ps` refuses the arguments, or they omit the PID column.
         """
         ...
+
+
+class Question(msgspec.Struct, frozen=True, kw_only=True):
+    """The arguments of `replay why`.
+
+    Attributes:
+        subject: The name or id of an object; "" asks for recent failures.
+        since: A moment in `replay`'s syntax, or "".
+        time_zone: A value for TZ, or "" for the engine's own.
+    """
+
+    subject: str = ""
+    since: str = ""
+    with_events: bool = False
+    as_json: bool = False
+    time_zone: str = ""
+
+
+class Explainer(Protocol):
+    """Explains objects and failures from the engine's log."""
+
+    async def why(self, question: Question) -> bytes:
+        """Return the answer in UTF-8.
+
+        Raises:
+            DriverError: NOT_FOUND for an unknown object, INVALID for a question that cannot be answered.
+        """
+        ...

@@ -142,6 +142,9 @@ def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Pa
     assert "\npytest==" not in package.runtime_lock()
     package.lay_out_files(tmp_path / "opt", "/opt", package.OWN_PYTHON, "1")
     assert "ExecStart=/opt/bin/ishmaeld" in (tmp_path / "opt/lib/systemd/system/ishmael.service").read_text()
+    assert (tmp_path / "opt/libexec/docker/cli-plugins/docker-why").readlink().parent == Path(
+        "/opt/lib/ishmael/current/bin"
+    )
     package.uninstall("/opt", str(tmp_path))
     assert all(path.is_dir() for path in (tmp_path / "opt").rglob("*"))
 
@@ -164,7 +167,7 @@ def test_a_process_keeps_its_build_through_upgrades(tmp_path: Path) -> None:
     home = tmp_path / package.HOME
 
     def install(build: str, dry_run_status: int = 0) -> int:
-        for replaced in (tmp_path / package.UNPACKED, tmp_path / "bin"):
+        for replaced in (tmp_path / package.UNPACKED, tmp_path / "bin", tmp_path / "libexec"):
             shutil.rmtree(replaced, ignore_errors=True)
         engine = package.lay_out_files(tmp_path, str(tmp_path), package.OWN_PYTHON, build) / "engine"
         engine.mkdir(parents=True)

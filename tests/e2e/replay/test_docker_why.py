@@ -1,0 +1,61 @@
+"""`docker why`, and with it what all plugins of the CLI share: metadata, help, completion, contexts."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+
+import pytest
+
+from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.engine import Engine
+from tests.support.servers.registry import tool
+
+
+@pytest.fixture(autouse=True)
+def plugins(engine: Engine) -> None:
+    install_cli_plugins(engine)
+
+
+def test_it_explains_an_exit_in_the_time_zone_of_the_user(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine.cli("run", "--name", "job", "busybox", "sh", "-c", "echo out of cheese; exit 3", check=False)
+    monkeypatch.setenv("TZ", "XYZ-3")
+    answer = engine.out("why", "job")
+    assert "code 3" in answer and "out of cheese" in answer and " XYZ" in answer
+    assert "docker why --all job" in answer
+    assert json.loads(engine.out("why", "--json", "job"))["failure"] is True
+    assert "job" in engine.out("why")
+
+
+def test_errors_are_those_of_the_engine(engine: Engine) -> None:
+    missing = engine.cli("why", "nothing", check=False)
+    assert (missing.returncode, missing.stdout) == (1, "")
+    assert missing.stderr.startswith("Error response from daemon: ") and "nothing" in missing.stderr
+    assert engine.request("GET", "/why?object=--log=/etc/shadow")[0] == 404
+    assert engine.request("GET", "/why?since=never")[0] == 400
+    for zone in ("/etc/shadow", "a/../../etc/shadow"):
+        assert engine.request("GET", f"/why?tz={zone}")[0] == 400
+
+
+def test_it_reaches_the_engine_that_the_cli_has_chosen(engine: Engine) -> None:
+    engine.cli("context", "create", "why", "--docker", f"host={engine.host}")
+    environment = {name: value for name, value in engine.environment.items() if name != "DOCKER_HOST"}
+
+    def docker(*arguments: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run([tool("docker"), *arguments], env=environment, capture_output=True, text=True)
+
+    assert "bridge" in docker("--context", "why", "why", "bridge").stdout
+    unreachable = docker("-H", f"unix://{engine.root}/none.sock", "why")
+    assert unreachable.returncode == 1
+    assert "none.sock" in unreachable.stderr and "Traceback" not in unreachable.stderr
+
+
+def test_the_cli_has_its_help_and_completes_it(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", os.path.dirname(tool("docker")), prepend=":")
+    assert "Explain the state of a container" in engine.out("--help")
+    assert engine.out("help", "why") == engine.out("why", "--help")
+    assert "usage: docker why" in engine.out("why", "--help")
+    engine.cli("create", "--name", "web", "busybox")
+    assert engine.out("__complete", "why", "-a", "w").split() == ["web", ":4"]
+    assert engine.out("__complete", "why", "--s").split() == ["--since", ":4"]

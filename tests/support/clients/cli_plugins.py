@@ -1,0 +1,24 @@
+"""Installs the engine's plugins of the docker CLI for an engine under test."""
+
+from __future__ import annotations
+
+import sys
+import tomllib
+from pathlib import Path
+
+from tests.support.engine import ROOT, Engine
+
+
+def install_cli_plugins(engine: Engine) -> None:
+    """Make `docker why` and the others available to `engine.cli`.
+
+    It is not the default, because `docker info` and `docker help` start every plugin.
+    """
+    folder = Path(engine.environment["DOCKER_CONFIG"]) / "cli-plugins"
+    folder.mkdir(exist_ok=True)
+    for command, entry in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].items():
+        if command.startswith("docker-"):
+            module, _, function = entry.partition(":")
+            program = f"#!{sys.executable}\nfrom {module} import {function}\nraise SystemExit({function}())\n"
+            (folder / command).write_text(program)
+            (folder / command).chmod(0o755)
