@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import base64
 import json
-import os
 import re
 import socket
-import subprocess
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -16,10 +14,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.engine import Engine, running_engine
+from tests.support.guides import Guide
 from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
 from tests.support.plugins.servers import Stub, connected, exchange
-from tests.support.servers.registry import running_registry, tool
+from tests.support.servers.registry import running_registry
 from tests.support.services import HEALTHY, ask, container, create, leftovers, remove_all, running, tasks
 
 pytestmark = pytest.mark.root
@@ -334,12 +333,9 @@ def test_a_node_that_leaves_keeps_nothing_but_its_plain_containers(node: Engine)
 
 def test_the_page_for_users_works_as_it_is_written(node: Engine, tmp_path: Path) -> None:
     """SWM-27."""
-    page = (Path(__file__).parents[3] / "docs/guides/swarm.md").read_text()
-    script = "\n".join(re.findall(r"```sh\n(.*?)```", page, re.DOTALL))
-    environment = {**node.environment, "PATH": f"{Path(tool('docker')).parent}:{os.environ['PATH']}", "no_proxy": "*"}
     node.cli("swarm", "leave", "--force")
-    with standing_in(node.name):
-        output = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, env=environment, text=True, timeout=120)
+    with Guide("guides/swarm.md", tmp_path) as guide:
+        output = guide.run(node)
     assert "good morning" in output
     assert "| serving" in output
     node.cli("swarm", "init")

@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.support.guides import Guide
 from tests.support.processes import everybody
-from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
-ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs/guides/three-managers.md"
 NAMESPACES = ("host1", "host2", "host3", "switch")
 
 
@@ -41,20 +37,10 @@ def folder() -> Iterator[Path]:
 
 def test_the_page_works_as_it_is_written(folder: Path) -> None:
     """SWM-01, SWM-02, SWM-19."""
-    script = "\n".join(re.findall(r"```sh\n(.*?)```", PAGE.read_text(), re.DOTALL))
-    path = f"{Path(sys.executable).parent}:{Path(tool('docker')).parent}:{os.environ['PATH']}"
-    environment = {**os.environ, "TMPDIR": str(folder), "DOCKER_CONFIG": str(folder), "PATH": path}
-    done = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", script],
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=240,
-        check=False,
-    )
-    assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
-    assert "now a manager" in done.stdout
-    assert done.stdout.count("joined a swarm as a manager") == 2
-    assert "both logs are the same" in done.stdout
-    assert "It went on alone" in done.stdout
+    with Guide("guides/three-managers.md", folder) as guide:
+        output = guide.run(None, TMPDIR=str(folder), DOCKER_CONFIG=str(folder))
+    assert "now a manager" in output
+    assert output.count("joined a swarm as a manager") == 2
+    assert "both logs are the same" in output
+    assert "It went on alone" in output
     assert list(folder.glob("tmp.*")) == []

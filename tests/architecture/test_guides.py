@@ -1,0 +1,66 @@
+"""Every command in the pages for users is run by a test, or is marked and has valid options."""
+
+from __future__ import annotations
+
+import functools
+import re
+import shlex
+from collections.abc import Iterator
+from itertools import takewhile
+from pathlib import Path
+
+import pytest
+
+from engine.cli import main, subcommands
+from engine.config import options
+from replay.cli.main import parser as replay_parser
+from tests.support.engine import ROOT
+from tests.support.guides import DOCS, missing_line, read_steps
+
+PAGES = sorted(
+    str(path.relative_to(DOCS)) for kind in ("getting-started", "guides") for path in DOCS.glob(f"{kind}/*.md")
+)
+
+
+@functools.cache
+def followed_pages() -> set[str]:
+    sources = (path.read_text() for path in (ROOT / "tests").rglob("*.py"))
+    return {page for source in sources for page in re.findall(r'\bGuide\(\s*"([^"]+)"', source)}
+
+
+def own_commands(script: str) -> Iterator[list[str]]:
+    """Yield the calls of `ishmaeld` and `replay` that begin a line, without redirections and pipes."""
+    for line in re.findall(r"(?m)^(?:sudo )?((?:ishmaeld|replay) .*)", script.replace("\\\n", " ")):
+        yield list(takewhile(lambda word: word[0] not in "|&<>", shlex.split(line, comments=True)))
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_commands_are_run_or_marked(page: str) -> None:
+    unmarked = [step.text for step in read_steps(DOCS / page) if step.is_run and not step.file]
+    assert page in followed_pages() or not unmarked, "see tests/support/guides.py"
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_what_is_not_run_has_valid_options(page: str, tmp_path: Path) -> None:
+    for step in read_steps(DOCS / page):
+        if step.file.endswith("ishmael/daemon.json"):
+            (tmp_path / "daemon.json").write_text(step.text)
+            assert main.main(["--validate", f"--config-file={tmp_path}/daemon.json"]) == 0, step.text
+        for program, *arguments in own_commands("" if step.is_run or step.file else step.text):
+            if program == "replay":
+                replay_parser().parse_args(arguments)
+            else:
+                (options.parser() if arguments[0].startswith("-") else subcommands.parser()).parse_args(arguments)
+
+
+@pytest.mark.parametrize(
+    ("shown", "missing"),
+    [
+        ("web   exited (137) at 03:12\n...\nimage 4f5e2a01bc9d", ""),
+        ("web exited ...", ""),
+        ("web exited", "web exited"),
+        ("image 4f5e2a01bc9d\nweb ...", "web ..."),
+    ],
+)
+def test_output_is_compared_without_numbers_and_ids(shown: str, missing: str) -> None:
+    assert missing_line(shown, "web exited (1) at 14:00\nmore\nimage abcdefabcdef\n") == missing
