@@ -75,6 +75,7 @@ def runtime_lock() -> str:
 
 def build_wheel(scratch: Path) -> Path:
     """Build from a copy, because setuptools would add the stale files of an earlier build."""
+    _progress(f"Building the wheel of Ishmael {ENGINE_VERSION}")
     source = scratch / "source"
     for name in ("engine", "replay"):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
@@ -115,6 +116,7 @@ def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> str:
     build = f"{ENGINE_VERSION}-{digest[:12]}"
     packages, lock = lay_out_files(tree, prefix, python, build), wheel.with_name("runtime.lock")
     lock.write_text(runtime_lock())
+    _progress(f"Collecting the locked libraries for Python {python}")
     target = ("install", "--no-compile", "--target", packages, "--python-version", python, "--only-binary=:all:")
     _pip(*target, "--require-hashes", "-r", lock)
     _pip(*target, wheel)
@@ -131,13 +133,14 @@ def deb(scratch: Path, output: Path, python: str, versions: Sequence[str]) -> No
     build = _lay_out(tree / "usr", "/usr", python, wheel)
     _compile(tree / "usr" / UNPACKED, python, f"/usr/{HOME}/versions/{build}")
     output.mkdir(parents=True, exist_ok=True)
-    print(shutil.copy(wheel, output), flush=True)
+    _progress(f"Wrote {shutil.copy(wheel, output)}")
     architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
     for version in versions:
         values = {"VERSION": f"{version}+py{python}", "ARCHITECTURE": architecture, "PYTHON": python}
         values["MAINTAINER"] = _packager()
         for source in (ROOT / "deploy/debian").iterdir():
             _copy(source, tree / "DEBIAN" / source.name, values)
+        _progress("Compressing the Debian package")
         subprocess.run(["dpkg-deb", "--root-owner-group", "-Zzstd", "--build", tree, output], check=True)
 
 
@@ -150,6 +153,7 @@ def _packager() -> str:
 
 def _compile(folder: Path, python: str, installed_as: str) -> None:
     """Add the bytecode if this machine has that Python, and the file that says so to deploy/lifecycle."""
+    _progress("Compiling bytecode")
     interpreter = sys.executable if python == OWN_PYTHON else shutil.which(f"python{python}")
     arguments = ["-m", "compileall", "-q", "-d", installed_as, str(folder)]
     # pyenv has every version on PATH, but runs only the chosen one.
@@ -165,6 +169,7 @@ def install(scratch: Path, prefix: str, destination: str) -> None:
     tree, target = scratch / "tree", Path(destination + prefix)
     build = _lay_out(tree, prefix, OWN_PYTHON, build_wheel(scratch))
     _compile(tree / UNPACKED, OWN_PYTHON, f"{prefix}/{HOME}/versions/{build}")
+    _progress(f"Installing into {target}")
     home = target / HOME
     is_upgrade = (home / "current").exists()
     shutil.rmtree(target / UNPACKED, ignore_errors=True)
@@ -184,6 +189,7 @@ def install(scratch: Path, prefix: str, destination: str) -> None:
             _copy(source, path, {})
     if not destination:
         subprocess.run([home / "lifecycle", "upgraded" if is_upgrade else "installed"], check=True)
+    _progress(f"Installed Ishmael {ENGINE_VERSION}")
 
 
 def uninstall(prefix: str, destination: str) -> None:
@@ -195,6 +201,10 @@ def uninstall(prefix: str, destination: str) -> None:
         (target / name).unlink(missing_ok=True)
     for name in (HOME, "share/doc/ishmael"):
         shutil.rmtree(target / name, ignore_errors=True)
+
+
+def _progress(step: str) -> None:
+    print(step, flush=True)
 
 
 def _pip(verb: str, *arguments: str | Path) -> None:
