@@ -5,6 +5,8 @@ strict: true
 exclude_docs: man/
 use_directory_urls: false  # so that build/site/index.html works without a server
 not_in_nav: internals/decisions/0*.md  # their index lists them
+hooks: [scripts/reference/site_hooks.py]
+extra_css: [site.css]
 
 theme:
   name: material
@@ -44,14 +46,20 @@ nav:
       - guides/three-managers.md
       - guides/swarm-in-trouble.md
   - Concepts:
+      - concepts/log.md
+      - concepts/recovery.md
+      - concepts/processes.md
       - Reliability: reliability.md
       - Performance: performance.md
   - Reference:
+      - reference/ishmaeld.md
+      - reference/replay.md
       - reference/config.md
+      - reference/api-extensions.md
       - reference/differences.md
+      - reference/stability.md
       - reference/events.md
       - reference/actions.md
-      - reference/api-extensions.md
       - reference/lifecycles.md
       - reference/glossary.md
   - Internals:

@@ -2,12 +2,29 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+
+from scripts.outline import outline
 
 ROOT = Path(__file__).parents[2]
 DECISIONS = ROOT / "docs/internals/decisions"
+SOURCE_FOLDERS = ("benchmarks", "deploy", "docs", "engine", "replay", "scripts", "tests")
+SOURCE_PATH = re.compile(rf"(?<![\w/.-])(?:{'|'.join(SOURCE_FOLDERS)})/(?!output\b)[\w./-]+(?![\w./*<-])")
+"""A path from the repository's root, without wildcards. tests/output exists only after a run."""
+OTHER_DOCKER_ROUTES = {
+    "GET /containers/*/checkpoints",
+    "POST /containers/*/checkpoints",
+    "DELETE /containers/*/checkpoints/*",
+    "GET /images/*/attestations",
+    "GET /networks/",
+    "POST /build/cancel",
+    "POST /grpc",
+}
+"""dockerd serves these, but the specification of API 1.53 does not have them."""
 
 
 def test_the_site_builds_without_dead_links_or_unlisted_pages(tmp_path: Path) -> None:
@@ -21,3 +38,58 @@ def test_the_index_of_decisions_lists_every_record_by_its_title() -> None:
     for record in DECISIONS.glob("0*.md"):
         number, title = record.read_text().splitlines()[0].removeprefix("# ").split(". ", 1)
         assert f"| {number} | [{title}]({record.name}) |" in index
+
+
+def pages() -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each page but the tutorial, whose reader creates the files that it names."""
+    for page in (*ROOT.glob("*.md"), ROOT / "tests/README.md", *(ROOT / "docs").rglob("*.md")):
+        if page.name != "tutorial.md":
+            yield str(page.relative_to(ROOT)), page.read_text()
+
+
+def test_the_paths_that_pages_name_exist() -> None:
+    missing = [
+        (page, path)
+        for page, text in pages()
+        for path in SOURCE_PATH.findall(text)
+        if not (ROOT / path.rstrip(".")).exists()
+    ]
+    assert missing == []
+
+
+def test_the_modules_that_design_pages_name_exist() -> None:
+    """These pages leave out the beginning of a path."""
+    modules = [str(path) for folder in SOURCE_FOLDERS for path in (ROOT / folder).rglob("*.py")]
+    missing = [
+        (page, name)
+        for page, text in pages()
+        if page.startswith("docs/internals/design/")
+        for name in re.findall(r"`(?:\.\.\./)?(\w[\w/]*\.py)`", text)
+        if not any(module.endswith(f"/{name}") for module in modules)
+    ]
+    assert missing == []
+
+
+def test_every_promise_names_tests_that_exist() -> None:
+    promises = (ROOT / "docs/reliability.md").read_text().split("\n### ")[1:]
+    assert promises
+    for promise in promises:
+        tests = re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", promise)
+        assert tests, promise
+        for path, name in tests:
+            assert f"def {name}(" in (ROOT / path).read_text(), f"{path} has no {name}"
+
+
+def test_the_page_of_extensions_lists_the_routes_that_docker_lacks() -> None:
+    def normalized(request: str) -> str:
+        return re.sub(r"<[^>]*>|\{[^}]*\}|(?<=/)[A-Z]+\b", "*", request)
+
+    served = {
+        normalized(f"{method} {rule.rule}")
+        for rule in outline().url_map.iter_rules()
+        for method in (rule.methods or set()) - {"HEAD", "OPTIONS"}
+    }
+    specified = set(map(normalized, (ROOT / "tests/unit/api/paths-v1.53.txt").read_text().splitlines()))
+    page = (ROOT / "docs/reference/api-extensions.md").read_text()
+    listed = set(map(normalized, re.findall(r"`([A-Z]+ /[^`?]+)", page)))
+    assert listed - specified == served - specified - OTHER_DOCKER_ROUTES

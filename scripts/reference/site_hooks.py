@@ -1,0 +1,13 @@
+"""Hooks for MkDocs."""
+
+from __future__ import annotations
+
+import re
+
+
+def on_page_markdown(markdown: str, **_: object) -> str:
+    """Leave out Mermaid diagrams, which only a forge draws.
+
+    The theme would load a script from another host for them. Each of them repeats the table that follows it.
+    """
+    return re.sub(r"^```mermaid\n.*?^```\n", "", markdown, flags=re.MULTILINE | re.DOTALL)
