@@ -34,6 +34,7 @@ def add(commands: Commands) -> None:
     examples = "report\nreport --since 'last night' -o night.html"
     report = commands.add("report", text, run=_report, examples=examples, moments=True)
     report.add_argument("-o", "--output", metavar="FILE", default="", help="the file to write; - is standard output")
+    report.add_argument("--no-logs", action="store_true", help="leave out the last output of failed containers")
     serve = commands.add("serve", "the same page, updated as the log grows, with what runs now", run=_serve)
     serve.add_argument("--host", default=HOST, help=f"address to listen on ({HOST}); the printed URL is the password")
     serve.add_argument("--port", type=int, default=PORT, help=f"port to listen on ({PORT}); 0 chooses one")
@@ -64,7 +65,7 @@ def _report(invocation: Invocation) -> int:
         older = max(0, upto[log.log_name] - first + 1 - arguments.events) if arguments.events else 0
         after.append(first + older - 1)
         cut += older
-    builder = PageBuilder(invocation.sources, after, arguments.events)
+    builder = PageBuilder(invocation.sources, after, arguments.events, with_output=not arguments.no_logs)
     builder.read(invocation.sources, upto)
     page_data = replace(builder.page_data(), cut=cut)
     target = arguments.output or f"replay-{page_data.host or platform.node()}-{datetime.now():%Y-%m-%d-%H%M}.html"

@@ -171,6 +171,7 @@ _shtab_replay_report_options=(
   "*--log[the log, or its directory (default\: that of the running engine)\; repeat it for several nodes]:PATH:"
   "--json[answer in JSON]"
   {-o,--output}"[the file to write\; - is standard output]:FILE:"
+  "--no-logs[leave out the last output of failed containers]"
   "--events[the number of events of each log on the page (20000)\; 0 is all]:N:"
   "--since[only events from then on]:MOMENT:"
   "--until[only events until then]:MOMENT:"

@@ -32,10 +32,13 @@ class Line(msgspec.Struct, frozen=True):
     time: str = ""
 
 
-def last_output(data_root: Path, state: ContainerState, *, until_ns: int, count: int) -> tuple[str, ...]:
+def last_output(
+    data_root: Path, state: ContainerState, *, until_ns: int, count: int, next_start_ns: int | None = None
+) -> tuple[str, ...]:
     """Return the last `count` lines until a time, oldest first, without empty ones.
 
-    A repeated line, as in a restart loop, is returned once.
+    A repeated line, as in a restart loop, is returned once. Lines after `next_start_ns` belong to the next run,
+    and are left out even within the margin.
     """
     log = state.host.log_config
     folder = str(data_root / "containers" / state.container_id)
@@ -43,7 +46,7 @@ def last_output(data_root: Path, state: ContainerState, *, until_ns: int, count:
     if file is None:
         return ()
     decode = _json_lines if file.format == "json-file" else _local_lines
-    latest = fixed_time_of(until_ns + MARGIN_NS)
+    latest = fixed_time_of(until_ns + MARGIN_NS if next_start_ns is None else min(until_ns + MARGIN_NS, next_start_ns))
     lines: list[str] = []
     for path in (f"{file.path}.1", file.path):
         lines += [line.log.rstrip() for line in decode(_tail(path)) if line.time <= latest and line.log.strip()]

@@ -1,4 +1,4 @@
-"""The live part of `replay serve`: running containers with their health, their use of resources, and their output.
+"""The live part of `replay serve`: what the log does not have, which is the containers' use of resources and output.
 
 It reads through the engine's API, and with `--control` it changes containers there. Samples are kept in memory.
 """
@@ -6,7 +6,6 @@ It reads through the engine's API, and with `--control` it changes containers th
 from __future__ import annotations
 
 import http.client
-import io
 import json
 import threading
 import time
@@ -17,13 +16,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from engine.printable import printable
 from replay.log.find_log import HttpStatusError, request_engine
+from replay.report.output_lines import OutputLine, parse_logs
 
 INTERVAL_S = 5.0
 SAMPLES_MAX = 120
-LINES = 40
-LINE_LENGTH_MAX = 500
+LINES = 1000
 READ_TIMEOUT_S = 30.0
 ACTION_TIMEOUT_S = 600.0
 ACTIONS = {
@@ -44,22 +42,16 @@ class _Sample(NamedTuple):
     memory_bytes: int
 
 
-class Card(msgspec.Struct, frozen=True, kw_only=True):
-    """A container on the page.
+class LiveContainer(msgspec.Struct, frozen=True, kw_only=True):
+    """What the engine adds to the card of a container.
 
     Attributes:
-        state: As in `docker ps`.
-        status: As in `docker ps`.
         actions: Its buttons.
         cpu: Percent of one processor, oldest first.
         memory: Bytes, oldest first.
     """
 
     id: str
-    name: str
-    image: str
-    state: str
-    status: str
     actions: tuple[str, ...]
     cpu: list[float]
     memory: list[int]
@@ -72,7 +64,7 @@ class ContainerMonitor:
 
     Args:
         socket: The path of the engine's unix socket.
-        controls: Allow changes, and list stopped containers too.
+        controls: Allow changes.
     """
 
     def __init__(self, socket: str, *, controls: bool = False) -> None:
@@ -80,7 +72,7 @@ class ContainerMonitor:
         self._controls = controls
         self._samples: dict[str, deque[_Sample]] = {}
         self._lock = threading.Lock()
-        self.containers: list[Card] | None = None
+        self.containers: list[LiveContainer] | None = None
         """None while the engine does not answer."""
 
     def poll_forever(self) -> None:
@@ -91,9 +83,7 @@ class ContainerMonitor:
     def refresh(self, *, take_samples: bool = True) -> None:
         with self._lock:
             try:
-                rows = json.loads(
-                    request_engine(self._socket, f"/containers/json?all={self._controls:d}", READ_TIMEOUT_S)
-                )
+                rows = json.loads(request_engine(self._socket, "/containers/json?all=1", READ_TIMEOUT_S))
             except ENGINE_ERRORS:
                 self.containers = None
                 return
@@ -103,7 +93,7 @@ class ContainerMonitor:
                     self._samples[row["Id"]].clear()
                 elif take_samples:
                     self._measure(row["Id"])
-            self.containers = sorted(map(self._card, rows), key=lambda card: ("remove" in card.actions, card.name))
+            self.containers = [self._live_container(row) for row in rows]
 
     def change(self, container_id: str, action: str, client: str) -> None:
         """Ask the engine for one of ACTIONS on behalf of the browser at the address `client`, and wait."""
@@ -115,16 +105,12 @@ class ContainerMonitor:
         request_engine(self._socket, f"/containers/{container_id}{verb}", ACTION_TIMEOUT_S, method, client=client)
         self.refresh(take_samples=False)
 
-    def _card(self, row: dict[str, Any]) -> Card:
+    def _live_container(self, row: dict[str, Any]) -> LiveContainer:
         samples = self._samples[row["Id"]]
-        return Card(
+        return LiveContainer(
             id=row["Id"],
-            name=min(row["Names"], key=len, default="")[1:],
-            image=row["Image"],
-            state=row["State"],
-            status=row["Status"],
             actions=ACTIONS.get(row["State"], ()) if self._controls else (),
-            cpu=[max(0, 100 * (b.cpu_ns - a.cpu_ns) / (b.at_ns - a.at_ns)) for a, b in pairwise(samples)],
+            cpu=[round(max(0, 100 * (b.cpu_ns - a.cpu_ns) / (b.at_ns - a.at_ns)), 1) for a, b in pairwise(samples)],
             memory=[sample.memory_bytes for sample in samples],
         )
 
@@ -138,13 +124,11 @@ class ContainerMonitor:
             used = memory["usage"] - memory["stats"].get("inactive_file", 0)  # as in `docker stats`
             samples.append(_Sample(time.monotonic_ns(), stats["cpu_stats"]["cpu_usage"]["total_usage"], used))
 
-    def output(self, container_id: str) -> list[str]:
+    def output(self, container_id: str) -> list[OutputLine]:
         """Return the last lines of a listed container."""
         if container_id not in self._samples:
             raise LookupError("no such container")
         path = f"/containers/{container_id}"
-        data = request_engine(self._socket, f"{path}/logs?stdout=1&stderr=1&tail={LINES}", READ_TIMEOUT_S)
-        if not json.loads(request_engine(self._socket, f"{path}/json", READ_TIMEOUT_S))["Config"]["Tty"]:
-            frames = io.BytesIO(data)
-            data = b"".join(frames.read(int.from_bytes(head[4:])) for head in iter(lambda: frames.read(8), b""))
-        return [printable(line[:LINE_LENGTH_MAX]) for line in data.decode(errors="replace").splitlines()[-LINES:]]
+        body = request_engine(self._socket, f"{path}/logs?stdout=1&stderr=1&timestamps=1&tail={LINES}", READ_TIMEOUT_S)
+        tty = json.loads(request_engine(self._socket, f"{path}/json", READ_TIMEOUT_S))["Config"]["Tty"]
+        return list(deque(parse_logs(body, tty=tty), maxlen=LINES))

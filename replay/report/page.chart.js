@@ -1,6 +1,5 @@
-"use strict";
 // The picture of events over time: a row for each object. It draws only the rows that are in view, so that a thousand rows
-// and 20,000 events move as quickly as ten. page.js handles the selection.
+// and 20,000 events move as quickly as ten. page.history.js handles the selection.
 const LANE = 26, AXIS = 26, RIGHT = 24;
 
 class Chart {
@@ -26,7 +25,7 @@ class Chart {
     });
     const total = x || 1;
     this.xs = xs.map((value) => value / total);
-    this.space.style.height = `${AXIS + rows.length * LANE + 8}px`;
+    this.space.style.height = this.box.style.height = `${AXIS + rows.length * LANE + 8}px`;
   }
 
   get label() { return this.width < 560 ? 96 : 200; }
@@ -75,6 +74,7 @@ class Chart {
 
   paint() {
     const { box, canvas } = this, ratio = window.devicePixelRatio || 1;
+    if (!box.clientWidth) return; // another section is shown
     const style = getComputedStyle(document.documentElement);
     this.css = (name) => style.getPropertyValue(name).trim();
     this.width = box.clientWidth; this.height = box.clientHeight;
@@ -85,7 +85,7 @@ class Chart {
     const pen = this.pen = canvas.getContext("2d");
     pen.setTransform(ratio, 0, 0, ratio, 0, 0);
     pen.clearRect(0, 0, this.width, this.height);
-    pen.font = "13px system-ui, sans-serif"; pen.textBaseline = "middle";
+    pen.font = `13px ${style.fontFamily}`; pen.textBaseline = "middle";
     const from = Math.max(0, Math.floor(box.scrollTop / LANE) - 1), to = Math.min(this.rows.length, from + Math.ceil(this.height / LANE) + 2);
     this.clipped(0, AXIS, this.width, () => {
       for (let row = from; row < to; row++) if (row % 2 === 0) { pen.fillStyle = this.css("--odd"); pen.fillRect(0, this.py(row) - LANE / 2, this.width, LANE); }
@@ -120,7 +120,7 @@ class Chart {
       if (heads) { pen.fillStyle = this.css("--still"); pen.fillRect(0, this.py(row) - LANE / 2, this.width, 1); }
       pen.restore();
     }
-    if (!this.rows.length) { pen.fillStyle = this.css("--soft"); pen.fillText("Nothing that these filters let through.", 14, AXIS + 20); }
+    if (!this.rows.length) { pen.fillStyle = this.css("--soft"); pen.fillText("No event matches these filters.", 14, AXIS + 20); }
   }
 
   fitted(text, width) {
@@ -157,7 +157,7 @@ class Chart {
     pen.globalAlpha = 1;
   }
 
-  // Of several events within a pixel, one is drawn, and each failure.
+  // Of several events within a pixel, one is drawn, and each failure. A failure is a diamond.
   dots(row) {
     const below = this.picture.lanes[this.rows[row]].kind === "swarm" ? 10 : 0; // its middle has the leaders' names
     const numbers = this.byRow[row], pen = this.pen, y = this.py(row) + below;
@@ -168,7 +168,10 @@ class Chart {
       if (x - before < 1 && !mark.bad && !chosen) continue;
       before = x;
       pen.fillStyle = this.css(mark.bad ? "--bad" : "--ink"); pen.strokeStyle = this.css("--panel");
-      pen.beginPath(); pen.arc(x, y, mark.bad ? 5 : 3.4, 0, 7); pen.fill(); pen.stroke();
+      pen.beginPath();
+      if (mark.bad) for (const [dx, dy] of [[0, -7], [7, 0], [0, 7], [-7, 0]]) pen.lineTo(x + dx, y + dy);
+      else pen.arc(x, y, 3.4, 0, 7);
+      pen.closePath(); pen.fill(); pen.stroke();
       if (chosen) { pen.strokeStyle = this.css("--accent"); pen.lineWidth = 2; pen.beginPath(); pen.arc(x, y, 8.5, 0, 7); pen.stroke(); pen.lineWidth = 1; }
     }
   }
@@ -215,14 +218,8 @@ class Chart {
 function colourOf(kind, mark) {
   if (kind === "node") return mark.status === "ready" ? "--running" : mark.bad ? "--bad" : "--still";
   if (kind !== "container" && kind !== "task") return { network: "--net", image: "--img", volume: "--vol" }[kind] || "--still";
-  if (/unhealthy|dead/.test(mark.status) || (mark.bad && !/^running/.test(mark.status))) return "--bad";
+  if (/unhealthy/.test(mark.status)) return "--warm";
+  if (mark.status === "failed" || (mark.bad && !/^running/.test(mark.status))) return "--bad";
   if (/^running/.test(mark.status)) return "--running";
   return /restart|stop|start|paus|remov/.test(mark.status) ? "--warm" : "--still";
-}
-
-// Formats a time in the user's zone: 17 Dec and 03:12:04.
-const MONTHS = "Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec".split(" ");
-function moment(ms) {
-  const when = new Date(ms), two = (number) => String(number).padStart(2, "0");
-  return { day: `${when.getDate()} ${MONTHS[when.getMonth()]}`, clock: [when.getHours(), when.getMinutes(), when.getSeconds()].map(two).join(":"), year: when.getFullYear() };
 }

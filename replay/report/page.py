@@ -12,7 +12,16 @@ import msgspec
 from engine.printable import shown_in_json
 from replay.report.page_data import PageData
 
-SCRIPTS = ("page.chart.js", "page.js", "page.present.js")
+SCRIPTS = (
+    "page.dom.js",
+    "page.js",
+    "page.containers.js",
+    "page.details.js",
+    "page.failures.js",
+    "page.chart.js",
+    "page.history.js",
+)
+"""They share one scope. A section's tab is placed in the order in which its script calls `page.addSection`."""
 
 
 def data(page_data: PageData) -> str:

@@ -11,15 +11,22 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import repeat
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from engine.aggregates.container.events import ContainerStartFailed, ContainerStartRequested
 from engine.aggregates.decider import Recorded
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from replay.explain.explanation import Failure
 from replay.explain.failures.overview import failures_in
+from replay.log.last_output import last_output
 from replay.log.log_set import SWARM, Source
+from replay.log.reader import LogReader
 from replay.log.state import living_at
-from replay.report.page_data import Lane, LaneBuilder, Mark, PageData
+from replay.report.cards import CardBuilder
+from replay.report.output_lines import displayed
+from replay.report.page_data import FailureEntry, Lane, LaneBuilder, Mark, PageData
+
+OUTPUT_LINES = 5
 
 
 class _LogProgress:
@@ -33,12 +40,33 @@ class _LogProgress:
     def __init__(self, source: Source, after: int, events_max: int) -> None:
         self.name = source.name
         self.node_id = source.node_id
-        self.lane_builder = LaneBuilder(living_at(source.reader, EVERY_DECIDER, after))
+        self.engine_state = living_at(source.reader, EVERY_DECIDER, after)
+        self.lane_builder = LaneBuilder(self.engine_state)
+        self.card_builder = CardBuilder(source.name)
         self.position = after
         self.events: deque[Recorded] = deque(maxlen=events_max or None)
-        self.failures: tuple[Failure, ...] = ()
+        self.failures: tuple[FailureEntry, ...] = ()
         self.numbers: dict[int, int] = {}
         self.lanes: list[int] = []
+
+    def entry(self, reader: LogReader, failure: Failure, *, with_output: bool) -> FailureEntry:
+        """Add its container and the last output to a failure."""
+        entry = FailureEntry(**asdict(failure))
+        recorded = reader.event(failure.position)
+        if recorded is None or recorded.kind != "container":
+            return entry
+        state = self.engine_state.states.get(recorded.stream)
+        if not with_output or state is None or isinstance(recorded.event, ContainerStartFailed):
+            return replace(entry, container_id=recorded.key)
+        later_events = (later for later in reader.history(recorded.stream) if later.position > failure.position)
+        starts = (later.time_ns for later in later_events if isinstance(later.event, ContainerStartRequested))
+        until_ns = int(failure.time_ms * 1e6)
+        lines = last_output(
+            reader.path.parent, state, until_ns=until_ns, count=OUTPUT_LINES, next_start_ns=next(starts, None)
+        )
+        # What was read earlier is kept when the container is removed, or its later output has displaced the lines.
+        earlier = next((known.output for known in self.failures if known.position == failure.position), ())
+        return replace(entry, container_id=recorded.key, output=tuple(map(displayed, lines)) or earlier)
 
 
 class PageBuilder:
@@ -48,9 +76,13 @@ class PageBuilder:
         sources: The logs.
         after: For each, the position before its first event on the page.
         events_max: How many of a log's latest events are searched for failures; 0 for all.
+        with_output: Show the last output of a container beside its failure.
     """
 
-    def __init__(self, sources: Sequence[Source], after: Sequence[int], events_max: int) -> None:
+    def __init__(
+        self, sources: Sequence[Source], after: Sequence[int], events_max: int, *, with_output: bool = True
+    ) -> None:
+        self._with_output = with_output
         self._logs = {
             source.name: _LogProgress(source, position, events_max)
             for source, position in zip(sources, after, strict=True)
@@ -79,7 +111,11 @@ class PageBuilder:
             if events:
                 log.position = events[-1].position
                 log.events.extend(events)
-                log.failures = failures_in(source.reader, sources, list(log.events))
+                log.failures = tuple(
+                    log.entry(source.reader, failure, with_output=self._with_output)
+                    for failure in failures_in(source.reader, sources, list(log.events))
+                )
+            log.card_builder.update(source.reader, log.engine_state.living("container"), log.position)
         for log, mark in heapq.merge(*new_marks, key=lambda pair: pair[1].time_ms):
             number = log.numbers[mark.position] = len(self._marks) + 1
             cause = log.numbers.get(mark.cause, 0)
@@ -96,10 +132,10 @@ class PageBuilder:
 
     def page_data(self, *, after: int = 0, events_max: int = 0) -> PageData:
         """Return the events after a number, or the last `events_max` of them."""
+        cards = tuple(card for log in self._logs.values() for card in log.card_builder.cards)
         if only_log := self._logs.get(""):
-            return replace(
-                only_log.lane_builder.page_data(after=after, events_max=events_max), failures=only_log.failures
-            )
+            page_data = only_log.lane_builder.page_data(after=after, events_max=events_max)
+            return replace(page_data, failures=only_log.failures, cards=cards)
         groups = {lane.node: lane.group for lane in self._lanes if lane.node}
         lanes = list(self._lanes)
         failures = []
@@ -118,4 +154,5 @@ class PageBuilder:
             cut=cut,
             host=SWARM if SWARM in self._logs else "hosts",
             failures=tuple(sorted(failures, key=lambda failure: -failure.time_ms)),
+            cards=cards,
         )

@@ -31,12 +31,14 @@ from engine.aggregates.values.ids import short
 from engine.aggregates.volume import VolumeState
 from engine.gocompat import regexp
 from replay.explain.explanation import Failure
+from replay.log.groups import group_of
 from replay.log.reader import name_of
 from replay.log.state import SINGLETON_LABELS, StateAt, familiar
 from replay.output import event_sentences
 from replay.output.people import is_person
 from replay.output.swarm_event_sentences import BOOKKEEPING, image_of, with_node_names
 from replay.output.to_plain import with_short_ids
+from replay.report.cards import Card
 
 LANES = (
     "container",
@@ -73,6 +75,7 @@ class Lane(msgspec.Struct, kw_only=True):
         says: Other facts at that time, as pairs of name and value.
         node: The id of the node to which it belongs.
         group: That node's name, or the log's.
+        container_group: The name of a container's project, stack, pod or allocation.
     """
 
     stream: str
@@ -83,6 +86,7 @@ class Lane(msgspec.Struct, kw_only=True):
     says: tuple[tuple[str, str], ...] = ()
     node: str = ""
     group: str = ""
+    container_group: str = ""
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,6 +120,18 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     source: str = ""
 
 
+class FailureEntry(Failure, frozen=True, kw_only=True):
+    """A failure on the page.
+
+    Attributes:
+        container_id: The container that failed, or "" for a failure of anything else.
+        output: Its last lines until then.
+    """
+
+    container_id: str = ""
+    output: tuple[str, ...] = ()
+
+
 class PageData(msgspec.Struct, frozen=True, kw_only=True):
     """The data of a page, as its script reads them.
 
@@ -124,6 +140,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
         cut: The number of older events that are not on the page.
         host: The host's name, or "" if the log does not have it.
         failures: Newest first.
+        cards: The containers that exist at `head`.
     """
 
     lanes: tuple[Lane, ...]
@@ -132,7 +149,8 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
     head: int
     cut: int
     host: str = ""
-    failures: tuple[Failure, ...] = ()
+    failures: tuple[FailureEntry, ...] = ()
+    cards: tuple[Card, ...] = ()
 
 
 class LaneBuilder:
@@ -149,6 +167,8 @@ class LaneBuilder:
         self._actors: dict[str, int] = {}
         self._marks: list[Mark] = []
         self._host = ""
+        self._failed: set[str] = set()
+        """The ids of the containers whose last run has failed."""
         for stream, state in engine_state.states.items():
             if not engine_state.ended(stream):
                 lane = self._lane(stream)
@@ -168,7 +188,10 @@ class LaneBuilder:
                 self._host = recorded.event.host_name or self._host
             lane = self._lane(recorded.stream)
             if lane is not None and not isinstance(recorded.event, BOOKKEEPING):
-                self._marks.append(self._mark(recorded, lane, bad=is_failure(recorded.event, before)))
+                bad = is_failure(recorded.event, before)
+                if isinstance(recorded.event, c.ContainerExited | c.ContainerStartFailed):
+                    (self._failed.add if bad else self._failed.discard)(recorded.key)
+                self._marks.append(self._mark(recorded, lane, bad=bad))
 
     def page_data(self, *, after: int = 0, events_max: int = 0) -> PageData:
         """Return the events after a position, or the last `events_max` of them."""
@@ -212,12 +235,16 @@ class LaneBuilder:
             return None
         if stream not in self._by_stream:
             self._by_stream[stream] = len(self._lanes)
-            self._lanes.append(Lane(stream=stream, kind=SINGLETON_LABELS.get(kind, kind)))
+            group = group_of(state.config.labels or {}) if isinstance(state, ContainerState) else None
+            kind = SINGLETON_LABELS.get(kind, kind)
+            self._lanes.append(Lane(stream=stream, kind=kind, container_group=group.name if group else ""))
         return self._by_stream[stream]
 
     def _status(self, state: object) -> str:
         if isinstance(state, SwarmState) and state.leader:
             return f"led by {self._engine_state.label(f'node:{state.leader}').removeprefix('node ')}"
+        if isinstance(state, ContainerState) and state.status in (Status.CREATED, Status.EXITED):
+            return "failed" if state.container_id in self._failed else status_of(state)
         return state.seen.phase.value if isinstance(state, TaskState) else status_of(state)
 
     def _mark(self, recorded: Recorded, lane: int, *, bad: bool) -> Mark:

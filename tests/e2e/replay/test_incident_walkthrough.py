@@ -77,6 +77,7 @@ def test_an_incident_is_explained_with_who_and_when(engine: Engine, tmp_path: Pa
             text = browser.text("#event")
             assert "web asked to be removed by force" in text
             assert "uid 65534 (nobody)" in text
+            browser.click("#tabs [href='#/failures']")
             assert "Then its restart policy gave up." in browser.text("#failures")
             assert browser.text("#host") == platform.node()
     engine.cli("rm", "-f", "db")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import ssl
 import subprocess
 import sys
@@ -34,40 +35,83 @@ def serving(engine: Engine, *options: str) -> Iterator[str]:
 def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     with Browser(tmp_path_factory.mktemp("profile")) as opened:
         yield opened
+        assert opened.errors == []
+
+
+def click_when_there(engine: Engine, browser: Browser, selector: str) -> None:
+    element = f"document.querySelector(`{selector}`)"
+    engine.wait_for(lambda: browser.run(f"((element) => (element?.click(), !!element))({element})"), 60)
+    browser.settle()
+
+
+def test_a_report_tells_failed_from_stopped_and_has_the_last_output(
+    engine: Engine, browser: Browser, tmp_path: Path
+) -> None:
+    def service(name: str, script: str, *options: str) -> None:
+        labels = ("-lcom.docker.compose.project=shop", f"-lcom.docker.compose.service={name}")
+        engine.cli("run", "-d", f"--name=shop-{name}-1", *labels, *options, "busybox", "sh", "-c", script)
+
+    second_run_works = "[ -e /ran ] && echo recovered && exec sleep 1000; touch /ran; echo crashed; exit 1"
+    service("web", second_run_works, "--restart=always", "-p8080:80", "-p127.0.0.1:53:53/udp")
+    service("worker", "echo no broker; exit 2")
+    service("db", "sleep 1000")
+    engine.cli("stop", "-t0", "shop-db-1")
+    engine.cli("wait", "shop-worker-1")
+    engine.wait_for(lambda: "recovered" in engine.out("logs", "shop-web-1"))
+    engine.wait_for(lambda: engine.json("/containers/shop-web-1/json")["State"]["Status"] == "running")
+    report = tmp_path / "report.html"
+    engine.replay("report", "-o", str(report))
+    browser.open(f"file://{report}")
+    assert browser.text(".group .title") == "shop Compose project"
+    assert re.fullmatch(r"worker busybox Failed at \S+ exit code 2", browser.text(".card.failed"))
+    assert re.fullmatch(r"db busybox Stopped at \S+ exit code 137", browser.text(".card.stopped"))
+    assert browser.text(".card.running").endswith("1 restart 8080 → 80 127.0.0.1:53 → 53/udp")
+    outputs = browser.run("[...document.querySelectorAll('#failures pre')].map((pre) => pre.innerText)")
+    assert sorted(outputs) == ["crashed", "no broker"]
+    assert "no broker" not in engine.replay("report", "--no-logs", "-o", "-").stdout
 
 
 def test_the_page_shows_running_containers_only_with_the_password(engine: Engine, browser: Browser) -> None:
-    web = engine.out("run", "-d", "--name=web", "busybox", "sh", "-c", "echo '<b>hello</b>'; exec sleep 1000")
+    script = r"printf '\033[31m<b>hello</b>\033[0m\n'; echo 'a (warning)' >&2; exec sleep 1000"
+    web = engine.out("run", "-d", "--name=web", "busybox", "sh", "-c", script)
     engine.cli("run", "-d", "--name=db", "--health-cmd=false", "--health-interval=1s", "busybox", "sleep", "1000")
     with serving(engine) as url:
         browser.open(url, width=390)
-        engine.wait_for(lambda: all(word in browser.text("#present") for word in ("unhealthy", "MiB", "%")), 60)
-        browser.run("document.querySelector('#present article:last-child summary').click()")
-        engine.wait_for(lambda: "<b>hello</b>" in browser.text("#present"), 60)
+        engine.wait_for(lambda: "Unhealthy" in browser.text("#containers"), 60)
+        click_when_there(engine, browser, f".card[href$='{web}']")
+        engine.wait_for(lambda: all(word in browser.text("#details") for word in ("2 lines", "MiB", "%")), 60)
+        assert re.fullmatch(r"\d\d:\d\d:\d\d\.\d{3} <b>hello</b>", browser.text("#output div:not(.stderr)"))
+        browser.click("#output-times")
+        browser.click("#output-search")
+        browser.type("(WARN")
+        assert (browser.text("#output"), browser.text("#output-note")) == ("a (warning)", "1 of 2 lines")
         assert browser.run("document.documentElement.scrollWidth") <= 390
         for path, status in (("/", 403), ("/present", 403), ("/guess/data", 403), ("output?id=../..", 503)):
             assert browser.run(f"fetch('{path}').then((answer) => answer.status)") == status
-        assert browser.run("document.querySelectorAll('#present button').length") == 0
+        assert browser.run("document.querySelectorAll('#actions button').length") == 0
         assert browser.run(f"fetch('pause?id={web}', {{method: 'POST'}}).then((answer) => answer.status)") == 403
 
 
 def test_the_page_changes_containers_with_control(engine: Engine, browser: Browser) -> None:
-    engine.cli("create", "--name=shop", "--stop-timeout=0", "busybox", "sleep", "1000")
-    engine.cli("create", "--name=broken", "busybox", "/missing")
+    shop = engine.out("create", "--name=shop", "--stop-timeout=0", "busybox", "sleep", "1000")
+    broken = engine.out("create", "--name=broken", "busybox", "/missing")
 
     def press(label: str) -> None:
-        button = f"document.querySelector(`[aria-label='{label}']:enabled`)"
-        engine.wait_for(lambda: browser.run(f"((button) => (button?.click(), !!button))({button})"), 60)
+        click_when_there(engine, browser, f"[aria-label='{label}']:enabled")
 
     with serving(engine, "--control") as url:
         browser.open(url, width=390)
+        click_when_there(engine, browser, f".card[href$='{broken}']")
         press("start broken")
-        engine.wait_for(lambda: "Cannot start it" in browser.text("#present"), 60)
+        engine.wait_for(lambda: "Cannot start it" in browser.text("#details"), 60)
         assert browser.run("document.documentElement.scrollWidth") <= 390
+        browser.click("#close")
+        click_when_there(engine, browser, f".card[href$='{shop}']")
         browser.run("window.confirm = () => true")
         for action in ("start", "pause", "unpause", "restart", "stop", "remove"):
             press(f"{action} shop")
-        engine.wait_for(lambda: "shop" not in browser.text("#present"), 60)
+        engine.wait_for(lambda: "shop" not in browser.text("#containers"), 60)
+        assert not browser.run("document.querySelector('#details').open")
     assert engine.request("GET", "/containers/shop/json")[0] == 404
     assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "shop").stdout.split())
 

@@ -7,7 +7,6 @@ import itertools
 import json
 import shutil
 import subprocess
-import time
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -41,6 +40,7 @@ class Browser:
         self._session = self._ask("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
         for domain in ("Page", "Runtime"):
             self._ask(f"{domain}.enable")
+        self._ask("Performance.enable", timeDomain="threadTicks")
         return self
 
     def __exit__(
@@ -62,18 +62,25 @@ class Browser:
                 assert "error" not in answer, answer
                 return answer["result"]
 
-    def open(self, address: str, *, width: int = 1400, height: int = 900, dark: bool = False) -> float:
-        """Load a page at a size. Returns the seconds until its script has run and the page is drawn."""
+    def open(self, address: str, *, width: int = 1400, height: int = 900, dark: bool = False, scale: int = 1) -> None:
+        """Load a page at a size, and wait until its script has run and the page is drawn."""
         self._ask(
-            "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 600
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=scale,
+            mobile=width < 600,
         )
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self._ask("Emulation.setEmulatedMedia", features=[scheme])
         self._ask("Page.navigate", url="about:blank")
-        started = time.monotonic()
         self._ask("Page.navigate", url=address)
         self.settle()
-        return time.monotonic() - started
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time that the page has used for scripts and layout."""
+        metrics = self._ask("Performance.getMetrics")["metrics"]
+        return float(next(metric["value"] for metric in metrics if metric["name"] == "TaskDuration"))
 
     def settle(self) -> None:
         """Wait until the document is loaded and drawn."""
@@ -111,7 +118,16 @@ class Browser:
 
     def press(self, key: str, times: int = 1) -> None:
         """Press a key by its name: `ArrowLeft`, `Tab`, `Enter`, `Backspace`."""
-        codes = {"Backspace": 8, "Tab": 9, "Enter": 13, "End": 35, "Home": 36, "ArrowLeft": 37, "ArrowRight": 39}
+        codes = {
+            "Backspace": 8,
+            "Tab": 9,
+            "Enter": 13,
+            "Escape": 27,
+            "End": 35,
+            "Home": 36,
+            "ArrowLeft": 37,
+            "ArrowRight": 39,
+        }
         more = {"text": "\r"} if key == "Enter" else {}
         for _ in range(times):
             code = {"key": key, "code": key, "windowsVirtualKeyCode": codes[key]}

@@ -9,15 +9,15 @@ import re
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from replay.explain.explanation import Failure
+from replay.log.groups import Group, GroupKind
+from replay.report.cards import Card, Tone
 from replay.report.page import page
-from replay.report.page_data import Lane, Mark, PageData
+from replay.report.page_data import FailureEntry, Lane, Mark, PageData
 from replay.report.serve import CLIENTS_MAX
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.unit.replay.conftest import Replay
@@ -25,11 +25,17 @@ from tests.unit.replay.conftest import Replay
 needs_browser = pytest.mark.skipif(CHROMIUM is None, reason="the Debian package chromium is not installed")
 
 
-@pytest.fixture
-def browser(tmp_path: Path) -> Iterator[Browser]:
-    with Browser(tmp_path / "profile") as browser:
+@pytest.fixture(scope="module")
+def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with Browser(tmp_path_factory.mktemp("profile")) as browser:
         yield browser
-        assert browser.errors == []
+
+
+@pytest.fixture
+def browser(chromium: Browser) -> Iterator[Browser]:
+    chromium.errors.clear()
+    yield chromium
+    assert chromium.errors == []
 
 
 @pytest.fixture
@@ -61,10 +67,10 @@ def test_the_page_shows_the_state_at_an_event_and_its_cause(report: Path, replay
 
 @needs_browser
 def test_at_the_end_what_was_removed_is_gone(report: Path, browser: Browser) -> None:
-    browser.open(f"file://{report}")
+    browser.open(f"file://{report}#/history")
     state = browser.text("#state")
     assert "web" not in state.split()
-    assert "job exited" in state
+    assert "job failed" in state
 
 
 @needs_browser
@@ -73,9 +79,10 @@ def test_a_person_clicks_through_the_page(report: Path, browser: Browser, width:
     """What went wrong leads to its moment; a filter keeps it; the keyboard moves it; nothing sticks out at the side."""
     browser.open(f"file://{report}", width=width)
     assert browser.run("document.documentElement.scrollWidth") == width
+    browser.click("#tabs [href='#/failures']")
     assert "job ran out of memory" in browser.text("#failures")
     assert "web" not in browser.text("#failures").split(), "it was stopped by a person"
-    browser.click("#failures a")
+    browser.click("#failures a.event")
     assert browser.text("#event").startswith("job exited with 137, SIGKILL, out of memory job ran out of memory")
     moment, address = browser.text("#moment"), browser.run("location.hash")
 
@@ -99,7 +106,7 @@ def test_a_person_clicks_through_the_page(report: Path, browser: Browser, width:
 def test_everything_has_a_name_for_screen_readers(report: Path, browser: Browser) -> None:
     browser.open(f"file://{report}")
     nameless = (
-        "[...document.querySelectorAll('button, select, input, a')].filter((one) => !(one.innerText.trim()"
+        "[...document.querySelectorAll('button, select, input, a')].filter((one) => !(one.textContent.trim()"
         "|| one.getAttribute('aria-label') || one.closest('label'))).map((one) => one.outerHTML)"
     )
     assert browser.run(nameless) == []
@@ -120,11 +127,12 @@ def test_twenty_thousand_events_open_and_move_at_once(tmp_path: Path, browser: B
     lanes = tuple(Lane(stream=f"container:{lane}", kind="container", label=f"job-{lane}") for lane in range(1000))
     html = tmp_path / "many.html"
     html.write_text(page(PageData(lanes=lanes, actors=("root",), marks=marks, head=20_000, cut=0)))
-    assert browser.open(f"file://{html}") < 10
-    started = time.monotonic()
-    browser.press("ArrowLeft", 50)
-    assert time.monotonic() - started < 20
-    assert browser.run("location.hash") == f"#@{20_000 - 50}"
+    browser.open(f"file://{html}#/history")
+    opened = browser.cpu_seconds()
+    assert opened < 10
+    browser.press("ArrowLeft", 20)
+    assert 0 < browser.cpu_seconds() - opened < 8
+    assert browser.run("location.hash") == f"#@{20_000 - 20}"
 
 
 @needs_browser
@@ -136,13 +144,68 @@ def test_text_from_the_log_is_never_markup(tmp_path: Path, browser: Browser) -> 
     )  # fmt: skip
     lane = Lane(stream="container:x", kind="container", label=evil, names=[evil])
     html = tmp_path / "evil.html"
-    failures = (Failure(position=1, time_ms=1.0, since_ms=1.0, text=evil),)
-    picture = PageData(lanes=(lane,), actors=(evil,), marks=(mark,), head=1, cut=0, host=evil, failures=failures)
+    failure = FailureEntry(position=1, time_ms=1.0, since_ms=1.0, text=evil, container_id="x", output=(evil,))
+    card = Card(
+        id="x", name=evil, image=evil, group=Group(GroupKind.POD, evil), member=evil, host=evil, tone="failed",
+        status=evil, detail=evil, since_ms=1.0, ports=(evil,), explanation=evil,
+    )  # fmt: skip
+    picture = PageData(
+        lanes=(lane,), actors=(evil,), marks=(mark,), head=1, cut=0, host=evil, failures=(failure,), cards=(card,)
+    )
     html.write_text(page(picture))
-    browser.open(f"file://{html}#@1")
-    assert browser.run("document.querySelectorAll('img').length") == 0
-    for place in ("#host", "#failures", "#event", "#state"):
-        assert "<img id='evil'" in browser.text(place)
+    for address, places in (
+        ("#@1", ("#host", "#event", "#state")),
+        ("#/containers/x", (".group summary", ".card", "#failures p", "#failures pre", "#facts", "#output")),
+    ):
+        browser.open(f"file://{html}{address}")
+        for place in places:
+            assert "<img id='evil'" in browser.text(place)
+        assert browser.run("document.querySelectorAll('img').length") == 0
+    browser.click("#output-search")
+    browser.type("<img")
+    assert browser.text("#output mark") == "<img"
+    assert browser.run("try { document.body.innerHTML = '<img>' } catch (error) { error.name }") == "TypeError"
+
+
+@needs_browser
+def test_a_busy_host_is_short_on_a_phone_with_its_trouble_first(tmp_path: Path, browser: Browser) -> None:
+    def card(number: int) -> Card:
+        tone: Tone = "failed" if number == 17 else "stopped" if number == 16 else "running"
+        return Card(
+            id=f"{number:064}", name=f"app-{number}", image="registry.example/a-team/" + "long" * 20, tone=tone,
+            status=tone, since_ms=1e12, ports=(f"{8000 + number} → 80",),
+            group=Group(GroupKind.PROJECT, f"project-{number // 4}"),
+        )  # fmt: skip
+
+    def visible(selector: str) -> list[str]:
+        elements = f"[...document.querySelectorAll('{selector}')]"
+        return list(browser.run(f"{elements}.filter((one) => one.checkVisibility()).map((one) => one.innerText)"))
+
+    images = tuple(Lane(stream=f"image:{n}", kind="image", label=f"image-{n}", status="here") for n in range(40))
+    html = tmp_path / "busy.html"
+    cards = tuple(map(card, range(20)))
+    html.write_text(page(PageData(lanes=images, actors=(), marks=(), head=0, cut=0, cards=cards)))
+    browser.open(f"file://{html}", width=390, height=800)
+    for section in ("history", "failures", "containers"):
+        browser.click(f"#tabs [href='#/{section}']")
+        assert browser.run("[document.documentElement.scrollWidth, document.body.scrollHeight <= 800]") == [390, True]
+    assert visible(".card strong") == ["app-17", "app-18", "app-19", "app-16"]
+    for drawn in ("getComputedStyle(icon).color", "icon.innerHTML"):
+        icons = f"[...document.querySelectorAll('.card .icon')].map((icon) => {drawn})"
+        assert len(set(browser.run(icons))) == 3, "failed, stopped and running differ in colour and in shape"
+
+    browser.click(".group:last-child summary")
+    assert "app-12" in visible(".card strong")
+    browser.click("#tones [value=Stopped]")
+    assert visible(".card strong") == ["app-16"]
+    browser.click("#tones [value=All]")
+    browser.click("#search")
+    browser.type("8005")
+    assert visible(".card strong") == ["app-5"]
+    browser.click(".card")
+    assert "Compose project project-1 Ports 8005 → 80" in browser.text("#details")
+    browser.press("Escape")
+    assert (visible("#details"), browser.run("location.hash")) == ([], "#/containers")
 
 
 def test_a_partial_report_begins_with_the_earlier_state(replay: Replay) -> None:
