@@ -179,6 +179,12 @@ guest-package: setup tools
 real-builds: setup
 	$(BIN)/python -m scripts.real_builds .tools/real-builds
 
+# The picture of the console in the README and in its guide. Needs root; a minute.
+.PHONY: console-picture
+console-picture: setup tools
+	scripts/install-packages.sh fonts-inter pngquant
+	$(BIN)/python -m scripts.console_picture
+
 # After a change of a .proto file.
 .PHONY: proto
 proto: setup

@@ -39,6 +39,7 @@ nav:
   - Guides:
       - operating.md
       - guides/building.md
+      - guides/console.md
       - guides/monitor.md
       - guides/auditing.md
       - guides/following-the-log.md

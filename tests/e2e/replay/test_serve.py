@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.support.engine import ROOT, Engine
+from tests.support.guides import Guide
 from tests.support.servers.log_servers import certificate
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")]
@@ -59,9 +60,9 @@ def test_a_report_tells_failed_from_stopped_and_has_the_last_output(
     engine.cli("wait", "shop-worker-1")
     engine.wait_for(lambda: "recovered" in engine.out("logs", "shop-web-1"))
     engine.wait_for(lambda: engine.json("/containers/shop-web-1/json")["State"]["Status"] == "running")
-    report = tmp_path / "report.html"
-    engine.replay("report", "-o", str(report))
-    browser.open(f"file://{report}")
+    with Guide("guides/console.md", tmp_path) as guide:
+        guide.run(engine)
+    browser.open(f"file://{tmp_path}/report.html")
     assert browser.text(".group .title") == "shop Compose project"
     assert re.fullmatch(r"worker busybox Failed at \S+ exit code 2", browser.text(".card.failed"))
     assert re.fullmatch(r"db busybox Stopped at \S+ exit code 137", browser.text(".card.stopped"))
