@@ -157,7 +157,8 @@ check: setup
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-# See docs/operating.md. FOR_PYTHON: the Python of the release that a package is for, if it is not this machine's.
+# See docs/getting-started/install.md.
+# FOR_PYTHON: the Python of the release that a package is for, if it is not this machine's.
 PREFIX ?= /usr/local
 .PHONY: install uninstall package guest-package
 install uninstall: setup

@@ -36,11 +36,26 @@ markdown_extensions:
 
 nav:
   - Home: index.md
+  - Getting started:
+      - getting-started/install.md
+      - getting-started/first-steps.md
+      - getting-started/move-from-docker.md
   - Guides:
-      - operating.md
       - guides/building.md
-      - guides/console.md
+      - guides/networking.md
+      - guides/registries.md
+      - guides/logs.md
+      - guides/plugins.md
+      - guides/access.md
+      - guides/rootless.md
       - guides/monitor.md
+      - guides/backup.md
+      - guides/upgrade.md
+      - guides/troubleshoot.md
+      - guides/investigate.md
+      - guides/console.md
+      - guides/what-if.md
+      - guides/verify.md
       - guides/auditing.md
       - guides/following-the-log.md
       - guides/swarm.md

@@ -111,7 +111,6 @@ if [ "$1" = third ]; then
     dpkg -i "$trial"/ishmael_1*.deb
     docker context create ishmael --docker host=unix:///run/ishmael.sock
     DOCKER_CONTEXT=ishmael web 8082
-    grep '^iptables ' docs/operating.md | sh -e
     docker -c ishmael run --rm --link web busybox sh -c 'wget -qO- $WEB_PORT_80_TCP_ADDR/passwd'
     docker run --rm --link web busybox sh -c 'wget -qO- $WEB_PORT_80_TCP_ADDR/passwd'
     ishmaeld doctor

@@ -1,4 +1,4 @@
-"""Installs the engine, or packs it: `python -m scripts.package install|uninstall|deb`. See docs/operating.md.
+"""Installs the engine, or packs it: `python -m scripts.package install|uninstall|deb`.
 
 Both ways lay out the same files. Each build is a virtual environment of the system's Python with the locked libraries,
 in `PREFIX/lib/ishmael/versions/BUILD`. The commands are links through `current`, and name the interpreter of their own
@@ -46,8 +46,12 @@ FILES = {
     "share/man/man8/ishmaeld.8": "docs/man/ishmaeld.8",
     "share/doc/ishmael/copyright": "LICENSE",
     "share/doc/ishmael/NOTICE": "NOTICE",
-    "share/doc/ishmael/operating.md": "docs/operating.md",
     "share/doc/ishmael/grafana.json": "deploy/grafana.json",
+    **{
+        f"share/doc/ishmael/{folder}/{page.name}": f"docs/{folder}/{page.name}"
+        for folder in ("getting-started", "guides")
+        for page in (ROOT / "docs" / folder).glob("*.md")
+    },
 }
 """Below the prefix, each with its source."""
 AWS_SERVICES = frozenset({"logs", "signin", "sso", "sso-oidc", "sts"})

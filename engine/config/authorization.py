@@ -1,6 +1,6 @@
 """The rules of the built-in authorization, as in daemon.json, and their decision. Pure.
 
-See docs/internals/design/access.md.
+See docs/guides/access.md.
 """
 
 from __future__ import annotations

@@ -164,15 +164,13 @@ OPTIONS: tuple[Option, ...] = (
     _option("tlscert", Kind.TEXT, "the engine's certificate (~/.docker/cert.pem)"),
     _option("tlskey", Kind.TEXT, "the engine's key (~/.docker/key.pem)"),
     _option("authorization-plugin", Kind.LIST, "plugins that must allow each request", key="authorization-plugins"),
-    _option(
-        "authorization-rules", Kind.RULES, "who may do what; see docs/internals/design/access.md", in_file_only=True
-    ),
+    _option("authorization-rules", Kind.RULES, "who may do what; see docs/guides/access.md", in_file_only=True),
     _option(
         "plugin-dir", Kind.LIST, "folders with sockets and files of plugins, instead of Docker's", key="plugin-dirs"
     ),
     _option("network-diagnostic-port", Kind.NUMBER, "port on 127.0.0.1 that shows the swarm's networks; 0 for none"),
     _option("metrics-addr", Kind.TEXT, "host:port for /metrics and /health, without authentication"),
-    _option("webhooks", Kind.WEBHOOKS, "receivers of events; see docs/operating.md", in_file_only=True),
+    _option("webhooks", Kind.WEBHOOKS, "receivers of events; see docs/guides/monitor.md", in_file_only=True),
     _option("debug", Kind.BOOLEAN, "log at level debug", short="D"),
     _option("log-level", Kind.TEXT, "debug, info, warn, error or fatal", short="l"),
     _option("live-restore", Kind.BOOLEAN, "containers keep running when the engine stops"),
@@ -208,7 +206,7 @@ OPTIONS: tuple[Option, ...] = (
     _option(
         "rootless",
         Kind.BOOLEAN,
-        "run as an ordinary user, with that user's paths; see docs/internals/design/rootless.md",
+        "run as an ordinary user, with that user's paths; see docs/guides/rootless.md",
     ),
     _option("rootless-network", Kind.TEXT, "slirp4netns or pasta; by default the first that is installed"),
     _option("storage-driver", Kind.TEXT, "overlay2, or vfs (whole copies) where it cannot be mounted", short="s"),
@@ -283,7 +281,7 @@ OPTIONS: tuple[Option, ...] = (
         Kind.FEATURES,
         f"buildkit=false tells clients to use the classic builder; {' and '.join(ABSENT_FEATURES)} are refused; "
         "from the next start on, cdi=false turns CDI off, and containerd-snapshotter=false offers clients only the "
-        "classic image store (docs/internals/design/images.md); others have no effect",
+        "classic image store; others have no effect",
         key="features",
     ),
     _accept("network-control-plane-mtu", Kind.NUMBER, "the nodes of a swarm talk over TCP, which finds the MTU"),
@@ -309,7 +307,7 @@ OPTIONS: tuple[Option, ...] = (
     _option(
         "nri-opts",
         Kind.NRI,
-        "enable, plugin-path, plugin-config-path, socket-path; see docs/internals/design/plugins.md",
+        "enable, plugin-path, plugin-config-path, socket-path; see docs/guides/plugins.md",
     ),
     _refuse("restart", Kind.BOOLEAN, True, "containers are started by their restart policies", short="r"),
 )

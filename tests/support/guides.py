@@ -4,7 +4,7 @@ What a page can contain:
 
 - A `sh` block is run as a script, and must succeed.
 - In a `console` block, `$ ` begins a command, and the lines after it are its output. They must appear in the real
-  output, in that order, apart from numbers, ids, dates and spacing; `...` stands for any text. A command may fail only
+  output, in that order, apart from numbers, ids, times and spacing; `...` stands for any text. A command may fail only
   if its output on the page has the word "error".
 - A block with `title="FILE"` is written to that file.
 - `<!-- not run: REASON -->` before a block leaves it out. tests/architecture/test_guides.py still checks its options.
@@ -43,8 +43,11 @@ _PARTS = re.compile(
 )
 _PROMPT = re.compile(r"^\w*\$ +((?:.*\\\n)*.*)\n", re.MULTILINE)
 _VARYING = re.compile(
-    r"\b[0-9a-f]{12,}\b|\b[0-9a-z]{25}\b|\d+(\.\d+)?|\b(Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)\b"
+    r"less than a second|\d+ (second|minute)s?|\b[0-9a-f]{12,}\b|\b[0-9a-z]{25}\b|\d+(\.\d+)?"
+    r"|\b(Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)\b"
 )
+_LINE_END = re.compile(r"\n|(?<=[^.]\.) (?=[A-Z])")
+"""The end of a sentence counts too, because a terminal wraps long lines."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -92,8 +95,8 @@ def missing_line(shown: str, printed: str) -> str:
     def normalized(line: str) -> str:
         return " ".join(_VARYING.sub("0", line).split())
 
-    printed_lines = map(normalized, printed.splitlines())
-    for line in shown.splitlines():
+    printed_lines = map(normalized, _LINE_END.split(printed))
+    for line in _LINE_END.split(shown):
         if line.strip(" ."):
             pattern = ".*".join(re.escape(piece.strip()) for piece in normalized(line).split("..."))
             if not any(re.fullmatch(pattern, candidate) for candidate in printed_lines):

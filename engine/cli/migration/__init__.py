@@ -1,1 +1,1 @@
-"""`ishmaeld import-docker`. See docs/operating.md."""
+"""`ishmaeld import-docker`. See docs/getting-started/move-from-docker.md."""

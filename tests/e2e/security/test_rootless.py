@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.buildx import install_buildx
+from tests.support.guides import Guide
 from tests.support.processes import everybody
 from tests.support.rootless import FIRST_SUBORDINATE, USER, RootlessEngine
 from tests.support.servers.registry import tool
@@ -60,6 +61,11 @@ def reaches(engine: RootlessEngine, address: str) -> bool:
 
 def uplinks(engine: RootlessEngine) -> list[int]:
     return [pid for pid, title in everybody("cmdline") if f"{engine.exec_root}/network".encode() in title]
+
+
+def test_the_guide_works_as_it_is_written(own: RootlessEngine, tmp_path: Path) -> None:
+    with Guide("guides/rootless.md", tmp_path) as guide:
+        guide.run(own, XDG_RUNTIME_DIR=str(own.runtime))
 
 
 def test_an_ordinary_user_publishes_a_port(own: RootlessEngine) -> None:

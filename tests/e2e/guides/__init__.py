@@ -1,0 +1,1 @@
+"""The pages for users, followed on real engines."""

@@ -1,0 +1,109 @@
+"""The pages for users work as they are written. Swarms, SQL and rootless engines are tested in other folders."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.clients.buildx import install_buildx
+from tests.support.clients.compose import install_plugin
+from tests.support.engine import Engine, running_engine
+from tests.support.guides import Guide, config_flag
+from tests.support.images import write_docker_archive
+from tests.support.servers.dockerd import running_dockerd
+from tests.support.servers.registry import TOOLS, tool
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def own_engine(tmp_path: Path) -> Iterator[Engine]:
+    """An engine for a page that changes the configuration."""
+    with running_engine(config_flag(tmp_path / "etc"), "-H", "tcp://127.0.0.1:2376") as engine:
+        yield engine
+
+
+def test_first_steps(engine: Engine, tmp_path: Path) -> None:
+    with Guide("getting-started/first-steps.md", tmp_path) as guide:
+        guide.run(engine)
+
+
+def test_install_and_other_pages_about_the_configuration(own_engine: Engine, tmp_path: Path) -> None:
+    for guide in (
+        Guide("getting-started/install.md", tmp_path),
+        Guide("guides/registries.md", tmp_path),
+        Guide("guides/troubleshoot.md", tmp_path, {"/run/docker.sock": own_engine.socket}),
+        Guide("guides/upgrade.md", tmp_path),
+        Guide("guides/networking.md", tmp_path),
+        Guide("guides/logs.md", tmp_path),
+    ):
+        with guide:
+            guide.run(own_engine)
+
+
+def test_a_compose_project_moves_from_docker(tmp_path: Path) -> None:
+    """WIN-27."""
+    with contextlib.closing(Engine()) as engine:
+        install_plugin(engine)
+        home, namespace = engine.root / "d", f"{engine.name}-d"
+        flags = (
+            "--storage-driver=overlay2",
+            f"--userland-proxy-path={TOOLS.parent}/sbin/docker-proxy",
+            f"--init-path={tool('tini-static')}",
+        )
+        with Guide("getting-started/move-from-docker.md", tmp_path, {"/var/lib/docker": home / "data"}) as guide:
+            subprocess.run(["ip", "netns", "add", namespace], check=True)
+            try:
+                with running_dockerd(namespace, home, *flags) as docker:
+                    docker.out("load", "-i", write_docker_archive(str(tmp_path / "busybox.tar"), "busybox:latest"))
+                    guide.run(engine, "The example", "1. Stop the containers", DOCKER_HOST=f"unix://{home}/docker.sock")
+            finally:
+                subprocess.run(["ip", "netns", "delete", namespace], check=True)
+            engine.start()
+            assert "Recreate" not in guide.run(engine), "a new container would lack the imported files and logs"
+
+
+def test_investigate(own_engine: Engine, tmp_path: Path) -> None:
+    with Guide("guides/investigate.md", tmp_path) as guide:
+        guide.run(own_engine)
+
+
+def test_what_if(engine: Engine, tmp_path: Path) -> None:
+    with Guide("guides/what-if.md", tmp_path) as guide:
+        guide.run(engine)
+
+
+def test_verify(engine: Engine, tmp_path: Path) -> None:
+    with Guide("guides/verify.md", tmp_path) as guide:
+        guide.run(engine)
+
+
+def test_building(engine: Engine, tmp_path: Path) -> None:
+    install_buildx(engine)
+    with Guide("guides/building.md", tmp_path) as guide:
+        guide.run(engine)
+
+
+def test_a_backup_is_restored_on_another_host(tmp_path: Path) -> None:
+    with Guide("guides/backup.md", tmp_path) as guide:
+        with running_engine() as lost:
+            guide.run(lost, "The example", "Back up the whole host")
+            lost.wait_for(lambda: lost.out("ps", "--format", "{{.Names}}") == "shop")
+        with contextlib.closing(Engine()) as new:
+            new.start()
+            guide.run(new)
+
+
+def test_access(own_engine: Engine, tmp_path: Path) -> None:
+    with Guide("guides/access.md", tmp_path) as guide:
+        guide.run(own_engine, HOST="localhost")
+
+
+def test_monitor(own_engine: Engine, tmp_path: Path) -> None:
+    paths = {"/run/docker.sock": own_engine.socket, "/var/log/ishmael-events.jsonl": tmp_path / "events.jsonl"}
+    with Guide("guides/monitor.md", tmp_path, paths) as guide:
+        guide.run(own_engine)
