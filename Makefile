@@ -83,7 +83,7 @@ races: setup tools
 HUNT ?= 10000
 hunt: setup tools
 	ISHMAEL_WATCHED=$(HUNT) nice $(BIN)/python -m pytest --timeout 7200 tests/e2e/security/test_hostile_watchers.py -s -k enters
-	ISHMAEL_WATCHED=1000 ENGINE_VM=$(ENGINE_VM) scripts/guest.sh "tests/e2e/security/test_hostile_watchers.py -s -k list-native"
+	ISHMAEL_WATCHED=1000 scripts/guest.sh "tests/e2e/security/test_hostile_watchers.py -s -k list-native"
 
 # Whole engines in one process, by seed, on a simulated machine with faults. One takes a quarter of a second. Failed
 # seeds are printed, and `python -m tests.simulation SEED` repeats one.
@@ -136,10 +136,8 @@ crash-matrix: setup tools
 	  $(BIN)/python -m pytest -n 3 --dist worksteal tests/crash/test_matrix.py
 	$(BIN)/python -m tests.crash.points.table .crash-matrix.jsonl
 
-# Tests that need a host with cgroup v2 and systemd. ENGINE_VM is a program whose `run -- COMMAND` runs a command in
-# such a virtual machine, as root, with the current folder at the same path. It is not part of this project. To run
-# some of them: make guest GUEST_TESTS="tests/e2e/network/test_macvlan.py tests/e2e/volume/test_quota.py".
-ENGINE_VM ?= engine-vm
+# Tests that need a host with cgroup v2 and systemd. They run in a virtual machine (scripts/vm.py), whose image is built
+# on first use. Some of them: make guest GUEST_TESTS="tests/e2e/network/test_macvlan.py tests/e2e/volume/test_quota.py".
 GUEST_TESTS := tests/linux/sandbox/test_confinement.py tests/e2e/security/test_process_table.py \
   tests/e2e/container/test_fast_path_and_fallback.py tests/linux/supervisor/test_devices_bpf.py \
   tests/e2e/container/test_systemd_scopes.py tests/e2e/container/test_resources.py \
@@ -149,7 +147,7 @@ GUEST_TESTS := tests/linux/sandbox/test_confinement.py tests/e2e/security/test_p
   tests/e2e/swarm/test_encrypted_overlay.py \
   tests/contracts/network/test_publishing.py::test_a_published_sctp_port_answers_another_host_and_a_sibling
 guest: setup tools
-	ENGINE_VM=$(ENGINE_VM) scripts/guest.sh $(GUEST_TESTS)
+	scripts/guest.sh $(GUEST_TESTS)
 
 check: setup
 	$(BIN)/ruff check engine replay tests scripts benchmarks
@@ -174,7 +172,7 @@ release-root: setup tools
 
 # The life of a package in two guests with Debian 13: installation, a boot, an upgrade under load, removal.
 guest-package: setup tools
-	ENGINE_VM=$(ENGINE_VM) scripts/package-trial.sh
+	scripts/package-trial.sh
 
 # Real Python, Node, C and Debian applications, built from packages on loopback: some minutes, as root.
 real-builds: setup

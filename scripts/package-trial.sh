@@ -49,7 +49,6 @@ END
 }
 
 if [ $# = 0 ]; then
-    command -v "$ENGINE_VM" >/dev/null || { echo "no $ENGINE_VM here (see ENGINE_VM in the Makefile)" >&2; exit 1; }
     [ -n "${REUSE-}" ] || prepare
     failed=
     for part in ${PARTS-first second third fourth}; do
@@ -57,9 +56,9 @@ if [ $# = 0 ]; then
         case $part in
         first) rm -f "$trial/data.img" && mkfs.ext4 -q "$trial/data.img" 512M ;;
         second) [ -z "$failed" ] || continue ;;
-        fourth) boot=--cold=security=selinux ;;
+        fourth) boot=--boot=security=selinux ;;
         esac
-        "$ENGINE_VM" run --timeout 3000 $boot -- "$0" $part || failed="$failed $part"
+        .venv/bin/python scripts/vm.py --timeout 3000 $boot -- "$0" $part || failed="$failed $part"
     done
     [ -z "$failed" ] || { echo "failed:$failed" >&2; exit 1; }
     exit
