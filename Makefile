@@ -149,6 +149,10 @@ GUEST_TESTS := tests/linux/sandbox/test_confinement.py tests/e2e/security/test_p
 guest: setup tools
 	scripts/guest.sh $(GUEST_TESTS)
 
+# Ishmael beside dockerd and podman (benchmarks/README.md): twelve minutes, as root. Options: make bench BENCH=--help.
+bench: setup tools
+	$(BIN)/python -m benchmarks.comparison $(BENCH)
+
 check: setup
 	$(BIN)/ruff check engine replay tests scripts benchmarks
 	$(BIN)/ruff format --check --quiet engine replay tests scripts benchmarks

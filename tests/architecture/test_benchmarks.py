@@ -1,4 +1,4 @@
-"""The suite does not run the benchmarks, so a rename could break one unnoticed."""
+"""The suite does not run the benchmarks. It checks that they can be imported, and that the pages show their results."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from types import ModuleType
 
 import pytest
 
+from benchmarks.comparison import pages
+from benchmarks.comparison.results import ISHMAEL, EngineResults, Results
 from tests.architecture.imports import ROOT
 
 
@@ -20,3 +22,29 @@ def test_a_benchmark_uses_only_names_that_exist(path: Path) -> None:
             module = names.get(node.value.id)
             if isinstance(module, ModuleType) and module.__name__.startswith(("engine.", "replay.")):
                 assert hasattr(module, node.attr), f"line {node.lineno}"
+
+
+def test_the_comparison_can_be_imported() -> None:
+    importlib.import_module("benchmarks.comparison.__main__")
+
+
+def test_the_pages_show_the_stored_results() -> None:
+    expected = pages.render(Results.read(pages.RESULTS))
+    stale = [path.name for path, text in expected.items() if path.read_text() != text]
+    assert stale == [], "run `make bench BENCH=--pages-only`"
+
+
+def test_the_table_shows_losses_failures_and_counts_that_were_not_reached() -> None:
+    step = {"start_ms": [20.0], "list_ms": [5.0], "memory_mib": [90.0]}
+    results = Results.read(pages.RESULTS)
+    results.containers, results.growth_seconds = 1000, 60
+    results.engines = {
+        ISHMAEL: EngineResults(samples={"ping_ms": [0.5, 0.6, 9], "parallel_per_s": [60]}, growth={1000: step}),
+        "slow": EngineResults(samples={"ping_ms": [0.2], "parallel_per_s": [6]}, growth={10: step, 640: step}),
+        "broken": EngineResults(growth={10: step}, failures={"reads": "500", "parallel": "500", "growth": "500"}),
+    }
+    table = pages.full_table(results)
+    assert "| Ping | 0.60 ms | **0.20 ms** | failed |" in table
+    assert "| **60/s** | 6.0/s | failed |" in table
+    assert "| Memory, with 1,000 running | 90 MiB | 90 MiB at 640† | failed after 10 |" in table
+    assert "Did not reach 1,000 containers in 60 s." in table.replace("\n", " ")

@@ -1,0 +1,172 @@
+"""Finds and runs the engines. Each keeps its defaults, except for paths and what its host does not allow."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import re
+import resource
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.comparison.client import IMAGE, TIMEOUT_S, Client
+from benchmarks.comparison.host import BenchmarkError, Host, running_host
+from tests.support.images import busybox_image
+from tests.support.servers.registry import TOOLS, find_plugins, find_tool
+
+ROOT = Path(__file__).parents[2]
+FIREWALL_TOOLS = ROOT / ".tools/firewalls/usr"
+SOCKET = "api.sock"
+
+PODMAN_CONFIG = """[containers]
+log_driver = "k8s-file"
+# Its default limits are higher than a process without CAP_SYS_RESOURCE may set.
+default_ulimits = ["nofile={files}:{files}", "nproc={processes}:{processes}"]
+[network]
+network_config_dir = "{folder}/networks"
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+helper_binaries_dir = ["{prefix}/lib/podman", "{prefix}/libexec/podman", "{prefix}/bin"]
+"""
+
+
+@dataclass(frozen=True)
+class Contestant:
+    """An engine that can be started.
+
+    Attributes:
+        name: The heading of its column.
+        configure: Writes its configuration into a folder, and returns its command line.
+    """
+
+    name: str
+    configure: Callable[[Path], list[str]]
+
+
+def dockerd_options(folder: Path) -> list[str]:
+    (folder / "daemon.json").write_text("{}")
+    return ["-H", f"unix://{folder / SOCKET}", f"--data-root={folder}/data", f"--config-file={folder}/daemon.json"]
+
+
+def ishmael(name: str, checkout: Path) -> Contestant:
+    command = ["env", "-C", str(checkout), f"{checkout}/.venv/bin/python", "-m", "engine"]
+    return Contestant(name, lambda folder: [*command, *dockerd_options(folder)])
+
+
+def dockerd(program: str | Path) -> Contestant:
+    """Describe a dockerd, which prefers the containerd and runc that are beside it."""
+    folder = Path(program).parent
+    command = ["env", *peer_environment(folder, folder.with_name("sbin")), str(program)]
+    return Contestant(f"dockerd {version_of(program)}", lambda folder: [*command, *dockerd_options(folder)])
+
+
+def podman(program: str) -> Contestant:
+    prefix = Path(program).resolve().parents[1]
+
+    def configure(folder: Path) -> list[str]:
+        files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        processes = resource.getrlimit(resource.RLIMIT_NPROC)[1]
+        config = PODMAN_CONFIG.format(files=files, processes=processes, folder=folder, prefix=prefix)
+        (folder / "containers.conf").write_text(config)
+        user_config = folder / ".config/containers"
+        user_config.mkdir(parents=True)
+        (user_config / "registries.conf").write_text('[[registry]]\nlocation = "127.0.0.1:5000"\ninsecure = true\n')
+        (user_config / "policy.json").write_text('{"default": [{"type": "insecureAcceptAnything"}]}')
+        return [
+            "env", *peer_environment(prefix / "bin"),
+            f"HOME={folder}", f"TMPDIR={folder}", f"CONTAINERS_CONF={folder}/containers.conf",
+            program, f"--root={folder}/data", "--storage-driver=overlay",
+            "system", "service", "--time=0", f"unix://{folder / SOCKET}",
+        ]  # fmt: skip
+
+    return Contestant(f"podman {version_of(program)}", configure)
+
+
+def peer_environment(*program_folders: Path) -> list[str]:
+    """Return variables with which a peer finds its programs, and what `make tools` has fetched in place of others."""
+    path = [*program_folders, os.environ["PATH"]]
+    libraries = list(TOOLS.parent.glob("lib/*-linux-gnu"))
+    variables = []
+    if not shutil.which("iptables"):
+        path.append(FIREWALL_TOOLS / "sbin")
+        libraries += FIREWALL_TOOLS.glob("lib/*-linux-gnu")
+        variables += [f"XTABLES_LIBDIR={folder}" for folder in FIREWALL_TOOLS.glob("lib/*/xtables")]
+    return [*variables, f"PATH={':'.join(map(str, path))}", f"LD_LIBRARY_PATH={':'.join(map(str, libraries))}"]
+
+
+def version_of(program: str | Path) -> str:
+    output = subprocess.check_output(["env", *peer_environment(), program, "--version"], text=True)
+    number = re.search(r"\d+(\.\d+)+", output)
+    return number[0] if number else "(unreleased)"
+
+
+def find_peers() -> list[Contestant]:
+    """Return the distribution's dockerd, a dockerd on PATH if its version differs, and a podman on PATH."""
+    peers = [dockerd(program) for program in (shutil.which("dockerd", path=TOOLS), shutil.which("dockerd")) if program]
+    if program := shutil.which("podman"):
+        peers.append(podman(program))
+    return list({peer.name: peer for peer in peers}.values())
+
+
+class Engine:
+    """A contestant in its host."""
+
+    def __init__(self, contestant: Contestant, host: Host) -> None:
+        self.name = contestant.name
+        self.host = host
+        self.api = Client(host.folder / SOCKET)
+        self.versions: dict[str, str] = {}
+        self._command = contestant.configure(host.folder)
+        self._cli_config = host.folder / "cli"
+        (self._cli_config / "cli-plugins").mkdir(parents=True)
+        for name, path in find_plugins().items():
+            (self._cli_config / "cli-plugins" / name).symlink_to(path)
+
+    def start(self) -> None:
+        """Start the daemon, and wait until it answers."""
+        self._process = self.host.spawn(self._command)
+        deadline = time.monotonic() + TIMEOUT_S
+        while self._process.poll() is None and time.monotonic() < deadline:
+            with contextlib.suppress(BenchmarkError):
+                self.api.request("GET", "/_ping")
+                return
+            time.sleep(0.005)
+        raise BenchmarkError(f"it did not start: {self.host.log_tail()}")
+
+    def stop(self) -> None:
+        os.kill(self.api.server_pid(), signal.SIGTERM)
+        self._process.wait(TIMEOUT_S)
+
+    def docker(self, *arguments: str) -> str:
+        """Run the docker CLI, and return its output."""
+        command = [find_tool("docker"), f"--config={self._cli_config}", f"--host=unix://{self.api.socket_path}"]
+        done = subprocess.run(
+            [*command, *arguments], env={"PATH": os.environ["PATH"]}, stdin=subprocess.DEVNULL, capture_output=True,
+            text=True, timeout=TIMEOUT_S, check=False,
+        )  # fmt: skip
+        if done.returncode:
+            raise BenchmarkError(f"docker {arguments[0]}: {done.stderr[-500:]}")
+        return done.stdout.strip()
+
+
+@functools.cache
+def busybox_archive() -> bytes:
+    return busybox_image(compress="none").docker_archive(IMAGE)
+
+
+@contextlib.contextmanager
+def running_engine(contestant: Contestant, parent_folder: Path) -> Iterator[Engine]:
+    """Run an engine during the block, in a new host that has only the image `IMAGE`."""
+    with running_host(parent_folder) as host:
+        engine = Engine(contestant, host)
+        engine.start()
+        engine.versions = engine.api.negotiate()
+        engine.api.follow("/images/load", busybox_archive())
+        yield engine

@@ -1,0 +1,249 @@
+"""The work that every engine does.
+
+A measure is a generator. It prepares a new engine, and yields the samples of one round each time it is resumed. It
+need not clean up, because the engine's host is discarded.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import random
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from benchmarks.comparison.client import IMAGE, TIMEOUT_S
+from benchmarks.comparison.engines import Engine
+from benchmarks.comparison.host import IDLE_PROGRAM, BenchmarkError
+from tests.support.images import TestImage, image_of, layer_of
+from tests.support.servers.registry import find_tool, running_registry
+
+T = TypeVar("T")
+Samples = dict[str, float]
+"""Values by the name of their metric, which ends with the unit."""
+
+CLIENTS = 8
+REGISTRY_PORT = 5000
+DOCKERFILE = f"""FROM {IMAGE}
+ENV GREETING=hello
+RUN echo $GREETING >/greeting
+COPY files /files
+RUN cat /files/* >/all
+CMD ["cat", "/all"]
+"""
+
+
+def time_ms(action: Callable[..., object], *arguments: object, **keywords: object) -> float:
+    began = time.perf_counter()
+    action(*arguments, **keywords)
+    return (time.perf_counter() - began) * 1000
+
+
+def concurrently(action: Callable[[], T], count: int) -> list[T]:
+    """Do something `count` times, from eight threads."""
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        return list(pool.map(lambda _: action(), range(count)))
+
+
+def wait_until_idle(timeout_s: float) -> None:
+    """Wait until the machine uses less than a fifth of a processor, but no longer than the timeout."""
+
+    def busy_ticks() -> int:
+        user, nice, system, _, _, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
+        return user + nice + system + irq + softirq
+
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        before = busy_ticks()
+        time.sleep(0.25)
+        if busy_ticks() - before < 5:  # A tick is 10 ms.
+            return
+
+
+def list_ms(engine: Engine, expected: int, **query: str) -> float:
+    """Time a list of containers, and check its length."""
+    began = time.perf_counter()
+    content = engine.api.request("GET", "/containers/json", **query)
+    elapsed_ms = (time.perf_counter() - began) * 1000
+    if (listed := len(json.loads(content))) != expected:
+        raise BenchmarkError(f"{listed} containers are listed instead of {expected}")
+    return elapsed_ms
+
+
+def run_once(engine: Engine) -> Samples:
+    began = time.perf_counter()
+    container = engine.api.start("true")
+    engine.api.wait(container)
+    remove_ms = time_ms(engine.api.remove, container)
+    return {"run_ms": (time.perf_counter() - began) * 1000, "remove_ms": remove_ms}
+
+
+def run(engine: Engine) -> Iterator[Samples]:
+    while True:
+        yield run_once(engine)
+
+
+def parallel(engine: Engine) -> Iterator[Samples]:
+    count = 3 * CLIENTS
+    run_once(engine)
+    while True:
+        yield {"parallel_per_s": 1000 * count / time_ms(concurrently, lambda: run_once(engine), count)}
+
+
+def execute(engine: Engine) -> Iterator[Samples]:
+    container = engine.api.start_idle()
+    while True:
+        yield {"exec_ms": time_ms(engine.api.execute, container, "true")}
+
+
+def reads(engine: Engine) -> Iterator[Samples]:
+    running = concurrently(engine.api.start_idle, 20)
+    concurrently(lambda: engine.api.create("true"), 80)
+    for container in itertools.cycle(running):
+        engine.api.remove(engine.api.create("true"))  # After a change, no engine can repeat its last list.
+        yield {
+            "list_ms": list_ms(engine, 100, all="1"),
+            "inspect_ms": time_ms(engine.api.request, "GET", f"/containers/{container}/json"),
+            "ping_ms": time_ms(engine.api.request, "GET", "/_ping"),
+        }
+
+
+def restart(engine: Engine) -> Iterator[Samples]:
+    concurrently(lambda: engine.api.create("true"), 100)
+    while True:
+        engine.stop()
+        yield {"engine_start_ms": time_ms(engine.start) + list_ms(engine, 100, all="1")}
+
+
+def memory(engine: Engine) -> Iterator[Samples]:
+    """Has only one round, because the engine is no longer new afterwards."""
+    run_once(engine)
+    time.sleep(2)
+    idle_mib = engine.host.memory_mib()
+    concurrently(engine.api.start_idle, 20)
+    time.sleep(2)
+    yield {"idle_mib": idle_mib, "running_mib": engine.host.memory_mib()}
+
+
+@functools.cache
+def large_image() -> TestImage:
+    """Return an image with 5 layers of 1,000 files of 10 kB. Half of each file does not compress."""
+    generator = random.Random(0)
+    layers = []
+    for layer in range(5):
+        files: dict[str, bytes | None] = {f"layer{layer}": None}
+        files |= {f"layer{layer}/{number}": generator.randbytes(5000) + b"text\n" * 1000 for number in range(1000)}
+        layers.append(layer_of(files))
+    return image_of(*layers)
+
+
+def serve_large_image(engine: Engine) -> None:
+    """Start a registry on the loopback interface of the engine's host."""
+    folder = engine.host.folder / "registry"
+    with running_registry(folder) as registry:
+        registry.push("large", "1", large_image())
+    config = json.loads((folder / "config.json").read_text()) | {"http": {"addr": f"127.0.0.1:{REGISTRY_PORT}"}}
+    (folder / "config.json").write_text(json.dumps(config))
+    process = engine.host.spawn([find_tool("docker-registry"), "serve", str(folder / "config.json")])
+    deadline = time.monotonic() + TIMEOUT_S
+    while not engine.host.is_listening(REGISTRY_PORT):
+        if process.poll() is not None or time.monotonic() > deadline:
+            raise BenchmarkError(f"the registry did not start: {engine.host.log_tail()}")
+        time.sleep(0.02)
+
+
+def images(engine: Engine) -> Iterator[Samples]:
+    repository = f"127.0.0.1:{REGISTRY_PORT}/large"
+    archive = large_image().docker_archive(f"{repository}:1")
+    serve_large_image(engine)
+
+    def remove() -> None:
+        engine.api.request("DELETE", f"/images/{repository}:1")
+        wait_until_idle(2)  # An engine may delete the files in the background.
+
+    while True:
+        load_ms = time_ms(engine.api.follow, "/images/load", archive)
+        remove()
+        pull_ms = time_ms(engine.api.follow, "/images/create", fromImage=repository, tag="1")
+        remove()
+        yield {"load_ms": load_ms, "pull_ms": pull_ms}
+
+
+def build(engine: Engine) -> Iterator[Samples]:
+    """Uses `POST /build`, because podman has no BuildKit."""
+    files = {f"files/{number}": b"%d\n" % number * 500 for number in range(200)}
+    context = layer_of({"Dockerfile": DOCKERFILE.encode(), **files})
+    while True:
+        yield {"build_ms": time_ms(engine.api.follow, "/build", context, t="built", nocache="1", rm="1", version="1")}
+
+
+def cli(engine: Engine) -> Iterator[Samples]:
+    while True:
+        yield {"cli_run_ms": time_ms(engine.docker, "run", "--rm", IMAGE, "true")}
+
+
+def compose(engine: Engine) -> Iterator[Samples]:
+    service = {"image": IMAGE, "command": [IDLE_PROGRAM, "86400"], "stop_signal": "SIGKILL"}
+    file = engine.host.folder / "compose.json"
+    file.write_text(json.dumps({"name": "bench", "services": {f"service{number}": service for number in range(20)}}))
+    while True:
+        up_ms = time_ms(engine.docker, "compose", "-f", str(file), "up", "-d")
+        list_ms(engine, 20)
+        engine.docker("compose", "-f", str(file), "down")
+        yield {"compose_up_ms": up_ms}
+
+
+class Measure(NamedTuple):
+    """A measure and its extent.
+
+    Attributes:
+        limit_s: No further round begins after this time, which all engines share.
+        warms_up: Whether one more round comes first, and is discarded.
+    """
+
+    work: Callable[[Engine], Iterator[Samples]]
+    rounds: int
+    limit_s: float
+    warms_up: bool = True
+
+
+MEASURES = {
+    "run": Measure(run, 25, 15),
+    "parallel": Measure(parallel, 3, 18, warms_up=False),
+    "exec": Measure(execute, 30, 6),
+    "cli": Measure(cli, 12, 10),
+    "compose": Measure(compose, 3, 35, warms_up=False),
+    "reads": Measure(reads, 30, 8),
+    "images": Measure(images, 3, 25, warms_up=False),
+    "build": Measure(build, 5, 12),
+    "restart": Measure(restart, 3, 12, warms_up=False),
+    "memory": Measure(memory, 1, 0, warms_up=False),
+}
+
+
+def growth(engine: Engine, largest: int, limit_s: float) -> Iterator[tuple[int, dict[str, list[float]]]]:
+    """Start more and more containers, and yield their number with the samples at that number.
+
+    The last five containers of each step start one by one and are timed, each followed by a list. If the time runs
+    out, the last step is smaller than planned.
+    """
+    timed_starts, listing_limit_ms = 5, 4000
+    deadline = time.monotonic() + limit_s
+    running = 0
+    for step in [*(count for count in (10, 30, 100, 300) if count <= largest - timed_starts), largest]:
+        while (missing := step - timed_starts - running) > 0 and time.monotonic() < deadline:
+            running += len(concurrently(engine.api.start_idle, min(missing, 3 * CLIENTS)))
+        wait_until_idle(2)
+        starts, lists = [], []
+        for _ in range(timed_starts):
+            starts.append(time_ms(engine.api.start_idle))
+            running += 1
+            if sum(lists) < listing_limit_ms:
+                lists.append(list_ms(engine, running))
+        yield running, {"start_ms": starts, "list_ms": lists, "memory_mib": [engine.host.memory_mib()]}
+        if time.monotonic() > deadline:
+            return

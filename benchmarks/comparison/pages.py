@@ -1,0 +1,149 @@
+"""Writes the figures of README.md and docs/performance.md from the raw results."""
+
+from __future__ import annotations
+
+import textwrap
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from benchmarks.comparison.chart import growth_chart
+from benchmarks.comparison.results import GROWTH, ISHMAEL, EngineResults, Results
+
+ROOT = Path(__file__).parents[2]
+RESULTS = ROOT / "benchmarks/results.json"
+START, END = "<!-- bench:start -->", "<!-- bench:end -->"
+
+
+class Row(NamedTuple):
+    """A line of the table. `measure` is the one that produces the metric."""
+
+    measure: str
+    metric: str
+    title: str
+    is_in_readme: bool = False
+
+
+ROWS = [
+    Row("cli", "cli_run_ms", "`docker run --rm`", is_in_readme=True),
+    Row("compose", "compose_up_ms", "`docker compose up`, 20 services", is_in_readme=True),
+    Row("run", "run_ms", "Create, start, wait and remove"),
+    Row("run", "remove_ms", "Remove alone"),
+    Row("parallel", "parallel_per_s", "Containers run by eight clients at once", is_in_readme=True),
+    Row("exec", "exec_ms", "Exec"),
+    Row("reads", "list_ms", "List 100 containers"),
+    Row("reads", "inspect_ms", "Inspect a container", is_in_readme=True),
+    Row("reads", "ping_ms", "Ping"),
+    Row("images", "load_ms", "Load an image of 50 MB"),
+    Row("images", "pull_ms", "Pull it from a local registry"),
+    Row("build", "build_ms", "Build six steps, without cache or BuildKit"),
+    Row("restart", "engine_start_ms", "Start the engine with 100 containers"),
+    Row("memory", "idle_mib", "Memory when idle", is_in_readme=True),
+    Row("memory", "running_mib", "Memory with 20 running containers", is_in_readme=True),
+]
+GROWTH_TITLES = {"start_ms": "Start one more", "list_ms": "List", "memory_mib": "Memory"}
+
+
+def quantity(value: float, metric: str) -> str:
+    if metric.endswith("_per_s"):
+        unit = "/s"
+    elif metric.endswith("_mib"):
+        unit = " MiB"
+    elif value >= 1000:
+        value, unit = value / 1000, " s"
+    else:
+        unit = " ms"
+    decimals = 0 if value >= 10 else 1 if value >= 1 else 2
+    return f"{value:,.{decimals}f}{unit}"
+
+
+def cells(metric: str, samples: list[list[float] | str]) -> list[str]:
+    """Return each engine's median, with the best in bold. A text stands for missing samples, and is kept."""
+    medians = [values if isinstance(values, str) else median(values) for values in samples]
+    numbers = [value for value in medians if not isinstance(value, str)]
+    best = (max if metric.endswith("_per_s") else min)(numbers, default=0)
+    texts = [value if isinstance(value, str) else quantity(value, metric) for value in medians]
+    return [f"**{text}**" if len(numbers) > 1 and text == quantity(best, metric) else text for text in texts]
+
+
+def measured_lines(results: Results, rows: list[Row]) -> list[list[str]]:
+    lines = []
+    for row in rows:
+        samples = [
+            "failed" if row.measure in engine.failures else engine.samples.get(row.metric, "")
+            for engine in results.engines.values()
+        ]
+        if any(samples):
+            lines.append([row.title, *cells(row.metric, samples)])
+    return lines
+
+
+def growth_lines(results: Results) -> list[list[str]]:
+    def samples(engine: EngineResults, metric: str) -> list[float] | str:
+        reached = max(engine.growth, default=0)
+        if reached == results.containers:
+            return engine.growth[reached][metric]
+        if GROWTH in engine.failures:
+            return f"failed after {reached}"
+        return f"{quantity(median(engine.growth[reached][metric]), metric)} at {reached}†"
+
+    engines = results.engines.values()
+    if not any(engine.growth for engine in engines):
+        return []
+    return [
+        [f"{title}, with {results.containers:,} running", *cells(metric, [samples(each, metric) for each in engines])]
+        for metric, title in GROWTH_TITLES.items()
+    ]
+
+
+def table(results: Results, lines: list[list[str]]) -> str:
+    head = [["", *results.engines], ["---", *["--:"] * len(results.engines)]]
+    return "\n".join(f"| {' | '.join(line)} |" for line in head + lines)
+
+
+def caveat(results: Results) -> str:
+    """Return a warning if the run was shortened."""
+    return "**These figures come from a shortened trial run, and are not reliable.** " if results.rounds < 1 else ""
+
+
+def full_table(results: Results) -> str:
+    body = table(results, measured_lines(results, ROWS) + growth_lines(results))
+    machine = results.machine
+    note = f"{caveat(results)}Medians; the best of each line is bold. "
+    if "†" in body:
+        note += f"† Did not reach {results.containers:,} containers in {results.growth_seconds:g} s. "
+    note += (
+        f"Measured on {results.date} with {ISHMAEL} {results.engines[ISHMAEL].versions.get(ISHMAEL, '')} on "
+        f"{machine.cores} cores ({machine.processor}), {machine.memory_gib} GiB, {machine.system}, Linux "
+        f"{machine.kernel.partition('-')[0]}, cgroup v{machine.cgroup_version} and {machine.filesystem}."
+    )
+    return f"{body}\n\n{textwrap.fill(note, 120)}"
+
+
+def small_table(results: Results) -> str:
+    body = table(results, measured_lines(results, [row for row in ROWS if row.is_in_readme]))
+    return f"{body}\n\n{caveat(results)}Medians on {results.machine.cores} cores; the best of each line is bold."
+
+
+def with_figures(page: Path, figures: str) -> str:
+    """Return the text of a page with other figures between its marks."""
+    before, _, rest = page.read_text().partition(START)
+    _, has_marks, after = rest.partition(END)
+    if not has_marks:
+        raise ValueError(f"{page} lacks {START} and {END}")
+    return f"{before}{START}\n\n{figures}\n\n{END}{after}"
+
+
+def render(results: Results) -> dict[Path, str]:
+    """Return the contents that each file should have."""
+    readme, performance = ROOT / "README.md", ROOT / "docs/performance.md"
+    return {
+        readme: with_figures(readme, small_table(results)),
+        performance: with_figures(performance, full_table(results)),
+        ROOT / "docs/performance.svg": growth_chart(results),
+    }
+
+
+def write(results: Results) -> None:
+    for path, text in render(results).items():
+        path.write_text(text)
