@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shlex
 import shutil
 import signal
@@ -152,9 +153,9 @@ class Host:
         """Undo what a runtime was killed in the middle of. In version 1, a frozen process cannot end."""
         for root in self._cgroups:
             if (root / "freezer.state").exists():
-                for state in root.rglob("freezer.state"):
+                for cgroup, _, _ in os.walk(root):  # Unlike glob, it passes over cgroups that vanish meanwhile.
                     with contextlib.suppress(OSError):
-                        state.write_text("THAWED")
+                        Path(cgroup, "freezer.state").write_text("THAWED")
 
     def close(self) -> None:
         if self._processes:
