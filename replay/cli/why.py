@@ -21,6 +21,7 @@ from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
 from replay.explain import refusals
 from replay.explain.container.facts import why
+from replay.explain.container.group import find_members, label_value, why_group
 from replay.explain.container.requested_ends import requested_ends
 from replay.explain.content import why_content
 from replay.explain.explanation import FAILURES_MAX, Explanation, Failure, steps
@@ -46,12 +47,13 @@ RECENT_EVENTS_MAX = 20_000
 
 
 def add(commands: Commands) -> None:
-    summary = "the cause of a container's end or state; also for images, networks, volumes and a swarm"
+    summary = "the cause of a container's end or state; also for images, networks, volumes, pods and a swarm"
     parser = commands.add(
         "why",
         summary,
         run=_why,
-        examples="why\nwhy --since monday\nwhy web\nwhy --all web\nwhy shop_default\nwhy swarm\nwhy web.1",
+        examples="why\nwhy --since monday\nwhy web\nwhy --all web\nwhy shop_default\nwhy swarm\nwhy web.1\n"
+        "why NAMESPACE/POD\nwhy ALLOCATION",
         moments=True,
     )
     help_ = "a name or an id; without one, the failures of the last 24 hours are listed, oldest first"
@@ -112,12 +114,26 @@ def _explain_in_log(invocation: Invocation, reference: str, times: LocalTime) ->
     if invocation.reader.is_of_cluster:
         explainer = TaskExplainer(SwarmExplainer(invocation.reader, invocation.sources, times))
         return explainer.why(swarm_objects.find(invocation.reader, reference))
-    stream = find_stream(invocation.reader, reference)
-    return (
-        _explain_stream(invocation, stream, times)
-        if stream
-        else _explain_by_prefix(invocation, invocation.state_at(), reference, times)
+    try:
+        stream = find_stream(invocation.reader, reference)
+    except UnknownNameError:
+        if explanation := _explain_group(invocation.reader, reference, times):
+            return explanation
+        raise
+    if stream:
+        return _explain_stream(invocation, stream, times)
+    return _explain_group(invocation.reader, reference, times) or _explain_by_prefix(
+        invocation, invocation.state_at(), reference, times
     )
+
+
+def _explain_group(reader: LogReader, reference: str, times: LocalTime) -> Explanation | None:
+    """Explain a pod or an allocation, if the reference means one."""
+    value = label_value(reference)
+    if not value:
+        return None
+    members = find_members(reader.events(kinds=("container",), mentioning=f"label:{value}"), reference)
+    return why_group(reader, members, times, reader.path.parent, log_end=end_of(reader)) if members else None
 
 
 def _latest_refusal(reader: LogReader, reference: str) -> refusals.RefusalGroup | None:

@@ -15,6 +15,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import short
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_around
+from replay.explain.container.orchestrated import name_in_sentences
 from replay.explain.container.recent_changes import recent_changes
 from replay.explain.container.runs import ContainerHistory, end_request, history_of
 from replay.explain.container.start_error_sentences import without_preamble
@@ -43,7 +44,7 @@ def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, 
         log_end: The time (ns) of the last event of a log that no longer grows, else 0.
     """
     history = history_of(with_probe_output(log.history(stream), data_root))
-    name = history.state.name or short(history.state.container_id)
+    name = name_in_sentences(history.state)
 
     name_of_network = partial(network_name, log)
     result = verdict(history, partial(host_events_around, log), name_of_network, Formatter(name, times, log_end))

@@ -11,6 +11,7 @@ from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from replay.explain.container.exit_sentences import Formatter, ending
 from replay.explain.container.host_events import host_events_around
+from replay.explain.container.orchestrated import orchestrated_group
 from replay.explain.container.runs import end_request, history_of
 from replay.log.reader import Log
 from replay.output.local_time import LocalTime
@@ -41,6 +42,8 @@ def requested_ends(log: Log, events: Iterable[Recorded], times: LocalTime) -> tu
     sentences: list[str] = []
     for stream in sorted(requests, key=requests.__getitem__, reverse=True)[:CONTAINERS_MAX]:
         history = history_of(list(log.history(stream)))
+        if orchestrated_group(history.state):
+            continue  # Orchestrators stop containers all the time.
         if not history.runs or owners.get(history.state.name, stream) != stream:
             continue  # Another container has taken its place.
         run = history.runs[-1]

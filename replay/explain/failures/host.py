@@ -18,6 +18,7 @@ from engine.aggregates.system import daemon
 from engine.gocompat.units import human_size
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_among
+from replay.explain.container.orchestrated import name_in_sentences, orchestrated_group
 from replay.explain.container.runs import LONG_RUN_NS, ContainerHistory, Run, end_request, history_of
 from replay.explain.container.state_sentences import Verdict, earlier_restarts, verdict
 from replay.explain.explanation import FAILURES_MAX, Failure
@@ -67,6 +68,8 @@ def failures(
     ended_with_host: dict[int, list[str]] = {}
     by_position: dict[int, Failure] = {}
     """By position: a loop that goes on is the failure of its last run, and also of the container as it is."""
+    series: dict[str, list[Verdict]] = {}
+    """The failures of each member of a pod or allocation, newest first. They are listed as one."""
     events_around = partial(host_events_among, log, [recorded for recorded in events if recorded.kind == "daemon"])
     streams = {
         recorded.stream: recorded.position
@@ -77,12 +80,17 @@ def failures(
         if len(by_position) >= FAILURES_MAX and streams[stream] < sorted(by_position)[-FAILURES_MAX]:
             break
         for history in _episodes(list(log.history(stream, upto=last)), first):
-            formatter = Formatter(history.state.name, LocalTime(history.events[-1].time_ns, yesterday=False), log_end)
+            name = name_in_sentences(history.state)
+            formatter = Formatter(name, LocalTime(history.events[-1].time_ns, yesterday=False), log_end)
             result = verdict(history, events_around, network_name, formatter)
             cause = max((position for position in host if position < result.position), default=0)
             if result.with_host and cause:
                 ended_with_host.setdefault(cause, []).append(formatter.name)
             elif result.failure and result.position >= first:
+                if orchestrated_group(history.state):
+                    series.setdefault(name, []).append(result)
+                    if len(series[name]) > 1:
+                        continue
                 since = _most_relevant_error(history, result)
                 most_relevant_error = f" Its first failure was {formatter.times.at(since)}." if since else ""
                 text = as_sentences(result.text) + most_relevant_error
@@ -91,6 +99,8 @@ def failures(
                 by_position[result.position] = Failure(
                     position=result.position, time_ms=time_ms, since_ms=since_ms, text=text
                 )
+    for results in series.values():
+        by_position[results[0].position] = _with_earlier(by_position[results[0].position], results)
     for position, failure in host.items():
         names = ended_with_host.get(position, [])
         by_position[position] = replace(failure, text=f"{failure.text}.{_casualties_sentence(names)}")
@@ -99,6 +109,15 @@ def failures(
         for failure in (*_refusal_failures(events), *_disk_failures(events), *_pull_failures(events))
     )
     return tuple(sorted(by_position.values(), key=attrgetter("time_ms"), reverse=True)[:FAILURES_MAX])
+
+
+def _with_earlier(newest: Failure, results: Sequence[Verdict]) -> Failure:
+    """Add the failures of a member's earlier containers to that of its newest."""
+    if len(results) == 1:
+        return newest
+    since = results[-1].at
+    when = LocalTime(results[0].at, yesterday=False).since(since)
+    return replace(newest, since_ms=since / 1e6, text=f"{newest.text} It has failed {len(results)} times since {when}.")
 
 
 def _refusal_failures(events: Sequence[Recorded]) -> Iterator[Failure]:

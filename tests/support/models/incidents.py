@@ -57,6 +57,7 @@ class Incident:
         self.memory = Memory()
         self.memory.time_ns = THREE
         self.ids: dict[str, str] = {}
+        self._created = 0
         for name, network_id in NETWORKS.items():
             settings = network.NetworkSettings(name=name, driver="bridge")
             self._tell(ROOT, network.CreateNetwork(network_id=network_id, at=THREE, settings=settings))
@@ -88,8 +89,10 @@ class Incident:
     def create(
         self, name: str = "web", by: str = ROOT, *, policy: str = "", retries: int = 0, memory: int = 0,
         image: str = "nginx:1", networks: tuple[str, ...] = ("shop",), rm: bool = False,
+        labels: dict[str, str] | None = None,
     ) -> None:  # fmt: skip
-        self.ids[name] = key = f"{len(self.ids) + 0xA0:02x}" * 32
+        self.ids[name] = key = f"{0xA0 + self._created:02x}" * 32
+        self._created += 1
         host = HostConfig(
             memory=memory,
             auto_remove=rm,
@@ -98,7 +101,8 @@ class Incident:
         )
         created = c.CreateContainer(
             container_id=key, at=self.now, name=name, image_id=f"sha256:{image.encode().hex():0<64.64}", layers=(),
-            config=ContainerConfig(image=image), env=None, host=host, mounts=(), platform="linux", runtime="native",
+            config=ContainerConfig(image=image, labels=labels), env=None, host=host, mounts=(), platform="linux",
+            runtime="native",
             networks=tuple(NetworkAttachment(name=network, network_id=NETWORKS[network]) for network in networks),
         )  # fmt: skip
         self._tell(by, names.ReserveName(kind=NameKind.CONTAINER, name=name, owner=key), created)

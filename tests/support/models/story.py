@@ -69,6 +69,20 @@ async def tell(directory: Path) -> dict[str, int]:
     return marks
 
 
+async def tell_of_labels(directory: Path, labels_by_name: dict[str, dict[str, str]]) -> None:
+    """Write a history in which containers with these names and labels fail."""
+    clock = SteppingClock()
+    application = Application(directory, deciders=catalog.ALL_DECIDERS, clock=clock)
+    async with application.running():
+        teller = Teller(application, clock)
+        await _image_and_networks(teller)
+        for number, (name, labels) in enumerate(labels_by_name.items(), 1):
+            container_id = f"{number:02x}" * 32
+            await teller.user(*_create(container_id, name, ("false",), clock.now_ns(), labels))
+            await _start(teller, container_id, 4000 + number, ())
+            await _exit(teller, container_id, 1)
+
+
 async def _image_and_networks(teller: Teller) -> None:
     now = teller.clock.now_ns()
     await teller.user(transfer.BeginTransfer(transfer_id="t1", at=now, kind="pull", reference="busybox"))
@@ -100,7 +114,9 @@ async def _image_and_networks(teller: Teller) -> None:
     await teller.user(volume.CreateVolume(name="data", at=now, driver="local", options={}, labels={}, anonymous=False))
 
 
-def _create(container_id: str, name: str, cmd: tuple[str, ...], at: int) -> tuple[Command, ...]:
+def _create(
+    container_id: str, name: str, cmd: tuple[str, ...], at: int, labels: dict[str, str] | None = None
+) -> tuple[Command, ...]:
     return (
         names.ReserveName(kind=NameKind.CONTAINER, name=name, owner=container_id),
         c.CreateContainer(
@@ -109,7 +125,7 @@ def _create(container_id: str, name: str, cmd: tuple[str, ...], at: int) -> tupl
             name=name,
             image_id=IMAGE,
             layers=("sha256:" + "2" * 64,),
-            config=ContainerConfig(image="busybox", cmd=cmd, labels={"tier": "front"}),
+            config=ContainerConfig(image="busybox", cmd=cmd, labels=labels or {"tier": "front"}),
             env=EncryptedValue(owner=f"container:{container_id}", box=SECRET),
             host=HostConfig(network_mode="bridge", memory=64 << 20),
             networks=(NetworkAttachment(name="bridge", network_id=BRIDGE),),

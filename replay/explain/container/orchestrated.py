@@ -1,0 +1,43 @@
+"""Names the containers of Kubernetes and Nomad as their users know them. Pure.
+
+These orchestrators never restart a container: they remove it and create another. A member of a pod or allocation is
+therefore a series of containers, which share one name here.
+"""
+
+from __future__ import annotations
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.ids import short
+from replay.log.groups import Group, GroupKind, group_of, member_name
+
+SHORT_ALLOCATION_ID = 8
+"""The number of characters that Nomad shows."""
+SANDBOX = "sandbox"
+"""The name for the container that only holds the namespaces of the others."""
+
+
+def orchestrated_group(state: ContainerState) -> Group | None:
+    """Return the pod or allocation of a container, if it is in one."""
+    group = group_of(state.config.labels or {})
+    return group if group is not None and group.kind in (GroupKind.POD, GroupKind.ALLOCATION) else None
+
+
+def describe(group: Group) -> str:
+    """Return `pod shop/web-0` or `allocation 5f3a9c1e`."""
+    return f"{group.kind} {group.name[:SHORT_ALLOCATION_ID] if group.kind is GroupKind.ALLOCATION else group.name}"
+
+
+def member_of(state: ContainerState, group: Group) -> str:
+    """Return the name of a container in its pod, or of its task."""
+    name = member_name(state.config.labels or {}) or state.name.removesuffix(
+        f"-{group.name}"
+    )  # Nomad's TASK-ALLOCATION
+    return SANDBOX if name in ("POD", f"nomad_init_{group.name}") else name
+
+
+def name_in_sentences(state: ContainerState) -> str:
+    """Return `app in pod shop/web-0`, or the name of a container that has no orchestrator."""
+    group = orchestrated_group(state)
+    if group is None:
+        return state.name or short(state.container_id)
+    return f"{member_of(state, group)} in {describe(group)}"
