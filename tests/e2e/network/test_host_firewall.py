@@ -195,3 +195,15 @@ def test_flushes_docker_and_hand_written_chains(site: Site) -> None:
     site.run("nft delete table inet mine; iptables -D FORWARD -j DROP; iptables -P FORWARD ACCEPT")
     site.tear_down()
     assert site.run("nft list ruleset; sysctl -n net.ipv4.ip_forward") == "0\n"
+
+
+def test_the_drop_policy_is_reported_when_it_overrules_an_orchestrator_and_can_be_lifted(site: Site) -> None:
+    site.host.start()
+    site.run("iptables -N CNI-FORWARD; iptables -A CNI-FORWARD -s 172.26.64.2 -j ACCEPT")
+    (warning,) = site.host.wait_for(site.firewall_warnings)
+    assert "CNI-FORWARD" in warning
+    assert "ip-forward-no-drop" in warning
+    site.host.flags = ("--ip-forward-no-drop",)
+    site.host.restart()
+    assert "policy accept" in site.run("nft list chain ip ishmael forward")
+    site.host.wait_for(lambda: not site.firewall_warnings())

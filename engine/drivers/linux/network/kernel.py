@@ -203,6 +203,8 @@ class Kernel:
     def prepare(self) -> None:
         """Write what belongs to no network: static rules, forwarding. Idempotent."""
         self.firewall.prepare()
+        if not self.options.forward_policy_drop:
+            self.firewall.clear_forward_policy_drop()
         if self.ipv6 and self.options.firewall and not self.options.policy.ipv6:
             # Nobody would withdraw the ports of an earlier start with IPv6, and their addresses are used again.
             with contextlib.closing(NftablesFirewall(Policy(), self.options.engine_id)) as earlier:

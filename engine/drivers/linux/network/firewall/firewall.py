@@ -46,6 +46,10 @@ class Firewall(Protocol):
         """Forward only packets of the engine's networks."""
         ...
 
+    def clear_forward_policy_drop(self) -> None:
+        """Undo `set_forward_policy_drop` for all families, also that of an earlier start."""
+        ...
+
     def dropping_families(self) -> list[str]:
         """Return the families for which `set_forward_policy_drop` is in force."""
         ...
@@ -181,6 +185,11 @@ class NftablesFirewall:
             self._nft.apply(ruleset.forward_policy(family, "drop"))
             self._policies[family] = "drop"
 
+    def clear_forward_policy_drop(self) -> None:
+        for family in self.dropping_families():
+            self._nft.apply(ruleset.forward_policy(family, "accept"))
+            self._policies[family] = "accept"
+
     def dropping_families(self) -> list[str]:
         self._read_policies()
         return [family for family, policy in self._policies.items() if policy == "drop"]
@@ -300,6 +309,8 @@ class DisabledFirewall:
     def remove_bridge(self, bridge: str) -> None: ...
 
     def set_forward_policy_drop(self, family: str) -> None: ...
+
+    def clear_forward_policy_drop(self) -> None: ...
 
     def dropping_families(self) -> list[str]:
         return []

@@ -16,7 +16,7 @@ from typing import Any
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.drivers.linux.network.firewall import firewalld, foreign_chains, iptables
 from engine.drivers.linux.network.firewall.libnftables import Nftables
-from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK, TABLE, BridgeRules
+from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK, TABLE, USER_CHAIN, BridgeRules
 from engine.errors import DriverError
 
 logger = logging.getLogger("ishmael.firewall")
@@ -24,6 +24,8 @@ logger = logging.getLogger("ishmael.firewall")
 IPTABLES_CHAIN, ZONE_MEMBER, FOREIGN_CHAIN = "iptables chain", "firewalld interface", "host firewall chain"
 KINDS = (IPTABLES_CHAIN, ZONE_MEMBER, FOREIGN_CHAIN)
 _IPTABLES_TABLE = "filter"
+_ORCHESTRATOR_CHAINS = ("CNI-FORWARD", "KUBE-FORWARD")
+"""The iptables chains in which CNI plugins, and so Nomad, and Kubernetes accept the packets of their own networks."""
 
 
 class HostFirewall:
@@ -81,6 +83,8 @@ class HostFirewall:
                 differences.append(Difference(kind=IPTABLES_CHAIN, deviation=Deviation.MISSING, subject=subject))
             elif rule := iptables.blocking_rule(table):
                 differences.append(_blocked(program, rule))
+            elif chain := self._overruled_chain(program, table):
+                differences.append(_overruled(program, chain))
         if firewalld.TABLE in self._tables():
             with _logged(), contextlib.suppress(firewalld.NotRunningError), firewalld.connect() as daemon:
                 outside = daemon.without_zone([*(network.bridge for network in networks), MESH_LINK])
@@ -100,6 +104,19 @@ class HostFirewall:
             self._tell_firewalld(lambda daemon: daemon.add(difference.subject))
         else:
             raise DriverError("mend", "the engine does not change the rules of other programs")
+
+    def _overruled_chain(self, program: str, table: Sequence[str]) -> str:
+        """Return an orchestrator's chain whose packets the engine's own policy drops, or "".
+
+        An administrator who has rules in the engine's chain `user` is trusted to accept the packets there.
+        """
+        chain = next((name for name in _ORCHESTRATOR_CHAINS if any(f"-A {name} " in rule for rule in table)), "")
+        family = program.partition("tables")[0]
+        with contextlib.suppress(DriverError):  # The engine's table has just been deleted.
+            if chain and not self._nft.rules(family, TABLE).get(USER_CHAIN):
+                listing = self._nft.listing(f"list chain {family} {TABLE} forward")
+                return chain if any(item.get("chain", {}).get("policy") == "drop" for item in listing) else ""
+        return ""
 
     def _closed_chains(self, networks: Sequence[BridgeRules], managed: set[tuple[str, str]]) -> list[Difference]:
         chains = self._nft.listing("list chains")
@@ -147,6 +164,13 @@ def _blocked(program: str, rule: str) -> Difference:
     message = "a rule above the engine's drops the packets of containers"
     remedy = f"To move it to the end, run: {program} -D {rule}; {program} -A {rule}"
     subject = f"{program} FORWARD"
+    return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, details=message, remedy=remedy)
+
+
+def _overruled(program: str, chain: str) -> Difference:
+    message = "the engine drops the packets that it accepts, because it forwards only for its own networks"
+    remedy = 'Set "ip-forward-no-drop": true in daemon.json, and restart the engine'
+    subject = f"{program} {chain}"
     return Difference(kind=FOREIGN_CHAIN, deviation=Deviation.WRONG, subject=subject, details=message, remedy=remedy)
 
 
