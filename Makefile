@@ -72,6 +72,12 @@ test-programs: setup tools
 	ISHMAEL_PROGRAMS=$(CURDIR)/.tools/programs/bin \
 	  unshare --pid --fork --mount-proc tini -- $(BIN)/python -m pytest tests/programs
 
+# An orchestrator from PATH, on engines that are killed and upgraded under it (docs/guides/kubernetes.md and nomad.md).
+# Needs root. FORMER is the source tree of the version to upgrade from; by default it is a copy of this one.
+.PHONY: kubernetes nomad
+kubernetes nomad: setup tools
+	ISHMAEL_ORCHESTRATOR=$@ ISHMAEL_FORMER=$(FORMER) $(BIN)/python -m pytest -xsvv tests/programs/test_$@.py
+
 # Races that fast clients could win, with a thousand attempts each. The suite makes eight.
 .PHONY: races
 races: setup tools

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.programs.host import FAKE_KERNEL_SETTINGS
 from tests.support.engine import Engine, running_engine
 
 PROGRAMS = os.environ.get("ISHMAEL_PROGRAMS", "")
@@ -25,15 +26,6 @@ for folder in /run /var/lib /var/log; do mount -t tmpfs none $folder; done
 for folder in vm kernel fs; do mount -o bind,ro /proc/sys/$folder /proc/sys/$folder; done
 """
 """The programs can neither leave files on the machine nor change the kernel's settings."""
-KERNEL_SETTINGS = {
-    "vm/overcommit_memory": 1,
-    "vm/panic_on_oom": 0,
-    "kernel/panic": 10,
-    "kernel/panic_on_oops": 1,
-    "kernel/keys/root_maxkeys": 1000000,
-    "kernel/keys/root_maxbytes": 25000000,
-}
-"""The kubelet starts only if it reads these values."""
 NOMAD_CONFIG = """
 client {
   cpu_total_compute = 2000
@@ -88,10 +80,6 @@ def test_cadvisor_shows_containers_by_name(engine: Engine, tmp_path: Path) -> No
         kinds = ("cpu_usage_seconds_total", "memory_usage_bytes", "network_receive_bytes_total")
         return all(re.search(rf'^container_{kind}{{.*[{{,]name="{name}"', metrics.stdout, re.M) for kind in kinds)
 
-    settings = "\n".join(
-        f"echo {value} > /run/{Path(name).name}; mount --bind /run/{Path(name).name} /proc/sys/{name}"
-        for name, value in KERNEL_SETTINGS.items()
-    )
     flags = (
         f"--container-runtime=docker --docker-endpoint={engine.host} --docker={engine.host} --read-only-port=10255 "
         "--cgroups-per-qos=false --enforce-node-allocatable= --protect-kernel-defaults --fail-swap-on=false "
@@ -99,7 +87,7 @@ def test_cadvisor_shows_containers_by_name(engine: Engine, tmp_path: Path) -> No
         f"--volume-plugin-dir=/run/volume-plugins --cgroup-driver={engine.json('/info')['CgroupDriver']}"
     )
     engine.cli("run", "-d", "--name", "before", "busybox", "sleep", "1000")
-    with confined(engine, tmp_path / "log", settings, "kubelet", *flags.split()):
+    with confined(engine, tmp_path / "log", FAKE_KERNEL_SETTINGS, "kubelet", *flags.split()):
         engine.wait_for(lambda: is_measured("before"), 60)
         engine.cli("run", "-d", "--name", "after", "busybox", "sleep", "1000")
         engine.wait_for(lambda: is_measured("after"), 60)
