@@ -61,6 +61,8 @@ nav:
       - guides/swarm.md
       - guides/three-managers.md
       - guides/swarm-in-trouble.md
+      - guides/kubernetes.md
+      - guides/nomad.md
   - Concepts:
       - concepts/log.md
       - concepts/recovery.md

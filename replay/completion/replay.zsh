@@ -26,7 +26,7 @@ _shtab_replay_commands() {
     sql:'A query in SQLite'"'"'s dialect on tables of the log.'
     stats:'Number and size of events.'
     verify:'Check the log'"'"'s hashes.'
-    why:'The cause of a container'"'"'s end or state; also for images, networks, volumes and a swarm.'
+    why:'The cause of a container'"'"'s end or state; also for images, networks, volumes, pods and a swarm.'
     why-rebuilt:'Why a build did steps again: the last one, or one by its id or its image'"'"'s name.'
   )
   _describe 'replay commands' _commands
