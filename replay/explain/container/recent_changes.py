@@ -92,7 +92,7 @@ def _changes_before(
         if recorded.key == key:
             if not isinstance(recorded.event, verdict.mentions):
                 yield from _container_changes(history, recorded, network_name)
-        elif isinstance(recorded.event, c.ContainerExited):
+        elif isinstance(recorded.event, c.ContainerExited) or _is_end_request(recorded):
             if not verdict.failure:
                 continue  # requested by a person, so it is not relevant for others
             if recorded.stream in neighbours or len(neighbours) == NEIGHBOURS_MAX:
@@ -146,27 +146,40 @@ def _limit(history: ContainerHistory, update: Recorded, memory_bytes: int) -> st
     return f"its memory limit to {size(memory_bytes)}" + (f"; it was {size(before)}" if before else "")
 
 
+def _is_end_request(recorded: Recorded) -> bool:
+    match recorded.event:
+        case c.ContainerStopRequested() | c.ContainerKillRequested(ends=True):
+            return is_person(recorded.cause.actor)
+    return False
+
+
 def _neighbour_changes(log: Log, state: ContainerState, recorded: Recorded) -> Iterator[Change]:
-    """Describe the end of a container on the same network."""
+    """Describe the end of a container on the same network.
+
+    `recorded` is its exit, or the request for one that is still to come: a server closes its connections before it
+    exits, so its clients may fail first.
+    """
     other = history_of(list(log.history(recorded.stream, upto=recorded.position)))
     shared = {a.name for a in state.networks} & {a.name for a in other.state.networks} - {"bridge", "host", "none"}
-    ended = other.runs[-1]
-    if not shared or ended.exited is None or other.state.name == state.name:
+    if not shared or not other.runs or other.state.name == state.name:
         return
-    name = f"{other.state.name}, on the same network,"
-    request = end_request(ended)
-    if request is not None:
-        text = f"{person(request.cause.actor)} {_verb(request.event)} {name[:-1]}"
-    else:
-        text = f"{name} ended with exit code {describe_exit_code(ended.exited.exit_code)}"
-    yield Change(ended.exited.at, text, 1)
+    name = f"{other.state.name}, on the same network"
+    ended = other.runs[-1]
+    if _is_end_request(recorded):
+        yield Change(recorded.time_ns, f"{person(recorded.cause.actor)} {_verb(recorded.event)} {name}", 1)
+    elif ended.exited is not None:
+        if request := end_request(ended):
+            text = f"{person(request.cause.actor)} {_verb(request.event)} {name}"
+        else:
+            text = f"{name}, ended with exit code {describe_exit_code(ended.exited.exit_code)}"
+        yield Change(ended.exited.at, text, 1)
 
 
 def _verb(request: Event) -> str:
     match request:
         case c.ContainerStopRequested():
             return "restarted" if request.restart else "stopped"
-        case c.ContainerRemoveRequested():
+        case c.ContainerRemoveRequested() | c.ContainerKillRequested(removes=True):
             return "removed"
         case _:
             return "killed"

@@ -506,6 +506,19 @@ def test_the_end_of_a_neighbour_and_what_people_did_inside_are_mentioned() -> No
     assert changes(incident) == ["db, on the same network, ended with exit code 1", "carol (as root) ran 'kill' in it"]
 
 
+@pytest.mark.parametrize("verb", ["stopped", "killed", "removed"])
+def test_a_neighbour_that_is_being_ended_is_mentioned_before_it_has_exited(verb: str) -> None:
+    incident = Incident()
+    incident.run("db")
+    incident.run()
+    if verb == "removed":
+        incident.remove(name="db", force=True)
+    else:
+        (incident.stop if verb == "stopped" else incident.kill)(name="db")
+    incident.exit(3)
+    assert changes(incident) == [f"carol (as root) {verb} db, on the same network"]
+
+
 def test_another_image_than_the_last_container_of_that_name_had_is_mentioned() -> None:
     incident = Incident()
     incident.run()
