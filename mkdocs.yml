@@ -49,6 +49,7 @@ nav:
       - guides/access.md
       - guides/rootless.md
       - guides/monitor.md
+      - guides/snapshots.md
       - guides/backup.md
       - guides/upgrade.md
       - guides/troubleshoot.md

@@ -70,6 +70,7 @@ from engine.drivers.linux.storage.plugin_files import LinuxPluginFiles
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.host_paths import LinuxHostPaths
 from engine.drivers.linux.volume.plugged import PluggedVolumes
+from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
 from engine.drivers.linux.volume.table import VOLUME_DRIVERS
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.networks import RemoteNetworks
@@ -358,6 +359,7 @@ def _drivers(
         files=storage.files,
         folders=folders,
         volumes=volumes,
+        snapshots=LinuxSnapshotFiles(storage.layout, storage.workers, id_map),
         host_paths=LinuxHostPaths(id_map.root if id_map is not None else None),
         networks=networking.networks,
         sandboxes=networking.sandboxes,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from engine.aggregates import plugin, volume
+from engine.aggregates import plugin, snapshot, volume
 from engine.aggregates.builder import build, cache
 from engine.aggregates.container import decide as container
 from engine.aggregates.container import exec as exec_
@@ -40,6 +40,7 @@ PRUNE = prune.DECIDER
 REFUSAL = refusal.DECIDER
 SECRET = secret.DECIDER
 SEGMENT = segment.DECIDER
+SNAPSHOT = snapshot.DECIDER
 TRANSFER = transfer.DECIDER
 VOLUME = volume.DECIDER
 
@@ -63,6 +64,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     PRUNE,
     REFUSAL,
     SEGMENT,
+    SNAPSHOT,
     TRANSFER,
     VOLUME,
 )

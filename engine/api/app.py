@@ -13,7 +13,7 @@ from engine.api.authorization.gate import Gate
 from engine.api.backends import Backends
 from engine.api.http.app import EngineApp, Middleware
 from engine.api.past import Past
-from engine.api.routes import networks, plugins, volumes
+from engine.api.routes import networks, plugins, snapshots, volumes
 from engine.api.routes.builder import build, grpc
 from engine.api.routes.container import (
     attach,
@@ -77,6 +77,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         registry.blueprint(context.drivers.registry),
         networks.blueprint(backends.networks, backends.connections, context.views),
         volumes.blueprint(backends.volumes, backends.swarm, context.config.data_root),
+        snapshots.blueprint(backends.snapshots, context.views.snapshots),
         build.blueprint(context, backends.builder),
         grpc.blueprint(backends.builder),
         plugins.blueprint(backends.plugins),
@@ -104,7 +105,7 @@ def _app_for_the_past(backends: Backends, context: EngineContext) -> EngineApp:
     """Return the routes that support `?at=`, on the views and the clock of that time."""
     no_swarm = SwarmAccess(context, None, swarm.mark_response_stale)
     past_networks = NetworkOperations(context, no_swarm, routes_at_start=tuple)
-    past_volumes = VolumeOperations(context, backends.settings, backends.sizes)
+    past_volumes = VolumeOperations(context, backends.settings, backends.sizes, backends.snapshots)
     app = EngineApp()
     for blueprint in (
         inspect.blueprint(context, backends.settings, backends.sizes, lambda state: state.health),

@@ -30,6 +30,7 @@ from engine.operations.refusals import Refusals
 from engine.operations.settings import LiveSettings
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.volume.lifecycle import VolumeOperations
+from engine.operations.volume.snapshots import SnapshotOperations
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -60,6 +61,7 @@ class Backends:
     image_removals: ImageRemovals
     networks: NetworkOperations
     volumes: VolumeOperations
+    snapshots: SnapshotOperations
     sizes: Sizes
     refusals: Refusals
     swarm: SwarmAccess

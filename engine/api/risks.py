@@ -44,6 +44,7 @@ GROUPS = (
         "They replace the images that others run. An import also fetches any URL that the host can reach.",
     ),
     ActionGroup(Risk.ROOT, "volume.create", "A volume that others will use can be any folder or device of the host."),
+    ActionGroup(Risk.ROOT, "snapshot.import", "Its files can become those of any volume."),
     ActionGroup(Risk.ROOT, "network.create", "It changes the host's interfaces and routes."),
     ActionGroup(
         Risk.ROOT, "plugin.create plugin.pull plugin.upgrade plugin.set plugin.enable", "A plugin can be privileged."
@@ -63,7 +64,7 @@ GROUPS = (
     ActionGroup(Risk.SECRETS, "container.logs service.logs task.logs system.why", "They show what programs print."),
     ActionGroup(
         Risk.SECRETS,
-        "container.copy-from container.export config.inspect config.list",
+        "container.copy-from container.export snapshot.export config.inspect config.list",
         "They show files.",
     ),
     ActionGroup(
@@ -77,7 +78,7 @@ GROUPS = (
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
-        "image.list network.list "
+        "image.list network.list snapshot.list "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",
@@ -92,13 +93,14 @@ GROUPS = (
         "container.start container.stop container.restart container.kill container.pause container.unpause "
         "container.rename container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
-        "swarm.leave swarm.unlock",
+        "swarm.leave swarm.unlock snapshot.create snapshot.restore",
         "They change or interrupt what others run.",
     ),
     ActionGroup(
         Risk.PLAIN,
         "container.remove container.prune image.remove image.prune volume.remove volume.prune network.remove "
-        "network.prune build.prune config.remove secret.remove service.remove node.remove plugin.remove cursor.remove",
+        "network.prune build.prune config.remove secret.remove service.remove node.remove plugin.remove cursor.remove "
+        "snapshot.remove",
         "They delete data.",
     ),
 )

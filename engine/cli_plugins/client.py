@@ -37,9 +37,9 @@ class Client:
     def __init__(self, cli: str, global_options: Sequence[str] = ()) -> None:
         self._dialer = (cli, *global_options, "system", "dial-stdio")
 
-    def json(self, method: str, path: str, query: Query | None = None) -> Any:
+    def json(self, method: str, path: str, query: Query | None = None, body: Iterable[bytes] | None = None) -> Any:
         """Return the JSON document of a response, or None if it has no body."""
-        with self.request(method, path, query) as response:
+        with self.request(method, path, query, body) as response:
             return json.loads(response.read() or "null")
 
     def messages(self, method: str, path: str, query: Query | None = None) -> Iterator[dict[str, Any]]:

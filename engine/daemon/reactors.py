@@ -27,11 +27,13 @@ from engine.operations.disk_usage import Sizes
 from engine.operations.image.manager import ImageManager
 from engine.operations.plugin.manager import PluginManager
 from engine.operations.settings import LiveSettings
+from engine.operations.volume.snapshots import SnapshotOperations
 from engine.reactors.container.group import ContainerReactorGroup
 from engine.reactors.network.group import NetworkReactorGroup
 from engine.reactors.recovery.drift import Drift
 from engine.reactors.recovery.inspectors import LeaseInspector, ProcessInspector, StorageInspector
 from engine.reactors.recovery.reconcile import Reconcile
+from engine.reactors.snapshot import SnapshotReactor
 from engine.reactors.swarm.agent.task_support import TaskSupport
 from engine.reactors.swarm.reactor import LoadSwarm, SwarmReactor
 from engine.reactors.volume import VolumeReactor
@@ -72,6 +74,7 @@ class Reactors:
         self.networks = NetworkReactorGroup(context, network, self.reconcile.unrestored)
         self.volumes = VolumeReactor(context, self.mounts)
         self.containers = ContainerReactorGroup(context, network, self.mounts, self._other_ended)
+        self.snapshot_operations = SnapshotOperations(context)
         drivers = context.drivers
         removal_delay = self.containers.removal_delay
         self.sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, context.views, nursery)
@@ -93,6 +96,7 @@ class Reactors:
             self.networks,
             self.plugins,
             self.volumes,
+            SnapshotReactor(context),
             self.containers,
             self.swarm,
         )

@@ -31,6 +31,7 @@ FOLDER_MODES = {
     "layers": 0o710,
     "plugins": 0o700,
     "rootfs": 0o710,
+    "snapshots": 0o700,
     "supervisor": 0o700,
     "tmp": 0o710,
     "trash": 0o710,

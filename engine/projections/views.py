@@ -11,6 +11,7 @@ from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
 from engine.projections.images import Images
 from engine.projections.networks import Networks
+from engine.projections.snapshots import Snapshots
 from engine.projections.steps import Steps
 from engine.projections.volumes import Volumes
 
@@ -24,6 +25,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
     volumes: Volumes
     execs: Execs
     events: EventsFeed
+    snapshots: Snapshots = msgspec.field(default_factory=Snapshots)
     steps: Steps = msgspec.field(default_factory=Steps)
     builds: Builds = msgspec.field(default_factory=Builds)
 
@@ -45,6 +47,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
             self.images,
             self.networks,
             self.volumes,
+            self.snapshots,
             self.execs,
             self.events,
             self.steps,

@@ -22,6 +22,7 @@ from engine.drivers.interfaces import plugins
 from engine.errors import DriverError
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext, follow_log, follow_states
+from engine.operations.volume.freezing import wait_for_snapshots
 
 NAME = "volumes"
 
@@ -73,6 +74,7 @@ class VolumeReactor:
         # Otherwise a concurrent creation would create the directory again after the removal.
         await tasks.settled(("make", state.name, state.created_at))
         name = VolumeName(state.name)
+        await wait_for_snapshots(self._context, [name])
         try:
             await self._volumes.unmount(name, state.local_options)
             if PLUGIN in state.local_options:

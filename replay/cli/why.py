@@ -29,6 +29,7 @@ from replay.explain.failures.host import suspects
 from replay.explain.failures.overview import failures_in
 from replay.explain.image_network_volume import why_image, why_network, why_volume
 from replay.explain.rebuilt import why_rebuilt
+from replay.explain.snapshot import why_snapshot
 from replay.explain.swarm.nodes import SwarmExplainer
 from replay.explain.swarm.tasks import TaskExplainer
 from replay.history.timeline import Filter, timeline
@@ -253,5 +254,7 @@ def _explain_image_network_volume(reader: LogReader, stream: str, times: LocalTi
             return why_image(reader, stream, times)
         case "network":
             return why_network(reader, stream, times)
+        case "snapshot":
+            return why_snapshot(reader, stream, times)
         case _:
             return why_volume(reader, stream, times)

@@ -13,6 +13,7 @@ from engine.aggregates.image import image
 from engine.aggregates.network import network
 from engine.aggregates.values.ids import short
 from replay.explain.explanation import CHANGES_MAX, Change, Explanation
+from replay.explain.snapshot import snapshot_changes
 from replay.log.names import container_name
 from replay.log.reader import Log, LogReader, UnknownEvent
 from replay.log.state import familiar, living_at
@@ -43,7 +44,7 @@ def why_network(log: Log, stream: str, times: LocalTime) -> Explanation:
     return _explanation(stream, name, text, failure=failed, before=_member_changes(log, events), facts=facts)
 
 
-def why_volume(log: Log, stream: str, times: LocalTime) -> Explanation:
+def why_volume(log: LogReader, stream: str, times: LocalTime) -> Explanation:
     events = list(log.history(stream))
     state = state_of(log, volume.DECIDER, events[0].key)
     if state.status is volume.VolumeStatus.ABSENT:
@@ -53,12 +54,13 @@ def why_volume(log: Log, stream: str, times: LocalTime) -> Explanation:
         users = _users_sentence(_members(log, state.references), "uses it", "use it")
         text = f"volume {state.name} {_STATUS[state.status.value]}: {creation}. {users}"
         text += f" Its removal failed: {state.remove_error}." if state.remove_error else ""
+    changes = (*_member_changes(log, events), *snapshot_changes(log, state.name))
     return _explanation(
         stream,
         state.name,
         text,
         failure=bool(state.remove_error),
-        before=_member_changes(log, events),
+        before=tuple(sorted(changes, key=lambda change: change.time_ns)[-CHANGES_MAX:]),
         facts=(("driver", state.driver or "local"),),
     )
 

@@ -22,7 +22,7 @@ SHOWN_MAX = 4
 
 
 def find_stream(log: LogReader, reference: str) -> str | None:
-    """Return the stream of a container, image, network or volume, or of an object in a swarm's log.
+    """Return the stream of a container, image, network, volume or snapshot, or of an object in a swarm's log.
 
     Returns:
         None if the reference may be a part of an image's id or of a digest, which need the whole log.
@@ -33,6 +33,8 @@ def find_stream(log: LogReader, reference: str) -> str | None:
     if log.is_of_cluster:
         return swarm_objects.find(log, reference)
     name = reference.removeprefix("/")
+    if "@" in name and any(log.history(f"snapshot:{name}")):
+        return f"snapshot:{name}"
     container = owner_of(log, NameKind.CONTAINER, name)
     if container:
         return f"container:{container}"

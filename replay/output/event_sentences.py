@@ -8,7 +8,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 
-from engine.aggregates import plugin, volume
+from engine.aggregates import plugin, snapshot, volume
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
 from engine.aggregates.decider import Event, Recorded
@@ -52,6 +52,7 @@ def sentence(recorded: Recorded) -> str:
         _of_container(event)
         or _of_plugins(event)
         or _of_others(event)
+        or _of_snapshot(event)
         or _of_engine(event)
         or of_swarm(event)
         or _of_any(event)
@@ -172,6 +173,22 @@ def _of_others(event: Event) -> str:
             return f"used by container {short(event.container_id)}"
         case volume.VolumeReleased():
             return f"no longer used by container {short(event.container_id)}"
+        case _:
+            return ""
+
+
+def _of_snapshot(event: Event) -> str:
+    match event:
+        case snapshot.SnapshotRequested():
+            return f"is being copied from {event.spec.source or 'an archive'}"
+        case snapshot.SnapshotSourceHeld():
+            return f"in its last step, for which {len(event.paused)} containers are paused"
+        case snapshot.SnapshotSourceReleased():
+            return "lets containers write again"
+        case snapshot.SnapshotSwapRequested():
+            return "copied, and about to take the place of the volume's files"
+        case snapshot.SnapshotSwapped():
+            return "exchanged its files with the volume"
         case _:
             return ""
 

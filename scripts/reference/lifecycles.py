@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates import plugin, volume
+from engine.aggregates import plugin, snapshot, volume
 from engine.aggregates.builder import build
 from engine.aggregates.container import exec as exec_
 from engine.aggregates.container import lifecycle as container
@@ -139,6 +139,12 @@ OTHERS = (
         transitions=task.TRANSITIONS,
         begin=task.TaskStatus.ABSENT,
         ends=frozenset({task.TaskStatus.REMOVED}),
+    ),
+    Lifecycle(
+        name="snapshot",
+        transitions=snapshot.TRANSITIONS,
+        begin=snapshot.SnapshotStatus.ABSENT,
+        ends=frozenset({snapshot.SnapshotStatus.ABSENT}),
     ),
     Lifecycle(
         name="transfer",

@@ -15,7 +15,8 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates.catalog import ALL_DECIDERS
+from engine.aggregates import snapshot
+from engine.aggregates.catalog import ALL_DECIDERS, CONTAINER
 from engine.aggregates.container import events as c
 from engine.aggregates.container.exec import ExecExited, ExecStatus
 from engine.aggregates.container.lifecycle import Status
@@ -56,7 +57,7 @@ def safety(log: Path, machine: Machine, promised: Mapping[int, bytes]) -> list[s
     """
     events = history(log)
     violations = [*_names(events), *_addresses(events), *_ports(events), *_exits(events, machine), *_restarts(events)]
-    violations += [*_promises(log, promised), *_references(events)]
+    violations += [*_promises(log, promised), *_references(events), *_snapshots(events)]
     result = verify(log)
     if not result.whole:
         violations.append(f"the chain does not verify: {result}")
@@ -98,6 +99,38 @@ def _references(events: Iterable[Recorded]) -> Iterator[str]:
         for container in containers:
             if name not in mounted.get(container, ()):
                 yield f"volume {name} is kept by {container[:12]}, which is not on it"
+
+
+def _snapshots(events: Iterable[Recorded]) -> Iterator[str]:
+    """No container can write to a volume at the end of a snapshot's last step, nor run on it when it is swapped."""
+    containers: dict[str, Any] = {}
+    snapshots: dict[str, snapshot.SnapshotState] = {}
+    writing: dict[str, list[str]] = {}
+    for recorded in events:
+        key, event = recorded.key, recorded.event
+        if recorded.kind == "container":
+            containers[key] = CONTAINER.evolve(containers.get(key) or CONTAINER.initial(key), event)
+        if recorded.kind != "snapshot":
+            continue
+        before = snapshots.get(key) or snapshot.initial(key)
+        snapshots[key] = snapshot.DECIDER.evolve(before, event)
+        users = [
+            state
+            for state in containers.values()
+            if state.alive and any(mount.name == before.held_volume != "" for mount in state.mounts)
+        ]
+        if isinstance(event, snapshot.SnapshotSourceReleased):
+            writing[key] = [
+                state.name
+                for state in users
+                if state.status is Status.RUNNING and state.container_id not in before.paused
+            ]
+        elif isinstance(event, snapshot.SnapshotCreated) and writing.get(key):
+            yield f"position {recorded.position}: {writing[key]} ran during the snapshot {key}"
+        elif isinstance(event, snapshot.SnapshotSwapped) and users:
+            yield f"position {recorded.position}: {users[0].name} ran while {key} was swapped"
+        elif isinstance(event, snapshot.SnapshotRemoved):
+            writing.pop(key, None)
 
 
 def _names(events: Iterable[Recorded]) -> Iterator[str]:
@@ -291,6 +324,7 @@ def _disk(world: StateAt, machine: Machine) -> Iterator[str]:
     yield from (f"folder {name[:12]} is nobody's" for name in sorted(machine.folders.keys() - existing))
     yield from (f"{name[:12]} runs without a layer" for name in sorted(_alive(world).keys() - machine.rootfs))
     yield from (f"build {state.build_id[:12]} is running" for state in world.living("build"))
+    yield from _same("snapshot", machine.snapshots, {state.spec.snapshot_id for state in world.living("snapshot")})
     volumes = {state.name for state in world.living("volume")}
     ready = {s.name for s in world.living("volume") if s.status is VolumeStatus.READY and not s.references}
     yield from (f"volume {name} is nobody's" for name in sorted(machine.volumes.keys() - volumes))

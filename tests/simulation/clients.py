@@ -20,6 +20,7 @@ from tests.support.images import layer_of
 NAMES = ("web", "db", "job", "app", "log")
 NETWORKS = ("front", "back")
 VOLUMES = ("data", "logs")
+SNAPSHOTS = ("one", "two")
 POLICIES = ("no", "no", "no", "always", "unless-stopped", "on-failure", "on-failure:2")
 REQUEST_S_MAX = 900.0
 """In virtual time: no request may take longer, not even during faults."""
@@ -43,6 +44,7 @@ class Client:
             (4, self.unpause), (2, self.rename), (2, self.update), (5, self.remove), (5, self.exec), (2, self.wait),
             (1, self.prune), (2, self.read), (2, self.create_network), (1, self.remove_network), (3, self.connect),
             (2, self.disconnect), (1, self.create_volume), (1, self.remove_volume), (4, self.rest), (2, self.build),
+            (4, self.snapshot), (2, self.restore_snapshot), (1, self.clone), (1, self.remove_snapshot),
         ]  # fmt: skip
         for _ in range(steps):
             verb = self._random.choices([verb for _, verb in verbs], [weight for weight, _ in verbs])[0]
@@ -61,7 +63,7 @@ class Client:
             if answer.status >= 400:
                 line += f" {answer.body.decode().strip()[:200]}"
             self.log.append(line)
-            bug = answer.status == 500 and b"internal error" in answer.body
+            bug = answer.status in (200, 500) and b"internal error" in answer.body
             if answer.status not in EXPECTED or bug:
                 self.violations.append(line)
             self.waiting_for = ""
@@ -209,3 +211,20 @@ class Client:
 
     async def remove_volume(self) -> None:
         await self.ask("DELETE", f"/volumes/{self._random.choice(VOLUMES)}")
+
+    # -- snapshots -----------------------------------------------------------------------------------------------------
+
+    async def snapshot(self) -> None:
+        subject = self._random.choice((*VOLUMES, self.some))
+        await self.ask("POST", f"/snapshots/create?of={subject}&name={self._random.choice(SNAPSHOTS)}")
+
+    async def restore_snapshot(self) -> None:
+        await self.ask("POST", f"/snapshots/restore?snapshot=@{self._random.choice(SNAPSHOTS)}")
+
+    async def clone(self) -> None:
+        name, source = self._random.sample(VOLUMES, 2)
+        options = {"from": source + self._random.choice(("", "@one"))}
+        await self.ask("POST", "/volumes/create", {"Name": name, "DriverOpts": options})
+
+    async def remove_snapshot(self) -> None:
+        await self.ask("DELETE", f"/snapshots/@{self._random.choice(SNAPSHOTS)}")

@@ -153,6 +153,7 @@ class Machine:
         self.folders: dict[str, dict[str, str]] = {}
         self.parts: dict[str, dict[str, bytes]] = {}
         """Parts of builds: files by path."""
+        self.snapshots: set[str] = set()
         self.volumes: dict[str, bool] = {}
         """Name -> whether it is mounted."""
         self.blobs: dict[str, bytes] = {}

@@ -261,6 +261,7 @@ class Simulation:
             "layers": machine.rootfs,
             "folders": machine.folders,
             "volumes": machine.volumes,
+            "snapshots": machine.snapshots,
             "ports": machine.published,
             "interfaces": machine.veths(),
             "namespaces": machine.living_namespaces(),
@@ -283,6 +284,8 @@ class Simulation:
 
         for row in await must("GET", "/containers/json?all=1") or ():
             await must("DELETE", f"/containers/{row['Id']}?force=1&v=1")
+        for row in await must("GET", "/snapshots") or ():
+            await must("DELETE", f"/snapshots/{row['Volume']}@{row['Name']}")
         for name in NETWORKS:
             await must("DELETE", f"/networks/{name}")
         volumes = (await must("GET", "/volumes") or {}).get("Volumes") or ()

@@ -29,6 +29,7 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.image.transfer import TransferStatus
 from engine.aggregates.network.network import NetworkStatus
+from engine.aggregates.snapshot import SnapshotStatus
 from engine.aggregates.volume import VolumeStatus
 from engine.eventlog.codec import EventCodec
 from replay.log.reader import LogReader
@@ -84,6 +85,11 @@ def unsettled(world: StateAt) -> list[str]:
             violations.append(f"network {state.settings.name} is {state.status.value}")
     violations += [f"volume {s.name} is removing" for s in world.living("volume") if s.status is VolumeStatus.REMOVING]
     violations += [f"image {s.image_id} is removing" for s in world.living("image") if s.status is ImageStatus.REMOVING]
+    violations += [
+        f"snapshot {s.reference} is {s.status.value}"
+        for s in world.living("snapshot")
+        if s.status is not SnapshotStatus.READY
+    ]
     violations += [f"build {s.build_id[:12]} is running" for s in world.living("build")]
     violations += [
         f"transfer of {s.reference} is open" for s in world.living("transfer") if s.status is TransferStatus.OPEN
@@ -302,6 +308,9 @@ def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
     memory = f"ishmael-{hashlib.sha256(os.path.abspath(root).encode()).hexdigest()[:16]}-*"
     yield from _strange("secret of a build", map(str, Path("/dev/shm").glob(memory)))
     yield from _strange("volume", _names(root / "volumes") - {state.name for state in world.living("volume")})
+    have, expected = _names(root / "snapshots"), {state.spec.snapshot_id for state in world.living("snapshot")}
+    yield from _strange("snapshot", have - expected)
+    yield from (f"snapshot {name} is missing" for name in sorted(expected - have))
     yield from _strange("temporary", _names(root / "tmp"))
     yield from _strange("tree that was not moved", (path.name for path in (root / "grounds").glob("*/*")))
     yield from _strange("piece of trash", _names(root / "trash"))

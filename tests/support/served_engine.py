@@ -46,6 +46,7 @@ from engine.operations.image.manager import ImageManager
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.settings import LiveSettings
 from engine.operations.volume.lifecycle import VolumeOperations
+from engine.operations.volume.snapshots import SnapshotOperations
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
@@ -339,7 +340,9 @@ def _blueprints(context: EngineContext, settings: LiveSettings, manager: ImageMa
         transfers.blueprint(manager),
         registry.blueprint(context.drivers.registry),
         networks.blueprint(network_operations, connections, context.views),
-        volumes.blueprint(VolumeOperations(context, settings, sizes), swarm, context.config.data_root),
+        volumes.blueprint(
+            VolumeOperations(context, settings, sizes, SnapshotOperations(context)), swarm, context.config.data_root
+        ),
         disk_usage.blueprint(context, sizes, None),
     ]
 

@@ -21,6 +21,7 @@ from engine.drivers.interfaces.plugins import IPAM, NETWORK, PluginFiles, Plugin
 from engine.drivers.interfaces.registry import Registry
 from engine.drivers.interfaces.repositories import Repositories
 from engine.drivers.interfaces.runtime import Checkpoints, Meter, Runtime, Streams
+from engine.drivers.interfaces.snapshots import SnapshotFiles
 from engine.drivers.interfaces.storage import (
     BlobStore,
     ContainerFolders,
@@ -59,6 +60,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     files: Files
     folders: ContainerFolders
     volumes: Volumes
+    snapshots: SnapshotFiles
     host_paths: HostPaths
     networks: Networks
     sandboxes: Sandboxes

@@ -21,6 +21,7 @@ from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.volume import VolumeState, VolumeStatus
 from engine.errors import DriverError
 from engine.operations.context import EngineContext
+from engine.operations.volume.freezing import wait_for_snapshots
 from engine.planning import transactions
 
 logger = logging.getLogger("ishmael.volumes")
@@ -76,6 +77,7 @@ class VolumeMounts:
     @asynccontextmanager
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:
         """Mount the volumes of a stopped container during the block. Raises DriverError."""
+        await wait_for_snapshots(self._context, transactions.volume_names(state.mounts))
         names = self.needing_mount(state)
         self._temporary_users.update(names)
         try:

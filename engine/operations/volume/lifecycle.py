@@ -20,6 +20,8 @@ from engine.operations.prune import matches_label_filters, record_prune, single_
 from engine.operations.settings import LiveSettings
 from engine.operations.volume import plugin_volumes
 from engine.operations.volume.secrets import with_encrypted_options
+from engine.operations.volume.snapshots import SnapshotOperations
+from engine.planning.snapshot import FROM_OPTION
 from engine.planning.volume import check_driver, check_name, mount_options
 
 ANONYMOUS_LABEL = "com.docker.volume.anonymous"
@@ -32,10 +34,13 @@ time."""
 class VolumeOperations:
     """The life cycle of local volumes and those of volume plugins. Methods raise Rejected and DriverError."""
 
-    def __init__(self, context: EngineContext, settings: LiveSettings, sizes: Sizes) -> None:
+    def __init__(
+        self, context: EngineContext, settings: LiveSettings, sizes: Sizes, snapshots: SnapshotOperations
+    ) -> None:
         self._context = context
         self._settings = settings
         self._sizes = sizes
+        self._snapshots = snapshots
         self._prune_lock = trio.Lock()
 
     def exists(self, name: str) -> bool:
@@ -82,7 +87,7 @@ class VolumeOperations:
     ) -> VolumeState:
         """Return the new volume, or the existing one with this name.
 
-        Without a name the volume is anonymous, and without a driver it is local.
+        Without a name the volume is anonymous, and without a driver it is local. The option `from` makes a clone.
         """
         context = self._context
         if not name:
@@ -91,7 +96,9 @@ class VolumeOperations:
         check_name(name)
         driver = driver or LOCAL.name
         facts = await plugin_volumes.with_volume_plugins(context, self._settings.facts, [driver])
-        check_driver(name, driver, options, facts.volume_drivers, quotas=facts.volume_quotas)
+        is_clone = driver == LOCAL.name and FROM_OPTION in options
+        driver_options = {key: value for key, value in options.items() if not (is_clone and key == FROM_OPTION)}
+        check_driver(name, driver, driver_options, facts.volume_drivers, quotas=facts.volume_quotas)
         command = CreateVolume(
             name=VolumeName(name),
             at=context.clock.now_ns(),
@@ -99,14 +106,28 @@ class VolumeOperations:
             options=dict(options),
             labels=dict(labels),
             anonymous=ANONYMOUS_LABEL in labels,
-            mount_options=mount_options(driver, options, facts.volume_drivers),
+            mount_options=driver_options if is_clone else mount_options(driver, options, facts.volume_drivers),
         )
+        if is_clone:
+            return await self._clone(options[FROM_OPTION], command, cause)
         await plugin_volumes.create(context, command)
         async with with_encrypted_options(context, [command]) as commands:
             await context.application.execute(*commands, cause=cause)
         state = self.find(name)
         is_removed = partial(context.views.volumes.is_gone, name)
         await context.drivers.volumes.create(VolumeName(name), state.local_options, unless=is_removed)
+        return state
+
+    async def _clone(self, source: str, command: CreateVolume, cause: Cause) -> VolumeState:
+        """Return a new clone. As with other volumes, repeating the request returns the existing one."""
+        if "device" in command.options:
+            raise Rejected(Reason.INVALID, f'create {command.name}: the options "from" and "device" exclude each other')
+        if not self.exists(command.name):
+            async with with_encrypted_options(self._context, [command]) as (encrypted,):
+                await self._snapshots.clone(source, encrypted, cause)
+        state = self.find(command.name)
+        if self.decrypted(state).options.get(FROM_OPTION) != source:
+            raise Rejected(Reason.CONFLICT, f"create {command.name}: the volume exists, and is not a clone of {source}")
         return state
 
     async def remove(self, name: str, cause: Cause, *, force: bool) -> None:

@@ -46,6 +46,7 @@ from engine.operations.container.oci_process import ProcessSpecs, Sandboxing
 from engine.operations.container.start_stop import record_refused_start, request_start
 from engine.operations.context import EngineContext
 from engine.operations.network.joins import needs_gateway, started
+from engine.operations.volume.freezing import wait_for_snapshots
 from engine.planning import transactions
 from engine.reactors.container import plan as effects
 from engine.reactors.container.log_plugins import LogPlugins
@@ -326,6 +327,7 @@ class StartHandler:
 
     async def _prepare_mounts(self, state: ContainerState, rootfs: RootFilesystem) -> tuple[MountPoint, ...]:
         """Prepare every mount's source: mount volumes, and create missing bind sources."""
+        await wait_for_snapshots(self._context, transactions.volume_names(state.mounts))
         for point in state.mounts:
             if point.type == "volume":
                 name = VolumeName(point.name)

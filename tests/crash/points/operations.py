@@ -20,6 +20,8 @@ from tests.support.servers.registry import TestRegistry
 LIVING = Workload(lines=ENDLESS).command
 IMAGE: TestImage = image_of(layer_of({"a": b"a" * 200_000}), layer_of({"b": b"b" * 200_000}))
 REPOSITORY = "matrix"
+MARK = "mark"
+"""A file in a volume, whose text is part of the state."""
 
 
 class Call(NamedTuple):
@@ -60,6 +62,9 @@ class Place(NamedTuple):
         status, answer = self.engine.request(method, path, body)
         assert status < 300 and b'"error"' not in answer, (method, path, status, answer)
         return answer
+
+    def write(self, volume: str, text: str) -> None:
+        (self.engine.data_root / "volumes" / volume / "_data" / MARK).write_text(text)
 
     def create(self, command: list[str] = LIVING, **host: Any) -> None:
         self.do("POST", "/containers/create?name=victim", {"Image": "busybox", "Cmd": command, "HostConfig": host})
@@ -188,6 +193,41 @@ def prune_volumes(place: Place) -> Call:
     return Call("POST", '/volumes/prune?filters={"all":["1"]}')
 
 
+def _snapshot_and_change(place: Place) -> None:
+    """Make two volumes, with the snapshots `@one`, and then change both."""
+    for name in ("left", "right"):
+        place.do("POST", "/volumes/create", {"Name": name})
+        place.write(name, "old")
+    place.do("POST", "/snapshots/create?of=left&of=right&name=one")
+    for name in ("left", "right"):
+        place.write(name, "new")
+
+
+def snapshot(place: Place) -> Call:
+    place.start(Binds=["left:/left", "right:/right"])
+    return Call("POST", "/snapshots/create?of=victim&name=one")
+
+
+def restore_snapshot(place: Place) -> Call:
+    _snapshot_and_change(place)
+    return Call("POST", "/snapshots/restore?snapshot=@one")
+
+
+def clone(place: Place) -> Call:
+    place.start(Binds=["left:/left"])
+    place.write("left", "old")
+    return Call("POST", "/volumes/create", {"Name": "right", "DriverOpts": {"from": "left"}})
+
+
+def import_snapshot(place: Place) -> Call:
+    return Call("POST", "/snapshots/left@one/import", layer_of({MARK: b"old"}))
+
+
+def remove_snapshot(place: Place) -> Call:
+    _snapshot_and_change(place)
+    return Call("DELETE", "/snapshots/@one")
+
+
 def load(place: Place) -> Call:
     return Call("POST", "/images/load", IMAGE.docker_archive("loaded:1"))
 
@@ -257,6 +297,7 @@ OPERATIONS: dict[str, Operation] = {
         execute, commit, prune_containers, connect, disconnect, create_network, remove_network, create_volume,
         remove_volume, prune_volumes, load, pull, push, tag, remove_image, prune_images, build, buildx,
         buildx_with_push, prune_builds,
+        snapshot, restore_snapshot, clone, import_snapshot, remove_snapshot,
     )
 }  # fmt: skip
 KEPT_IMAGE = "busybox:latest"
@@ -277,6 +318,8 @@ def look(engine: Engine) -> dict[str, Any]:
         "containers": containers,
         "networks": sorted(network["Name"] for network in engine.json("/networks")),
         "volumes": sorted("anonymous" if len(name) == 64 else name for name in volumes),
+        "data": {mark.parts[-3]: mark.read_text() for mark in engine.data_root.glob(f"volumes/*/_data/{MARK}")},
+        "snapshots": sorted((row["Volume"], row["Name"].rstrip("0123456789-")) for row in engine.json("/snapshots")),
         "images": sorted(name for image in engine.json("/images/json") for name in image["RepoTags"]),
     }
 
@@ -291,6 +334,8 @@ def tidy(place: Place) -> None:
             place.do("DELETE", f"/networks/{network['Id']}")
     for volume in engine.json("/volumes")["Volumes"] or ():
         place.do("DELETE", f"/volumes/{volume['Name']}")
+    for row in engine.json("/snapshots"):
+        place.do("DELETE", f"/snapshots/{row['Volume']}@{row['Name']}")
     for image in engine.json("/images/json"):
         for name in image["RepoTags"] or [image["Id"]]:
             if name != KEPT_IMAGE:

@@ -24,6 +24,7 @@ from tests.simulation.drivers.network import (
 )
 from tests.simulation.drivers.peers import SimulatedPeers, Switch
 from tests.simulation.drivers.runtime import SimulatedRuntime
+from tests.simulation.drivers.snapshots import SimulatedSnapshotFiles
 from tests.simulation.drivers.storage import (
     NoRegistry,
     SimulatedBlobs,
@@ -78,6 +79,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         files=absent,
         folders=SimulatedFolders(*common),
         volumes=SimulatedVolumes(*common),
+        snapshots=SimulatedSnapshotFiles(*common),
         host_paths=SimulatedHostPaths(*common),
         networks=SimulatedNetworks(*common),
         sandboxes=SimulatedSandboxes(*common),

@@ -109,19 +109,22 @@ class Worker:
         Raises:
             DriverError: The task failed, or hit a limit.
         """
-        while "result" not in (report := await self._next_report()):
-            if "progress" in report and on_progress is not None:
-                on_progress(checked(report["progress"], int))
-            elif "found" in report and on_found is not None:
-                on_found(checked(report["found"], dict[str, Any]))
+        report = await self._report_with("result", on_progress, on_found)
         self._request_kill()  # A worker that was taken over might go on changing its trees.
         await self._wait()
         return report["result"]
 
-    async def ready(self) -> None:
+    async def ready(self, on_progress: OnProgress | None = None, on_found: OnFound | None = None) -> None:
         """Wait until the task reports that it is ready. Raises DriverError if it fails before."""
-        while "ready" not in await self._next_report():
-            pass
+        await self._report_with("ready", on_progress, on_found)
+
+    async def _report_with(self, key: str, on_progress: OnProgress | None, on_found: OnFound | None) -> dict[str, Any]:
+        while key not in (report := await self._next_report()):
+            if "progress" in report and on_progress is not None:
+                on_progress(checked(report["progress"], int))
+            elif "found" in report and on_found is not None:
+                on_found(checked(report["found"], dict[str, Any]))
+        return report
 
     async def feed(self, source: AsyncIterator[bytes]) -> None:
         """Send everything to the worker's stdin and close it. If it exits early, `outcome` raises the reason."""

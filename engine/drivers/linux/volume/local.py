@@ -68,7 +68,7 @@ class LocalVolumes:
             return self._data(name)
         with as_driver_error("create volume"):
             owner = (0, 0) if self._id_map is None else self._id_map.root
-            _make_directories(self._layout.data_root, self._folder(name), owner, size_of(options))
+            make_directories(self._layout.data_root, self._folder(name), owner, size_of(options))
         return self._data(name)
 
     async def remove(self, name: VolumeName) -> None:
@@ -261,7 +261,7 @@ def _is_empty(data: str, subpath: str) -> bool:
         os.close(directory)
 
 
-def _make_directories(data_root: str, folder: str, owner: tuple[int, int], size_bytes: int) -> None:
+def make_directories(data_root: str, folder: str, owner: tuple[int, int], size_bytes: int) -> None:
     """Create a volume's folder, limited to `size_bytes` unless that is 0, and its data directory for `owner`."""
     os.makedirs(os.path.dirname(folder), _ROOT_MODE, exist_ok=True)
     if size_bytes and not _has_data(folder):

@@ -56,9 +56,10 @@ class Rules:
         merged: The parent layer is in the same tree, so whiteouts delete from it.
         keep_directories: Never replace a directory by another type, or the reverse (`noOverwriteDirNonDir`).
         owner: The uid and gid that replace the archive's (`copyUIDGID`).
+        with_root: Apply the entry `./` to the root, as for a layer.
     """
 
-    __slots__ = ("keep_directories", "layer", "merged", "owner")
+    __slots__ = ("keep_directories", "layer", "merged", "owner", "with_root")
 
     def __init__(
         self,
@@ -67,11 +68,13 @@ class Rules:
         merged: bool = False,
         keep_directories: bool = False,
         owner: tuple[int, int] | None = None,
+        with_root: bool = False,
     ) -> None:
         self.layer = layer
         self.merged = merged
         self.keep_directories = keep_directories
         self.owner = owner
+        self.with_root = with_root or layer
 
 
 class Unpacker:
@@ -281,8 +284,8 @@ class Unpacker:
             self._remove_one(directory, path, os.fsencode(name))
 
     def _root_entry(self, entry: Entry) -> None:
-        """Apply the entry `./` to a layer's root. A container's destination keeps its attributes, as in moby."""
-        if not self._rules.layer:
+        """Apply the entry `./` to the root. A container's destination keeps its attributes, as in moby."""
+        if not self._rules.with_root:
             return
         self._finish(entry, self._root_fd, b".")
         self._directory_times[b""] = b"%d" % entry.mtime_ns

@@ -420,6 +420,20 @@ class ImportTreeFields(TypedDict):
     target: str
 
 
+class CopyVolumesFields(TypedDict):
+    """Copies of volumes or snapshots.
+
+    Attributes:
+        trees: Each is (the source, an empty directory).
+        is_live: Containers may be changing the sources.
+        room_bytes: The disk space that the copies may take; None if they need none.
+    """
+
+    trees: list[tuple[str, str]]
+    is_live: bool
+    room_bytes: int | None
+
+
 class FillFields(TypedDict):
     """Copy-ups from an image into volumes.
 

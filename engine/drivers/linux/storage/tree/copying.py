@@ -74,7 +74,7 @@ def copy_entries(source: int, target: int, copy: Copy) -> None:
 
 def copy_directory_attributes(source: int, target: int, copy: Copy) -> None:
     """Give one open directory the owner, mode, xattrs and times of another."""
-    _copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", os.fstat(source), copy, follow=True)
+    copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", os.fstat(source), copy, follow=True)
 
 
 def copy_over(source: int, target: int, copy: Copy) -> None:
@@ -146,7 +146,7 @@ def _copy_file(source: int, target: int, name: str, status: os.stat_result, copy
         return
     else:
         os.mknod(name, status.st_mode, status.st_rdev, dir_fd=target)
-    _copy_attributes(source_path, target_path, status, copy, follow=False)
+    copy_attributes(source_path, target_path, status, copy, follow=False)
     if status.st_nlink > 1:
         # Store the path, because a closed fd's number can be reused for another directory.
         copy.links[status.st_dev, status.st_ino] = os.readlink(f"/proc/self/fd/{target}") + "/" + name
@@ -169,7 +169,7 @@ def copy_content(
         try:
             head = os.read(reader, _SMALL_BYTES)
             if len(head) == _SMALL_BYTES or os.write(writer, head) < len(head):
-                _copy_extents(reader, writer)
+                copy_extents(reader, writer)
             if finish is not None:
                 finish(reader, writer)
         finally:
@@ -178,7 +178,7 @@ def copy_content(
         os.close(reader)
 
 
-def _copy_extents(reader: int, writer: int) -> None:
+def copy_extents(reader: int, writer: int, on_copied: Callable[[int], None] | None = None) -> None:
     """Copy the parts of a file that hold data. Holes stay holes, so a sparse file cannot fill the disk."""
     size = os.fstat(reader).st_size
     position = 0
@@ -192,6 +192,8 @@ def _copy_extents(reader: int, writer: int) -> None:
         end = os.lseek(reader, position, os.SEEK_HOLE)
         while position < end and (copied := _copy_range(reader, writer, position, min(end - position, _COPY_BYTES))):
             position += copied
+            if on_copied is not None:
+                on_copied(copied)
         position = end
     os.ftruncate(writer, size)
 
@@ -206,7 +208,8 @@ def _copy_range(reader: int, writer: int, offset: int, size: int) -> int:
         return os.sendfile(writer, reader, offset, size)
 
 
-def _copy_attributes(source: str, target: str, status: os.stat_result, copy: Copy, *, follow: bool) -> None:
+def copy_attributes(source: str, target: str, status: os.stat_result, copy: Copy, *, follow: bool) -> None:
+    """Give a file the owner, mode and times in `status`, and the xattrs of another."""
     os.chown(target, *copy.owner(status), follow_symlinks=follow)
     if not stat.S_ISLNK(status.st_mode):
         os.chmod(target, stat.S_IMODE(status.st_mode))

@@ -1,0 +1,312 @@
+"""A snapshot: a copy of a volume's files, named `VOLUME@NAME` (docs/guides/snapshots.md).
+
+Restores and clones are snapshots too. Their copy is made from a source, and then swapped with the volume's files, so
+that the snapshot is left with what the volume had before. Until the swap is requested, a failure removes the copy.
+Afterwards the swap is always completed. Snapshots that belong together change in one transaction.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.ids import ContainerID, VolumeName
+from engine.errors import NameInUseError, Reason, Rejected
+
+
+class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a snapshot is made of.
+
+    Attributes:
+        snapshot_id: Names its files. Unlike `VOLUME@NAME`, it is never used again.
+        source: The volume or the snapshot that is copied; "" for an archive.
+        labels: Those of the volume, with which a restore creates it again.
+        limit: The volume's option `size`, or "".
+    """
+
+    snapshot_id: str
+    source: str = ""
+    labels: Mapping[str, str] = {}
+    limit: str = ""
+
+
+class SnapshotCommand(Command, frozen=True, kw_only=True):
+    reference: str
+
+    @property
+    def key(self) -> str:
+        return self.reference
+
+
+class CreateSnapshot(SnapshotCommand, frozen=True, kw_only=True):
+    at: int
+    spec: SnapshotSpec
+
+
+class HoldSource(SnapshotCommand, frozen=True, kw_only=True):
+    """Keep containers from starting on the source volume. The same transaction pauses those in `paused`."""
+
+    at: int
+    paused: tuple[ContainerID, ...]
+
+
+class ReportSourceReleased(SnapshotCommand, frozen=True, kw_only=True):
+    """The paused containers run again."""
+
+
+class ReportSnapshotCreated(SnapshotCommand, frozen=True, kw_only=True):
+    size_bytes: int
+
+
+class ReportSnapshotFailed(SnapshotCommand, frozen=True, kw_only=True):
+    """Does nothing unless the snapshot with this id is being created."""
+
+    snapshot_id: str
+    error: str
+
+
+class SwapSnapshot(SnapshotCommand, frozen=True, kw_only=True):
+    """Give the finished copy to the volume.
+
+    Attributes:
+        size_bytes: Of the volume's present files.
+        keep: Whether these stay as the snapshot. False for a volume that is created in the same transaction.
+    """
+
+    at: int
+    size_bytes: int
+    keep: bool
+
+
+class ReportSnapshotSwapped(SnapshotCommand, frozen=True, kw_only=True):
+    pass
+
+
+class RemoveSnapshot(SnapshotCommand, frozen=True, kw_only=True):
+    pass
+
+
+class ReportSnapshotRemoved(SnapshotCommand, frozen=True, kw_only=True):
+    pass
+
+
+class SnapshotRequested(Event, frozen=True, kw_only=True):
+    """Files are being copied for a snapshot, a restore or a clone."""
+
+    NAME: ClassVar[str] = "snapshot.requested"
+    at: int
+    spec: SnapshotSpec
+
+
+class SnapshotSourceHeld(Event, frozen=True, kw_only=True):
+    """For the last step of the copy, these containers are paused, and no other starts on the source volume."""
+
+    NAME: ClassVar[str] = "snapshot.source_held"
+    at: int
+    paused: tuple[ContainerID, ...] = ()
+
+
+class SnapshotSourceReleased(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "snapshot.source_released"
+
+
+class SnapshotCreated(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "snapshot.created"
+    size_bytes: int
+
+
+class SnapshotFailed(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "snapshot.failed"
+    error: str
+
+
+class SnapshotSwapRequested(Event, frozen=True, kw_only=True):
+    """The copy is complete, and takes the place of the volume's files. No container starts on the volume meanwhile."""
+
+    NAME: ClassVar[str] = "snapshot.swap_requested"
+    at: int
+    size_bytes: int = 0
+    keep: bool = True
+
+
+class SnapshotSwapped(Event, frozen=True, kw_only=True):
+    """The volume has the copy, and the snapshot has the volume's former files."""
+
+    NAME: ClassVar[str] = "snapshot.swapped"
+
+
+class SnapshotRemoveRequested(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "snapshot.remove_requested"
+
+
+class SnapshotRemoved(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "snapshot.removed"
+
+
+SnapshotEvent = (
+    SnapshotRequested
+    | SnapshotSourceHeld
+    | SnapshotSourceReleased
+    | SnapshotCreated
+    | SnapshotFailed
+    | SnapshotSwapRequested
+    | SnapshotSwapped
+    | SnapshotRemoveRequested
+    | SnapshotRemoved
+)
+SnapshotCommands = (
+    CreateSnapshot
+    | HoldSource
+    | ReportSourceReleased
+    | ReportSnapshotCreated
+    | ReportSnapshotFailed
+    | SwapSnapshot
+    | ReportSnapshotSwapped
+    | RemoveSnapshot
+    | ReportSnapshotRemoved
+)
+
+
+class SnapshotStatus(enum.Enum):
+    """The status of a snapshot. ABANDONED is a failed one whose source is still held."""
+
+    ABSENT = "absent"
+    COPYING = "copying"
+    HOLDING = "holding"
+    ABANDONED = "abandoned"
+    SWAPPING = "swapping"
+    READY = "ready"
+    REMOVING = "removing"
+
+
+S = SnapshotStatus
+TRANSITIONS: dict[tuple[SnapshotStatus, type[Event]], tuple[SnapshotStatus, str]] = {
+    (S.ABSENT, SnapshotRequested): (S.COPYING, "user"),
+    (S.COPYING, SnapshotSourceHeld): (S.HOLDING, "user"),
+    (S.HOLDING, SnapshotSourceReleased): (S.COPYING, "user"),
+    (S.COPYING, SnapshotCreated): (S.READY, "user"),
+    (S.COPYING, SnapshotFailed): (S.REMOVING, "user or snapshots reactor"),
+    (S.HOLDING, SnapshotFailed): (S.ABANDONED, "user or snapshots reactor"),
+    (S.ABANDONED, SnapshotSourceReleased): (S.REMOVING, "snapshots reactor"),
+    (S.COPYING, SnapshotSwapRequested): (S.SWAPPING, "user"),
+    (S.SWAPPING, SnapshotSwapped): (S.READY, "snapshots reactor"),
+    (S.READY, SnapshotRemoveRequested): (S.REMOVING, "user"),
+    (S.REMOVING, SnapshotRemoved): (S.ABSENT, "snapshots reactor"),
+}
+
+
+class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One snapshot. After its removal the state is ABSENT again, so that the name can be reused.
+
+    Attributes:
+        reference: `VOLUME@NAME`.
+        taken_at: The moment that its files show, in ns.
+        paused: The containers to unpause when the source is released.
+    """
+
+    reference: str
+    status: SnapshotStatus = SnapshotStatus.ABSENT
+    spec: SnapshotSpec = SnapshotSpec(snapshot_id="")
+    taken_at: int = 0
+    size_bytes: int = 0
+    paused: tuple[ContainerID, ...] = ()
+    keep: bool = True
+
+    @property
+    def volume(self) -> VolumeName:
+        return VolumeName(self.reference.partition("@")[0])
+
+    @property
+    def name(self) -> str:
+        return self.reference.partition("@")[2]
+
+    @property
+    def held_volume(self) -> str:
+        """The volume on which no container may start now, or ""."""
+        return {S.HOLDING: self.spec.source, S.SWAPPING: self.volume}.get(self.status, "")
+
+
+def initial(key: str) -> SnapshotState:
+    return SnapshotState(reference=key)
+
+
+def evolve(state: SnapshotState, event: SnapshotEvent) -> SnapshotState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    state = replace(state, status=row[0])
+    match event:
+        case SnapshotRequested():
+            return replace(state, spec=event.spec, taken_at=event.at)
+        case SnapshotSourceHeld():
+            return replace(state, paused=event.paused, taken_at=event.at)
+        case SnapshotSourceReleased():
+            return replace(state, paused=())
+        case SnapshotCreated():
+            return replace(state, size_bytes=event.size_bytes)
+        case SnapshotSwapRequested():
+            return replace(state, taken_at=event.at, size_bytes=event.size_bytes, keep=event.keep)
+        case SnapshotRemoved():
+            return initial(state.reference)
+        case SnapshotFailed() | SnapshotSwapped() | SnapshotRemoveRequested():
+            return state
+        case _:
+            assert_never(event)
+
+
+def decide(state: SnapshotState, command: SnapshotCommands) -> tuple[Event, ...]:
+    match command:
+        case CreateSnapshot():
+            if state.status is not S.ABSENT:
+                raise NameInUseError(Reason.CONFLICT, f"snapshot {state.reference} already exists")
+            return (SnapshotRequested(at=command.at, spec=command.spec),)
+        case HoldSource():
+            return _while_copying(state, SnapshotSourceHeld(at=command.at, paused=command.paused))
+        case ReportSourceReleased():
+            return (SnapshotSourceReleased(),) if state.status in (S.HOLDING, S.ABANDONED) else ()
+        case ReportSnapshotCreated():
+            return _while_copying(state, SnapshotCreated(size_bytes=command.size_bytes))
+        case ReportSnapshotFailed():
+            is_open = state.status in (S.COPYING, S.HOLDING) and state.spec.snapshot_id == command.snapshot_id
+            return (SnapshotFailed(error=command.error),) if is_open else ()
+        case SwapSnapshot():
+            request = SnapshotSwapRequested(at=command.at, size_bytes=command.size_bytes, keep=command.keep)
+            return _while_copying(state, request)
+        case ReportSnapshotSwapped():
+            if state.status is not S.SWAPPING:
+                return ()
+            return (SnapshotSwapped(),) if state.keep else (SnapshotSwapped(), SnapshotRemoveRequested())
+        case RemoveSnapshot():
+            if state.status is not S.READY:
+                raise no_such_snapshot(state.reference)
+            return (SnapshotRemoveRequested(),)
+        case ReportSnapshotRemoved():
+            return (SnapshotRemoved(),) if state.status is S.REMOVING else ()
+        case _:
+            assert_never(command)
+
+
+def _while_copying(state: SnapshotState, event: Event) -> tuple[Event, ...]:
+    if state.status is not S.COPYING:
+        raise Rejected(Reason.CONFLICT, f"snapshot {state.reference} is {state.status.value}")
+    return (event,)
+
+
+def no_such_snapshot(reference: str) -> Rejected:
+    return Rejected(Reason.NOT_FOUND, f"no such snapshot: {reference}")
+
+
+DECIDER: Decider[SnapshotState] = Decider(
+    name="snapshot",
+    initial=initial,
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status is S.ABSENT,
+    commands=SnapshotCommands.__args__,
+    events=SnapshotEvent.__args__,
+    endings=(SnapshotRemoved,),
+)

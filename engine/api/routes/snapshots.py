@@ -1,0 +1,104 @@
+"""`/snapshots/...`, for `docker snapshot`. These are extensions (docs/reference/api-extensions.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+from quart import Blueprint, Response
+
+from engine.aggregates.snapshot import SnapshotState
+from engine.api.http.request import request
+from engine.api.http.responses import json_response
+from engine.api.http.streaming import Emit, eager_raw_response, progress_stream
+from engine.api.params import Query, cause_of
+from engine.api.serializers.times import rfc3339_nano
+from engine.drivers.interfaces.snapshots import Progress
+from engine.errors import most_relevant_error
+from engine.operations.volume.snapshots import SnapshotOperations
+from engine.projections.snapshots import Snapshots
+
+PROGRESS_INTERVAL_S = 0.5
+
+
+def blueprint(operations: SnapshotOperations, snapshots: Snapshots) -> Blueprint:
+    routes = Blueprint("snapshots", __name__)
+
+    @routes.get("/snapshots")
+    async def list_snapshots() -> Response:
+        volumes = Query.of(request).all("volume")
+        return json_response([_row(state) for state in snapshots.all_ready() if not volumes or state.volume in volumes])
+
+    @routes.post("/snapshots/create")
+    async def create() -> Response:
+        query, cause = Query.of(request), cause_of(request)
+        volumes, warnings = operations.volumes_of(query.all("of"))
+
+        async def work(progress: Progress) -> object:
+            created = await operations.create(volumes, query.text("name"), progress, cause)
+            return {"Snapshots": created, "Warnings": warnings}
+
+        return await _with_progress(work)
+
+    @routes.post("/snapshots/restore")
+    async def restore() -> Response:
+        cause = cause_of(request)
+        chosen = [state for reference in Query.of(request).all("snapshot") for state in snapshots.matching(reference)]
+
+        async def work(progress: Progress) -> object:
+            former = await operations.restore(chosen, progress, cause)
+            return [{"Snapshot": state.reference, "FormerData": former.get(state.volume)} for state in chosen]
+
+        return await _with_progress(work)
+
+    @routes.get("/snapshots/<reference>/export")
+    async def export(reference: str) -> Response:
+        return await eager_raw_response(operations.export(snapshots.find(reference)), "application/x-tar")
+
+    @routes.post("/snapshots/<reference>/import")
+    async def import_archive(reference: str) -> Response:
+        created = await operations.import_archive(reference, request.body, cause_of(request))
+        return json_response({"Snapshot": created}, 201)
+
+    @routes.delete("/snapshots/<reference>")
+    async def remove(reference: str) -> Response:
+        chosen = snapshots.matching(reference)
+        await operations.remove(chosen, cause_of(request))
+        return json_response({"Snapshots": [state.reference for state in chosen]})
+
+    return routes
+
+
+def _row(state: SnapshotState) -> dict[str, object]:
+    return {
+        "Volume": state.volume,
+        "Name": state.name,
+        "CreatedAt": rfc3339_nano(state.taken_at),
+        "Size": state.size_bytes,
+    }
+
+
+async def _with_progress(work: Callable[[Progress], Awaitable[object]]) -> Response:
+    """Stream the progress of a copy, and then its result as `aux`.
+
+    Another task sends the progress, so that a client that does not read cannot keep containers paused.
+    """
+    progress = Progress()
+
+    async def send_progress(emit: Emit) -> None:
+        while True:
+            await trio.sleep(PROGRESS_INTERVAL_S)
+            detail = {"current": progress.copied_bytes, "total": progress.total_bytes}
+            await emit({"status": "Copying", "progressDetail": detail})
+
+    async def produce(emit: Emit) -> None:
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(send_progress, emit)
+                result = await work(progress)
+                nursery.cancel_scope.cancel()
+        except ExceptionGroup as errors:
+            raise most_relevant_error(errors) from errors
+        await emit({"aux": result})
+
+    return await progress_stream(produce)

@@ -1,0 +1,155 @@
+"""Implements `SnapshotFiles`: `<data-root>/snapshots/<id>/_data`.
+
+A snapshot's folder has the layout of a volume's, so that the two can be exchanged. A link `origin` in it has the id for
+which it was made. It moves with the folder, and so tells whether the exchange has happened.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import functools
+import os
+import tempfile
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from typing import Any
+
+import trio
+
+from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.ids import VolumeName
+from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
+from engine.drivers.linux import libc
+from engine.drivers.linux.sandbox.launcher import PIPE, checked
+from engine.drivers.linux.sandbox.trees import Bind, encode_id_map
+from engine.drivers.linux.storage.errors import as_driver_error
+from engine.drivers.linux.storage.paths import DataRootLayout, sync_directory
+from engine.drivers.linux.storage.workers import Workers
+from engine.drivers.linux.volume.local import make_directories
+
+RESERVE_BYTES = 64 << 20
+"""A copy must leave this much of the disk, for the log and for the containers."""
+_ORIGIN = "origin"
+_FICLONE = 0x40049409
+_CHUNK_BYTES = 256 << 10
+
+
+class LinuxSnapshotFiles:
+    """Implements `SnapshotFiles`. `id_map` is the mapping of the containers' user namespaces, if any."""
+
+    def __init__(self, layout: DataRootLayout, workers: Workers, id_map: IdMap | None = None) -> None:
+        self._layout = layout
+        self._workers = workers
+        self._id_map = id_map
+        self._owner = (0, 0) if id_map is None else id_map.root
+        self._snapshots = f"{layout.data_root}/snapshots"
+        self._volumes = f"{layout.data_root}/volumes"
+        self._syncing = trio.CapacityLimiter(2)
+
+    async def copy(self, copies: Sequence[TreeCopy], progress: Progress, freeze: Freeze | None = None) -> Sequence[int]:
+        def on_progress(copied_bytes: int) -> None:
+            progress.copied_bytes = copied_bytes
+
+        def on_found(found: dict[str, Any]) -> None:
+            progress.total_bytes = checked(found.get("total_bytes"), int)
+
+        with contextlib.ExitStack() as stack:
+            targets = [stack.enter_context(self._new(copy.snapshot_id, copy.limit_bytes)) for copy in copies]
+            trees = [
+                (self._source(copy), Bind(path, writable=True)) for copy, path in zip(copies, targets, strict=True)
+            ]
+            fields = {"trees": trees, "is_live": freeze is not None, "room_bytes": self._room_bytes()}
+            async with self._workers.limiter, self._workers.start("copy_volumes", fields, stdin=PIPE) as worker:
+                if freeze is not None:
+                    await worker.ready(on_progress, on_found)
+                    async with freeze():
+                        assert worker.stdin is not None, "PIPE was requested"
+                        await worker.stdin.aclose()
+                        await worker.ready(on_progress)
+                return checked(await worker.outcome(on_progress, on_found), list[int])
+
+    async def unpack(self, snapshot_id: str, archive: AsyncIterator[bytes]) -> int:
+        with self._new(snapshot_id) as path:
+            fields = {"directory": Bind(path, writable=True, id_map=encode_id_map(self._id_map))}
+            async with self._workers.start("unpack_volume", fields, stdin=PIPE) as worker:
+                await worker.feed(archive)
+                return checked(await worker.outcome(), int)
+
+    async def archive(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
+        fields = {"directory": Bind(f"{self._folder(snapshot_id)}/_data", id_map=encode_id_map(self._id_map))}
+        async with self._workers.start("archive_volume", fields, stdout=PIPE) as worker:
+            assert worker.stdout is not None, "PIPE was requested"
+            while chunk := await worker.stdout.receive_some(_CHUNK_BYTES):
+                yield bytes(chunk)
+            await worker.outcome()
+
+    async def swap(self, snapshot_id: str, volume: VolumeName) -> None:
+        folder, volume_folder = self._folder(snapshot_id), f"{self._volumes}/{volume}"
+        with as_driver_error("restore volume"):
+            if _origin_of(volume_folder) != snapshot_id:
+                make_directories(self._layout.data_root, volume_folder, self._owner, 0)
+                libc.exchange(folder, volume_folder)
+            await self._sync(self._volumes, self._snapshots)
+
+    async def discard(self, snapshot_id: str) -> None:
+        with as_driver_error("remove snapshot"), contextlib.suppress(FileNotFoundError):
+            self._layout.discard(self._folder(snapshot_id))
+            await self._sync(self._snapshots)
+
+    @contextlib.contextmanager
+    def _new(self, snapshot_id: str, limit_bytes: int = 0) -> Iterator[str]:
+        """Create a snapshot's folder, and yield the directory for its files.
+
+        After a failure it is discarded at once, because the log may need the space to record that.
+        """
+        folder = self._folder(snapshot_id)
+        try:
+            with as_driver_error("create snapshot"):
+                os.makedirs(self._snapshots, 0o700, exist_ok=True)
+                make_directories(self._layout.data_root, folder, self._owner, limit_bytes)
+                os.symlink(snapshot_id, f"{folder}/{_ORIGIN}")
+            yield f"{folder}/_data"
+        except BaseException:
+            with contextlib.suppress(OSError):
+                self._layout.discard(folder)
+            raise
+
+    def _source(self, copy: TreeCopy) -> Bind:
+        folder = f"{self._volumes}/{copy.from_volume}" if copy.from_volume else self._folder(copy.from_snapshot_id)
+        return Bind(f"{folder}/_data", follow_links=False)
+
+    def _folder(self, snapshot_id: str) -> str:
+        assert snapshot_id.isalnum(), "the engine generates these ids"
+        return f"{self._snapshots}/{snapshot_id}"
+
+    def _room_bytes(self) -> int | None:
+        """Return how much data may be copied; None if copies share the blocks of their sources."""
+        with as_driver_error("create snapshot"):
+            disk = os.statvfs(self._snapshots)
+            return None if self._has_reflinks else max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES)
+
+    @functools.cached_property
+    def _has_reflinks(self) -> bool:
+        with (
+            tempfile.TemporaryFile(dir=self._snapshots) as first,
+            tempfile.TemporaryFile(dir=self._snapshots) as second,
+        ):
+            try:
+                fcntl.ioctl(second, _FICLONE, first.fileno())
+            except OSError as error:
+                if error.errno == errno.ENOSPC:
+                    raise
+                return False
+        return True
+
+    async def _sync(self, *directories: str) -> None:
+        for directory in directories:
+            await trio.to_thread.run_sync(sync_directory, directory, limiter=self._syncing)
+
+
+def _origin_of(folder: str) -> str:
+    try:
+        return os.readlink(f"{folder}/{_ORIGIN}")
+    except FileNotFoundError:
+        return ""

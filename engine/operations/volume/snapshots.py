@@ -1,0 +1,295 @@
+"""Creates, restores, clones, exports, imports and removes snapshots of volumes.
+
+A request makes the copy itself, so a client that disconnects cancels it. Swaps, removals and the clean-up after a
+failure belong to the reactor (reactors/snapshot.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
+
+import trio
+
+from engine.aggregates.catalog import SNAPSHOT, VOLUME
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.snapshot import (
+    CreateSnapshot,
+    RemoveSnapshot,
+    ReportSnapshotCreated,
+    ReportSnapshotFailed,
+    SnapshotSpec,
+    SnapshotState,
+    SnapshotStatus,
+    SwapSnapshot,
+)
+from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume.drivers import LOCAL
+from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
+from engine.drivers.interfaces.snapshots import Progress, TreeCopy
+from engine.errors import DriverError, Reason, Rejected
+from engine.gocompat.units import binary_bytes
+from engine.operations.context import EngineContext
+from engine.operations.volume.freezing import Freezer, users_of, wait_for_snapshots
+from engine.planning import transactions
+from engine.planning.snapshot import (
+    check_own_files,
+    check_snapshot_name,
+    has_own_files,
+    no_snapshots_of,
+    timestamp_of,
+    unused_name,
+)
+
+_ENDING = (SnapshotStatus.ABANDONED, SnapshotStatus.REMOVING)
+_Source = VolumeState | SnapshotState
+
+
+class SnapshotOperations:
+    """The life cycle of snapshots. Methods raise Rejected and DriverError, and have then changed nothing."""
+
+    def __init__(self, context: EngineContext) -> None:
+        self._context = context
+        self._freezer = Freezer(context)
+
+    def volumes_of(self, names: Iterable[str]) -> tuple[list[VolumeState], list[str]]:
+        """Return the volumes that names of volumes or containers stand for, and a warning for each that is left out."""
+        views = self._context.views
+        volumes: dict[str, VolumeState] = {}
+        for name in names:
+            if (volume := views.volumes.get(name)) is not None:
+                check_own_files(volume)
+                volumes[name] = volume
+                continue
+            try:
+                mounts = views.containers.find(name).mounts
+            except Rejected as error:
+                if error.reason is not Reason.NOT_FOUND:
+                    raise
+                raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}") from error
+            volumes |= {used: views.volumes.find(used) for used in transactions.volume_names(mounts)}
+        warnings = [no_snapshots_of(volume) for volume in volumes.values() if not has_own_files(volume)]
+        if len(warnings) == len(volumes):
+            raise Rejected(Reason.INVALID, "; ".join(warnings) or "name a volume, or a container that has one")
+        return [volumes[name] for name in sorted(volumes) if has_own_files(volumes[name])], warnings
+
+    async def create(self, volumes: Sequence[VolumeState], name: str, progress: Progress, cause: Cause) -> list[str]:
+        """Take snapshots of volumes at one moment, and return their references. Without a name, it is the time."""
+        name = name or self._new_name("", [volume.name for volume in volumes])
+        check_snapshot_name(name)
+        requests = [self._request(f"{volume.name}@{name}", volume, volume) for volume in volumes]
+        self._freezer.check(volume.name for volume in volumes)
+        async with self._begun(requests, cause):
+            sizes = await self._copy(requests, volumes, progress, cause, with_limits=False)
+            self._check_sources(volumes)
+            reports = [
+                ReportSnapshotCreated(reference=request.reference, size_bytes=size)
+                for request, size in zip(requests, sizes, strict=True)
+            ]
+            await self._context.application.execute(*reports, cause=cause)
+        return [request.reference for request in requests]
+
+    async def restore(
+        self,
+        snapshots: Sequence[SnapshotState],
+        progress: Progress,
+        cause: Cause,
+        *,
+        keep_as: str = "",
+        stop_users: Callable[[], Awaitable[None]] | None = None,
+    ) -> dict[VolumeName, str]:
+        """Put volumes back to snapshots, all or none. A volume that does not exist is created.
+
+        Args:
+            snapshots: At most one for each volume.
+            progress: Is updated during the copy.
+            cause: Of the events.
+            keep_as: The name of the snapshots that get the replaced data. By default it has the time.
+            stop_users: Is called after the copy. Without it, no container may be running on the volumes.
+
+        Returns:
+            For each volume that existed, the reference of the snapshot with its former data.
+        """
+        context = self._context
+        names = [snapshot.volume for snapshot in snapshots]
+        if not names or len(set(names)) < len(names):
+            raise Rejected(Reason.INVALID, "name one snapshot for each volume")
+        if stop_users is None:
+            self._check_unused(names)
+        volumes = {name: volume for name in names if (volume := context.views.volumes.get(name)) is not None}
+        for volume in volumes.values():
+            check_own_files(volume)
+        keep_as = keep_as or self._new_name("before-restore-", names)
+        requests = [
+            self._request(f"{snapshot.volume}@{keep_as}", snapshot, volumes.get(snapshot.volume, snapshot))
+            for snapshot in snapshots
+        ]
+        async with self._begun(requests, cause):
+            await self._copy(requests, snapshots, progress, cause, with_limits=True)
+            sizes = await context.drivers.volumes.usages(list(volumes))
+            if stop_users is not None:
+                await stop_users()
+            self._check_sources([*snapshots, *volumes.values()])
+            self._check_unused(names)
+            new_volumes = [self._volume_for(snapshot) for snapshot in snapshots if snapshot.volume not in volumes]
+            await self._swap(requests, new_volumes, sizes, cause)
+        return {name: f"{name}@{keep_as}" for name in volumes}
+
+    async def clone(self, source_name: str, volume: CreateVolume, cause: Cause) -> None:
+        """Create a volume with the files of `VOLUME` or `VOLUME@NAME`. It exists only when the copy is complete."""
+        views = self._context.views
+        source = views.snapshots.find(source_name) if "@" in source_name else views.volumes.find(source_name)
+        if isinstance(source, VolumeState):
+            check_own_files(source)
+            self._freezer.check([source.name])
+        limit = (volume.mount_options or {}).get("size", "")
+        spec = SnapshotSpec(snapshot_id=self._context.entropy.hex_id(), source=source_name, limit=limit)
+        reference = f"{volume.name}@{self._new_name('clone-', [volume.name])}"
+        request = CreateSnapshot(reference=reference, at=volume.at, spec=spec)
+        async with self._begun([request], cause):
+            await self._copy([request], [source], Progress(), cause, with_limits=True)
+            self._check_sources([source])
+            await self._swap([request], [volume], {}, cause)
+
+    async def export(self, snapshot: SnapshotState) -> AsyncGenerator[bytes, None]:
+        """Yield a tar archive. It ends with an error if the snapshot was removed meanwhile, and may lack files."""
+        async with aclosing(self._context.drivers.snapshots.archive(snapshot.spec.snapshot_id)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+        self._check_sources([snapshot])
+
+    async def import_archive(self, reference: str, archive: AsyncIterator[bytes], cause: Cause) -> str:
+        """Make the snapshot `VOLUME[@NAME]` from a tar archive, and return its reference. No volume is needed."""
+        context = self._context
+        volume, _, name = reference.partition("@")
+        check_snapshot_name(volume)
+        name = name or self._new_name("", [volume])
+        check_snapshot_name(name)
+        spec = SnapshotSpec(snapshot_id=context.entropy.hex_id())
+        request = CreateSnapshot(reference=f"{volume}@{name}", at=context.clock.now_ns(), spec=spec)
+        async with self._begun([request], cause):
+            size = await self._context.drivers.snapshots.unpack(spec.snapshot_id, archive)
+            report = ReportSnapshotCreated(reference=request.reference, size_bytes=size)
+            await context.application.execute(report, cause=cause)
+        return request.reference
+
+    async def remove(self, snapshots: Sequence[SnapshotState], cause: Cause) -> None:
+        """Remove snapshots, and wait until their names are free."""
+        commands = [RemoveSnapshot(reference=snapshot.reference) for snapshot in snapshots]
+        await self._context.application.execute(*commands, cause=cause)
+        await self._wait_while(commands, _ENDING)
+
+    def _new_name(self, prefix: str, volumes: Collection[str]) -> str:
+        def is_taken(name: str) -> bool:
+            states = (self._context.application.newest(SNAPSHOT, f"{volume}@{name}") for volume in volumes)
+            return any(state.status is not SnapshotStatus.ABSENT for state in states)
+
+        return unused_name(prefix + timestamp_of(self._context.clock.now_ns()), is_taken)
+
+    def _request(self, reference: str, source: _Source, settings: _Source) -> CreateSnapshot:
+        """Return the command for a copy of `source`, with the labels and the limit of `settings`."""
+        spec = SnapshotSpec(
+            snapshot_id=self._context.entropy.hex_id(),
+            source=source.name if isinstance(source, VolumeState) else source.reference,
+            labels=settings.labels if isinstance(settings, VolumeState) else settings.spec.labels,
+            limit=settings.local_options.get("size", "") if isinstance(settings, VolumeState) else settings.spec.limit,
+        )
+        return CreateSnapshot(reference=reference, at=self._context.clock.now_ns(), spec=spec)
+
+    def _volume_for(self, snapshot: SnapshotState) -> CreateVolume:
+        return CreateVolume(
+            name=snapshot.volume,
+            at=self._context.clock.now_ns(),
+            driver=LOCAL.name,
+            options={"size": snapshot.spec.limit} if snapshot.spec.limit else {},
+            labels=snapshot.spec.labels,
+            anonymous=False,
+        )
+
+    @asynccontextmanager
+    async def _begun(self, requests: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:
+        """Record the intents, and their failure if the block raises or is cancelled."""
+        context = self._context
+        await self._wait_while(requests, _ENDING)
+        try:
+            await context.application.execute(*requests, cause=cause)
+            yield
+        except BaseException as error:
+            message = error.message if isinstance(error, Rejected | DriverError) else "the request was interrupted"
+            failures = [
+                ReportSnapshotFailed(reference=request.reference, snapshot_id=request.spec.snapshot_id, error=message)
+                for request in requests
+            ]
+            with trio.CancelScope(shield=True), suppress(DriverError):
+                await context.record_outcome(*failures, cause=cause)
+            raise
+
+    async def _copy(
+        self,
+        requests: Sequence[CreateSnapshot],
+        sources: Sequence[_Source],
+        progress: Progress,
+        cause: Cause,
+        *,
+        with_limits: bool,
+    ) -> Sequence[int]:
+        """Copy each source for its request, and return the sizes. The sources are all volumes, or all snapshots."""
+        copies = []
+        for request, source in zip(requests, sources, strict=True):
+            spec = request.spec
+            copy = TreeCopy(spec.snapshot_id, limit_bytes=binary_bytes(spec.limit) if with_limits and spec.limit else 0)
+            if isinstance(source, VolumeState):
+                await wait_for_snapshots(self._context, [source.name])
+                # A volume's directory is created at its first use.
+                is_gone = partial(self._context.views.volumes.is_gone, source.name)
+                await self._context.drivers.volumes.create(source.name, source.local_options, unless=is_gone)
+                copies.append(copy._replace(from_volume=source.name))
+            else:
+                copies.append(copy._replace(from_snapshot_id=source.spec.snapshot_id))
+        freeze = partial(self._freezer.frozen, requests, cause) if isinstance(sources[0], VolumeState) else None
+        return await self._context.drivers.snapshots.copy(copies, progress, freeze)
+
+    def _check_sources(self, sources: Iterable[_Source]) -> None:
+        """Raise Rejected if one was removed, because its files may have been deleted while they were read."""
+        newest = self._context.application.newest
+        for source in sources:
+            if isinstance(source, VolumeState):
+                volume = newest(VOLUME, source.name)
+                if (volume.status, volume.created_at) != (VolumeStatus.READY, source.created_at):
+                    raise Rejected(Reason.CONFLICT, f"volume {source.name} was removed meanwhile")
+            elif newest(SNAPSHOT, source.reference) != source:
+                raise Rejected(Reason.CONFLICT, f"snapshot {source.reference} was removed meanwhile")
+
+    def _check_unused(self, volumes: Iterable[str]) -> None:
+        for volume, user in users_of(self._context, volumes):
+            if user.alive or user.starting:
+                raise Rejected(Reason.CONFLICT, f"volume {volume} is in use: stop container {user.name} first")
+
+    async def _swap(
+        self,
+        requests: Sequence[CreateSnapshot],
+        new_volumes: Sequence[CreateVolume],
+        sizes: Mapping[VolumeName, int],
+        cause: Cause,
+    ) -> None:
+        """Create the new volumes, give all volumes their copies, and wait for that. It decides before it awaits."""
+        context = self._context
+        created = {volume.name for volume in new_volumes}
+        for name in sorted(created):
+            if context.application.newest(VOLUME, name).status is not VolumeStatus.ABSENT:
+                raise Rejected(Reason.CONFLICT, f"volume {name} was created meanwhile")
+        commands: list[Command] = [*new_volumes]
+        now_ns = context.clock.now_ns()
+        for request in requests:
+            name = VolumeName(request.reference.partition("@")[0])
+            size = sizes.get(name, 0)
+            commands.append(
+                SwapSnapshot(reference=request.reference, at=now_ns, size_bytes=size, keep=name not in created)
+            )
+        await context.application.execute(*commands, cause=cause)
+        await self._wait_while(requests, (SnapshotStatus.SWAPPING,))
+
+    async def _wait_while(self, commands: Iterable[Command], statuses: Collection[SnapshotStatus]) -> None:
+        for command in commands:
+            await self._context.pump.until(SNAPSHOT, command.key, lambda state: state.status not in statuses)

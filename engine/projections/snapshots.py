@@ -1,0 +1,53 @@
+"""Snapshots of volumes, for `docker snapshot`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from engine.aggregates.snapshot import DECIDER, SnapshotState, SnapshotStatus, no_such_snapshot
+from engine.projections.states import States
+
+
+class Snapshots(States[SnapshotState]):
+    """The snapshots by `VOLUME@NAME`, with an index of those that hold a volume."""
+
+    def __init__(self) -> None:
+        super().__init__(DECIDER, SnapshotState)
+        self._holding: dict[str, SnapshotState] = {}
+
+    def reset(self) -> None:
+        super().reset()
+        self._holding.clear()
+
+    def changed(self, key: str, before: SnapshotState | None, after: SnapshotState | None) -> None:
+        if after is not None and after.held_volume:
+            self._holding[key] = after
+        else:
+            self._holding.pop(key, None)
+
+    def holding(self, volumes: Collection[str]) -> SnapshotState | None:
+        """Return a snapshot that keeps containers from starting on one of these volumes."""
+        return next((state for state in self._holding.values() if state.held_volume in volumes), None)
+
+    def ready(self, reference: str) -> SnapshotState | None:
+        state = self.get(reference)
+        return state if state is not None and state.status is SnapshotStatus.READY else None
+
+    def all_ready(self) -> list[SnapshotState]:
+        """Return the complete snapshots by volume, oldest first."""
+        ready = (state for state in self if state.status is SnapshotStatus.READY)
+        return sorted(ready, key=lambda state: (state.volume, state.taken_at))
+
+    def find(self, reference: str) -> SnapshotState:
+        """Find a complete snapshot by `VOLUME@NAME`. Raises Rejected(NOT_FOUND)."""
+        if (state := self.ready(reference)) is None:
+            raise no_such_snapshot(reference)
+        return state
+
+    def matching(self, reference: str) -> list[SnapshotState]:
+        """Like `find`, but `@NAME` finds the snapshots with this name of all volumes."""
+        if not reference.startswith("@"):
+            return [self.find(reference)]
+        if not (states := [state for state in self.all_ready() if state.name == reference[1:]]):
+            raise no_such_snapshot(reference)
+        return states

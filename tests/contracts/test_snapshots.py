@@ -1,0 +1,148 @@
+"""The files of snapshots: what both drivers promise, and what the Linux driver keeps of a tree."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import shutil
+import socket
+import stat
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+
+from engine.aggregates.values.ids import VolumeName
+from engine.drivers.interfaces.snapshots import Freeze, Progress, SnapshotFiles, TreeCopy
+from engine.drivers.linux.storage.store import LinuxStorage
+from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
+from engine.errors import DriverError, ErrorKind
+from tests.simulation.drivers.snapshots import SimulatedSnapshotFiles
+from tests.simulation.faults import Faults, Gate
+from tests.simulation.machine import Machine
+from tests.support.trees import describe_tree
+
+pytestmark = pytest.mark.root
+DB = VolumeName("db")
+
+
+@pytest.fixture
+async def linux(tmp_path: Path) -> AsyncIterator[LinuxSnapshotFiles]:
+    storage = LinuxStorage(str(tmp_path))
+    (tmp_path / "volumes/db/_data").mkdir(parents=True)
+    yield LinuxSnapshotFiles(storage.layout, storage.workers)
+    await storage.workers.launcher.retire(idle_s=0)
+
+
+@pytest.fixture(params=["simulated", "linux"])
+async def files(request: pytest.FixtureRequest, linux: LinuxSnapshotFiles, nursery: trio.Nursery) -> SnapshotFiles:
+    machine = Machine(Random(0), nursery, time.time_ns)
+    machine.volumes[DB] = False
+    return linux if request.param == "linux" else SimulatedSnapshotFiles(machine, Gate(), Faults(Random(0)))
+
+
+@pytest.fixture
+def data(tmp_path: Path, linux: LinuxSnapshotFiles) -> Path:
+    return tmp_path / "volumes/db/_data"
+
+
+def freeze_after(last_change: Callable[[], object]) -> Freeze:
+    @contextlib.asynccontextmanager
+    async def freeze() -> AsyncIterator[None]:
+        last_change()
+        yield
+
+    return freeze
+
+
+def fill(data: Path) -> None:
+    """Make one file of each kind, with unusual attributes."""
+    for folder in ("a", "b", "gone/deep"):
+        (data / folder).mkdir(parents=True)
+        (data / folder / "file").write_text(folder)
+    (data / "setuid").write_text("program")
+    os.chown(data / "setuid", 999, 998)
+    (data / "setuid").chmod(0o4750)
+    os.setxattr(data / "setuid", "user.colour", b"blue")
+    os.link(data / "setuid", data / "a/link")
+    os.symlink("/etc/shadow", data / "outside")
+    os.mkfifo(data / "fifo")
+    os.mknod(data / "null", stat.S_IFCHR | 0o600, os.makedev(1, 3))
+    os.chown(data, 70, 70)
+    data.chmod(0o700)
+
+
+async def test_the_freeze_is_entered_once_and_a_discarded_snapshot_is_gone(files: SnapshotFiles) -> None:
+    freezes: list[None] = []
+    assert await files.copy([TreeCopy("one", DB)], Progress(), freeze_after(lambda: freezes.append(None))) == [0]
+    assert len(freezes) == 1
+    await files.copy([TreeCopy("two", from_snapshot_id="one")], Progress())
+    for _ in range(2):
+        await files.swap("two", VolumeName("new"))
+        await files.discard("one")
+    with pytest.raises(DriverError):
+        await files.copy([TreeCopy("three", from_snapshot_id="one")], Progress())
+
+
+async def test_a_copy_has_the_tree_as_it_is_during_the_freeze(linux: SnapshotFiles, data: Path, tmp_path: Path) -> None:
+    fill(data)
+    os.setxattr(data / "b", "trusted.overlay.opaque", b"y")
+    with socket.socket(socket.AF_UNIX) as listener, contextlib.chdir(data):
+        listener.bind("socket")
+    with (data / "sparse").open("wb") as sparse:
+        sparse.seek(8 << 20)
+        sparse.write(b"end")
+    for name in ("rewritten", "mapped", "now-a-folder"):
+        (data / name).write_text("old")
+    with (data / "mapped").open("r+b") as file:
+        mapped = mmap.mmap(file.fileno(), 0)
+    mapped[:] = b"mid"  # The page is dirty now, so further writes do not change the file's times.
+    await trio.sleep(1.1)  # Younger files are left to the final pass.
+
+    def change() -> None:
+        assert (tmp_path / "snapshots/one/_data/a/file").exists(), "the first pass has copied nothing"
+        mapped[:] = b"new"
+        before = (data / "rewritten").stat()
+        (data / "rewritten").write_text("new")
+        os.utime(data / "rewritten", ns=(before.st_atime_ns, before.st_mtime_ns))
+        for old, new in (("a", "c"), ("b", "a"), ("c", "b")):  # The times of their files stay.
+            (data / old).rename(data / new)
+        shutil.rmtree(data / "gone")
+        (data / "now-a-folder").unlink()
+        (data / "now-a-folder").mkdir()
+
+    progress = Progress()
+    await linux.copy([TreeCopy("one", DB)], progress, freeze_after(change))
+    copy = tmp_path / "snapshots/one/_data"
+    assert describe_tree(copy) == describe_tree(data)
+    assert 0 < progress.total_bytes < 1 << 20 and (copy / "sparse").stat().st_blocks < 100
+
+
+async def test_a_repeated_swap_does_not_swap_back(linux: SnapshotFiles, data: Path, tmp_path: Path) -> None:
+    (data / "file").write_text("old")
+    await linux.copy([TreeCopy("one", DB)], Progress())
+    (data / "file").write_text("new")
+    for _ in range(2):
+        await linux.swap("one", DB)
+        assert ((data / "file").read_text(), (tmp_path / "snapshots/one/_data/file").read_text()) == ("old", "new")
+
+
+async def test_an_archive_keeps_owners_modes_and_links(linux: SnapshotFiles, data: Path, tmp_path: Path) -> None:
+    fill(data)
+    await linux.copy([TreeCopy("one", DB)], Progress())
+    await linux.unpack("two", linux.archive("one"))
+    assert describe_tree(tmp_path / "snapshots/two/_data", times=False) == describe_tree(data, times=False)
+
+
+async def test_a_tree_that_is_too_deep_is_refused_and_leaves_nothing(
+    linux: SnapshotFiles, data: Path, tmp_path: Path
+) -> None:
+    (data / ("d/" * 300)).mkdir(parents=True)
+    with pytest.raises(DriverError, match="nested") as failure:
+        await linux.copy([TreeCopy("one", DB)], Progress())
+    assert failure.value.kind is ErrorKind.INVALID
+    assert not any((tmp_path / "snapshots").iterdir())

@@ -1,0 +1,117 @@
+"""`docker snapshot`, with the real CLI. tests/crash/recovering.py does the same to a PostgreSQL under load."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.engine import Engine
+from tests.support.guides import Guide
+
+COUNTING = (
+    "i=0; while :; do i=$((i+1)); for v in a b; do echo $i > /$v/new; mv /$v/new /$v/count; done; sleep 0.01; done"
+)
+
+
+@pytest.fixture(autouse=True)
+def plugins(engine: Engine) -> Iterator[None]:
+    install_cli_plugins(engine)
+    yield
+    for row in engine.json("/snapshots"):
+        engine.request("DELETE", f"/snapshots/{row['Volume']}@{row['Name']}")
+
+
+def data_of(engine: Engine, volume: str) -> Path:
+    return engine.data_root / "volumes" / volume / "_data"
+
+
+def refusal(engine: Engine, method: str, path: str, body: object = None) -> str:
+    """Return the error of a request, which a stream has in its last line."""
+    answer = json.loads(engine.request(method, path, body)[1].splitlines()[-1])
+    return str(answer.get("message") or answer["error"])
+
+
+def test_the_guide(engine: Engine, tmp_path: Path) -> None:
+    with Guide("guides/snapshots.md", tmp_path) as guide:
+        guide.run(engine)
+    assert "removed the snapshot" in engine.replay("why", "notes-data@monday").stdout
+    assert "gave it the files of notes-data@monday" in engine.replay("why", "notes-data").stdout
+    settled_without_leaks(engine, besides=TRASH)
+
+
+def test_the_volumes_of_a_running_container_are_copied_at_one_moment(engine: Engine) -> None:
+    """WIN-30."""
+    engine.cli("run", "-d", "--name", "counter", "-v", "aa:/a", "-v", "bb:/b", "busybox", "sh", "-c", COUNTING)
+    engine.wait_for((data_of(engine, "bb") / "count").exists)
+    for number in range(3000):  # Copying these takes longer than a count.
+        (data_of(engine, "aa") / f"padding-{number}").touch()
+    assert engine.out("snapshot", "create", "--name", "now", "counter").split() == ["aa@now", "bb@now"]
+    assert engine.json("/containers/counter/json")["State"]["Status"] == "running"
+    for volume in ("aa", "bb"):
+        engine.post("/volumes/create", {"Name": f"{volume}2", "DriverOpts": {"from": f"{volume}@now"}})
+    first, second = (int((data_of(engine, volume) / "count").read_text()) for volume in ("aa2", "bb2"))
+    assert first - second in (0, 1)
+    assert "That paused counter for" in engine.replay("why", "aa@now").stdout
+
+    assert refusal(engine, "POST", "/snapshots/restore?snapshot=@now").endswith("stop container counter first")
+    engine.cli("pause", "counter")
+    engine.post("/volumes/create", {"Name": "live", "DriverOpts": {"from": "bb"}})
+    assert (data_of(engine, "live") / "count").read_text() == (data_of(engine, "bb") / "count").read_text()
+    assert engine.json("/containers/counter/json")["State"]["Status"] == "paused"
+
+
+def test_a_snapshot_outlives_its_volume_and_creates_it_again(engine: Engine) -> None:
+    engine.post("/volumes/create", {"Name": "db", "Labels": {"project": "shop"}})
+    (data_of(engine, "db") / "file").write_text("data")
+    engine.request("POST", "/snapshots/create?of=db&name=one")
+    engine.cli("volume", "rm", "db")
+    assert engine.out("snapshot", "restore", "db@one") == "Restored db@one."
+    assert engine.json("/volumes/db")["Labels"] == {"project": "shop"}
+    assert (data_of(engine, "db") / "file").read_text() == "data"
+
+
+def test_bad_requests_change_nothing(engine: Engine) -> None:
+    engine.post("/volumes/create", {"Name": "db"})
+    engine.post("/volumes/create", {"Name": "memory", "DriverOpts": {"type": "tmpfs", "device": "tmpfs"}})
+    engine.request("POST", "/snapshots/create?of=db&name=one")
+    for method, path, body, message in (
+        ("POST", "/snapshots/create?of=db&name=one", None, "snapshot db@one already exists"),
+        ("POST", "/snapshots/create?of=db&name=../x", None, "invalid name"),
+        ("POST", "/snapshots/create?of=nothing", None, "no such volume or container: nothing"),
+        ("POST", "/snapshots/create?of=memory", None, "its data is on a device"),
+        ("POST", "/snapshots/create", None, "name a volume"),
+        ("POST", "/snapshots/restore?snapshot=db@two", None, "no such snapshot: db@two"),
+        ("POST", "/snapshots/restore?snapshot=db@one&snapshot=@one", None, "one snapshot for each volume"),
+        ("POST", "/snapshots/db@two/import", b"no archive" * 100, "tar"),
+        ("POST", "/snapshots/..@two/import", b"", "invalid name"),
+        ("POST", "/volumes/create", {"Name": "clone", "DriverOpts": {"from": "db@two"}}, "no such snapshot"),
+        ("POST", "/volumes/create", {"Name": "memory", "DriverOpts": {"from": "db"}}, "is not a clone of db"),
+    ):
+        assert message in refusal(engine, method, path, body)
+    assert [row["Name"] for row in engine.json("/snapshots")] == ["one"]
+    assert len(engine.json("/volumes")["Volumes"]) == 2
+    settled_without_leaks(engine, besides=TRASH)
+
+
+def test_a_copy_that_cannot_fit_is_refused_before_anything_is_paused(tmp_path: Path) -> None:
+    small = Engine()
+    small.data_root.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=100m", "tmpfs", small.data_root], check=True)
+    try:
+        small.start()
+        small.post("/volumes/create", {"Name": "db"})
+        (data_of(small, "db") / "file").write_bytes(os.urandom(30 << 20))
+        assert "the copy needs 31 MB" in refusal(small, "POST", "/snapshots/create?of=db&name=one")
+        assert "It failed: " in small.replay("why", "db@one").stdout
+        assert small.json("/snapshots") == []
+    finally:
+        subprocess.run(["umount", "--lazy", small.data_root], check=True)
+        small.kill()
+        small.close()

@@ -1,0 +1,49 @@
+"""The files of snapshots on the simulated machine. Only their existence is modelled, not their contents."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+
+from engine.aggregates.values.ids import VolumeName
+from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
+from engine.errors import DriverError, ErrorKind
+from tests.simulation.drivers.storage import Part
+
+
+class SimulatedSnapshotFiles(Part):
+    async def copy(self, copies: Sequence[TreeCopy], progress: Progress, freeze: Freeze | None = None) -> Sequence[int]:
+        def first_pass() -> None:
+            for copy in copies:
+                if copy.from_volume not in self.machine.volumes:
+                    self._require(copy.from_snapshot_id)
+            self.machine.snapshots.update(copy.snapshot_id for copy in copies)
+
+        await self.perform("copy volumes", first_pass, writes=True)
+        if freeze is not None:
+            async with freeze():
+                await self.perform("copy changes", lambda: None, writes=True)
+        return [0] * len(copies)
+
+    async def unpack(self, snapshot_id: str, archive: AsyncIterator[bytes]) -> int:
+        async for _ in archive:
+            pass
+        await self.perform("unpack snapshot", lambda: self.machine.snapshots.add(snapshot_id), writes=True)
+        return 0
+
+    async def archive(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
+        await self.perform("archive snapshot", lambda: self._require(snapshot_id))
+        yield bytes(1024)
+
+    async def swap(self, snapshot_id: str, volume: VolumeName) -> None:
+        def exchange() -> None:
+            self._require(snapshot_id)
+            self.machine.volumes.setdefault(volume, False)
+
+        await self.perform("swap snapshot", exchange)
+
+    async def discard(self, snapshot_id: str) -> None:
+        await self.perform("discard snapshot", lambda: self.machine.snapshots.discard(snapshot_id))
+
+    def _require(self, snapshot_id: str) -> None:
+        if snapshot_id not in self.machine.snapshots:
+            raise DriverError("snapshot", "no such file or directory", kind=ErrorKind.NOT_FOUND)
