@@ -29,9 +29,8 @@ def describe(group: Group) -> str:
 
 def member_of(state: ContainerState, group: Group) -> str:
     """Return the name of a container in its pod, or of its task."""
-    name = member_name(state.config.labels or {}) or state.name.removesuffix(
-        f"-{group.name}"
-    )  # Nomad's TASK-ALLOCATION
+    # Nomad calls a container TASK-ALLOCATION.
+    name = member_name(state.config.labels or {}) or state.name.removesuffix(f"-{group.name}")
     return SANDBOX if name in ("POD", f"nomad_init_{group.name}") else name
 
 
