@@ -113,17 +113,20 @@ def _commits(folder: Path) -> Iterator[Commit]:
 
 
 def _archived_commits(archive: Archive) -> Iterator[Commit]:
+    """Yield the commits of whole segments. Only the hash at a segment's end, in the manifest, proves any of them."""
     chain_hash = chain.GENESIS
     for segment in archive.segments:
-        for place in archive.file(segment).index.blocks:
-            commits = archive.file(segment).commits(place)
+        file = archive.file(segment)
+        commits: list[Commit] = []
+        for place in file.index.blocks:
             if place.chain_hash != chain_hash:
-                raise SegmentError(f"{archive.path(segment)} does not go on where the one before it ends")
-            for commit in commits:
+                raise SegmentError(f"{file.path} does not go on where the one before it ends")
+            for commit in file.commits(place):
                 chain_hash = chain.next_hash(chain_hash, commit.first, commit.last, commit.leaves)
-            yield from commits
+                commits.append(commit)
         if chain_hash != segment.chain_hash:
-            raise SegmentError(f"{archive.path(segment)} is not what was sealed")
+            raise SegmentError(f"{file.path} is not what was sealed")
+        yield from commits
 
 
 class ReadOnlyLog:

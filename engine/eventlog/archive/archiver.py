@@ -148,6 +148,7 @@ class Archiver:
         while True:
             try:
                 await self.run_once()
+                self._last_warning = ""
             except (DriverError, SegmentError, OSError) as error:
                 if str(error) != self._last_warning:
                     _LOGGER.warning("cannot move older events to the archive: %s", error)
