@@ -169,7 +169,7 @@ class LogReader:
         """Yield one stream's events, in order."""
         last = upto if upto is not None else self.head
         floor = self.archive.floor
-        yield from map(self._recorded, self.archive.rows_of(stream, 0, last))
+        yield from map(self._recorded, self.archive.rows_of(stream, last))
         statement = f"{SELECT} WHERE originator_id=? AND rowid>? AND rowid<=? ORDER BY originator_version"
         yield from map(self._recorded, self._query(statement, stream, floor, last))
 

@@ -233,21 +233,11 @@ class Archive:
         for file, place in self.places(1, self.floor):
             yield from file.streams(place)
 
-    def rows_of(self, stream: str, after_version: int, last: int) -> Iterator[Row]:
-        """Yield the rows of a stream after a version and up to a position, in order.
-
-        Blocks are read from the newest back to the one with that version, so that recent events of a long history are
-        cheap.
-        """
-        batches: list[list[Row]] = []
-        for file, place in reversed(list(self.places(1, min(last, self.floor)))):
+    def rows_of(self, stream: str, last: int) -> Iterator[Row]:
+        """Yield the rows of a stream up to a position, in order."""
+        for file, place in self.places(1, min(last, self.floor)):
             if has_stream(place, stream):
-                stream_rows = [row for row in self._rows(file, place) if row[1] == stream and row[0] <= last]
-                batches.append([row for row in stream_rows if row[2] > after_version])
-                if stream_rows and stream_rows[0][2] <= after_version + 1:
-                    break
-        for rows in reversed(batches):
-            yield from rows
+                yield from (row for row in self._rows(file, place) if row[1] == stream and row[0] <= last)
 
     def stream_backwards(self, stream: str, last: int) -> Iterator[Row]:
         """Yield the rows of a stream up to a position, the newest first."""
