@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider
 from engine.aggregates.swarm import cluster, config, membership, node, secret
@@ -131,6 +132,11 @@ def test_the_old_root_is_trusted_until_all_nodes_have_the_next_one() -> None:
     of_cluster(begin, end, end).then()
 
 
+def test_a_cluster_keeps_the_address_family_of_its_tunnels_and_its_managers() -> None:
+    state = after(cluster.DECIDER, replace(CREATE, tunnel_version=6), AddManager(cluster_id="c", node_id=OTHER))
+    assert (state.tunnel_version, set(state.managers)) == (6, {ONE, OTHER})
+
+
 def test_the_last_manager_stays() -> None:
     """SWM-09."""
     message = "rpc error: code = FailedPrecondition desc = attempting to demote the last manager of the swarm"
@@ -174,6 +180,11 @@ def after(decider: Decider[Any], *commands: Command) -> Any:
 def test_what_may_happen_to_a_node(life: tuple[Command, ...], command: Command, expected: str) -> None:
     """SWM-08."""
     assert outcome(node.DECIDER, after(node.DECIDER, *life), command) == expected
+
+
+def test_a_node_that_is_back_no_longer_says_why_it_was_down() -> None:
+    assert after(node.DECIDER, WORKER, READY, DOWN).message == "heartbeat failure"
+    assert after(node.DECIDER, WORKER, READY, DOWN, READY).message == ""
 
 
 def test_only_what_users_change_makes_a_new_version_of_a_node() -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
+from engine.aggregates.image.content import used
 from engine.aggregates.image.image import (
     BUILDS_KEPT,
     DECIDER,
@@ -16,6 +18,8 @@ from engine.aggregates.image.image import (
     ImageStatus,
     ImageTagged,
     ImageUntagged,
+    RecordCompressedLayer,
+    RecordIndex,
     RecordRepositoryDigest,
     RemoveImage,
     ReportImageRemoved,
@@ -143,3 +147,19 @@ def test_the_time_of_the_newest_tag_is_kept() -> None:
 def test_an_image_keeps_its_first_build_and_its_newest_ones() -> None:
     state = after(*(replace(ADD, build=str(number // 2)) for number in range(200)))
     assert [int(build) for build, _ in state.builds] == [0, *range(101 - BUILDS_KEPT, 100)]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        REMOVE,
+        RecordIndex(image_id=ID, index=MANIFEST, manifest=MANIFEST),
+        RecordCompressedLayer(image_id=ID, layer=CHAIN, blob=BLOB),
+    ],
+)
+def test_an_image_that_is_being_removed_gets_no_new_content(command: Command) -> None:
+    Story(DECIDER, ID).when(ADD, REMOVE, command).rejected(Reason.CONFLICT, f"image {ID} is being removed")
+
+
+def test_the_layers_of_a_container_stay_in_use_without_its_image() -> None:
+    assert used([], [ContainerState(container_id="c", layers=(CHAIN,))], []) == (frozenset(), {CHAIN})

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command
+from engine.aggregates.network import grants
 from engine.aggregates.network.network import (
     DECIDER,
     AllocateEndpoint,
@@ -25,9 +27,12 @@ from engine.aggregates.network.network import (
     ReportNetworkRemoved,
     RetireNetwork,
 )
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.network.grants import Grant, GrantKind
+from engine.aggregates.values.network.secrets import masked
 from engine.aggregates.values.network.subnet import Pool
 from engine.errors import Reason
-from tests.support.memory import Story, outcome
+from tests.support.memory import Memory, Story, outcome
 
 ID, ONE, OTHER = "d1" * 32, "4f5e" * 16, "77aa" * 16
 V4 = Pool(subnet="172.18.0.0/29", gateway="172.18.0.1")
@@ -242,3 +247,32 @@ def test_a_preferred_address_is_allocated_only_if_it_is_free(preferred: str, exp
         for event in DECIDER.decide(state, command):
             state = DECIDER.evolve(state, event)
     assert state.endpoints[ONE].ipv4_address == expected
+
+
+def test_only_the_request_that_is_open_can_end() -> None:
+    asked, other = (Grant(plugin=name, kind=GrantKind.NETWORK) for name in "ab")
+    begin = grants.BeginRequest(network_id=ID, grant=asked)
+    Story(grants.DECIDER, ID).when(begin, grants.ReportRequestEnded(network_id=ID, grant=other)).then()
+    end = grants.ReportRequestEnded(network_id=ID, grant=asked, error="refused")
+    Story(grants.DECIDER, ID).when(begin, end).then(grants.RequestEnded(error="refused"))
+
+
+def test_a_plugin_gets_the_options_that_the_log_has_masked() -> None:
+    ipam_options, options = {"token": "a"}, {"password": "b", "parent": "eth0"}
+    encrypted = EncryptedValue(owner="network", box=msgspec.json.encode((ipam_options, options)))
+    complete = replace(CREATE.settings, ipam_options=ipam_options, options=options)
+    stored = replace(complete, ipam_options=masked(ipam_options), options=masked(options), secrets=encrypted)
+    assert stored.opened(lambda value: value.box) == complete
+
+
+def test_a_network_that_is_redefined_remembers_what_the_kernel_still_has() -> None:
+    first = CREATE.settings
+    changes = (RedefineNetwork(network_id=ID, settings=replace(first, options={"mtu": mtu})) for mtu in "12")
+    memory = Memory()
+    memory.execute(create(predefined=True), READY, *changes)
+    assert memory.state("network", ID).before == first
+
+
+def test_a_predefined_network_gives_no_fixed_address() -> None:
+    story = Story(DECIDER, ID).when(create(predefined=True), READY, allocate(address="172.18.0.3"))
+    story.rejected(Reason.INVALID, "user-specified IP address is supported on user-defined networks only")

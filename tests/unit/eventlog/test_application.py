@@ -7,6 +7,8 @@ import sqlite3
 import subprocess
 import sys
 import textwrap
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -371,3 +373,35 @@ def _copy_as_a_crash_leaves_it(source: Path, target: Path) -> None:
     for path in source.iterdir():
         if path.is_file():
             (target / path.name).write_bytes(path.read_bytes())
+
+
+@pytest.mark.parametrize("options", [LogOptions(queue_calls=3), LogOptions(queue_bytes=200)], ids=["calls", "bytes"])
+async def test_callers_wait_while_a_group_is_full(tmp_path: Path, options: LogOptions) -> None:
+    async with counters(tmp_path, options=options).running() as application:
+        commits: list[float] = []
+        application.commits.observers.append(commits.append)
+        async with trio.open_nursery() as nursery:
+            for _ in range(30):
+                nursery.start_soon(partial(application.execute, Add(name="a"), cause=CAUSE))
+        assert application.state(COUNTER, "a").total == 30
+        assert len(commits) >= 6
+
+
+async def test_a_stream_that_ends_after_the_last_snapshots_is_not_live_after_a_crash(tmp_path: Path) -> None:
+    async with counters(tmp_path).running() as application:
+        await application.execute(Add(name="ends"), Add(name="stays"), cause=CAUSE)
+    snapshots = (tmp_path / "views.db").read_bytes()
+    async with counters(tmp_path).running() as application:
+        await application.execute(End(name="ends"), Add(name="stays"), cause=CAUSE)
+    (tmp_path / "views.db").write_bytes(snapshots)
+    async with counters(tmp_path).running() as application:
+        assert application.restored == {"live-streams": 2}
+        assert application.live(COUNTER) == ("stays",)
+
+
+async def test_the_snapshot_of_a_stream_is_deleted_when_it_ends(tmp_path: Path) -> None:
+    for command, snapshots in ((Add(name="a", amount=40), [("counter:a",)]), (End(name="a"), [])):
+        async with counters(tmp_path).running() as application:
+            await application.execute(command, cause=CAUSE)
+        with closing(sqlite3.connect(tmp_path / "views.db")) as database:
+            assert database.execute("SELECT stream FROM state_snapshots").fetchall() == snapshots

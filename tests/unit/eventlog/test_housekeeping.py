@@ -152,3 +152,15 @@ async def test_the_first_commits_find_room_in_the_write_ahead_log(tmp_path: Path
             await application.execute(Add(name="a"), cause=CAUSE)
         assert (tmp_path / "events.db-wal").stat().st_size == size
         assert verify(tmp_path / "events.db").position == 20
+
+
+async def test_the_events_are_counted_from_the_last_snapshots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    options = LogOptions(snapshot_events=100)
+    async with counters(tmp_path, totals=Totals(), options=options).running() as application:
+        await application.execute(Add(name="a", amount=100), cause=CAUSE)
+    async with counters(tmp_path, totals=Totals(), options=options).running() as application:
+        copies = []
+        monkeypatch.setattr(application._file, "wal_checkpoint", lambda: copies.append(application.position))
+        await application.execute(Add(name="a"), cause=CAUSE)
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        assert copies == []

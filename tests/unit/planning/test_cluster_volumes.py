@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from engine.aggregates.swarm.node import ReportNodeReady
-from engine.aggregates.swarm.volume import ReportProvisioned, UpdateClusterVolume
+from engine.aggregates.swarm.volume import ClusterVolumeState, ReportProvisioned, UpdateClusterVolume
+from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.swarm.cluster import Availability, CsiNode, NodeDescription
 from engine.aggregates.values.swarm.cluster_volume import Topology, VolumeInfo, VolumeSettings
 from engine.planning.swarm.volume_requests import create_cluster_volume
@@ -94,3 +96,20 @@ def test_a_lost_node_keeps_a_new_writer_away_only_if_it_has_written(had_only_rea
     deploy(model, "data", 0)
     deploy(model, "data", 1)
     assert model.placed() == [0, had_only_read]
+
+
+def test_a_task_says_that_it_waits_for_a_drained_volume() -> None:
+    model = ModelSwarm()
+    add_volume(model, "data")
+    model.execute(UpdateClusterVolume(volume_id="data", at=model.now, version=1, availability="drain"))
+    deploy(model, "data", 1)
+    assert "volume data is drained" in model.errors().pop()
+
+
+def test_the_plugin_gets_the_masked_options_with_the_current_availability() -> None:
+    settings = msgspec.convert({"Name": "data", "DriverOpts": {"password": "hunter2"}}, VolumeSettings)
+    assert "hunter2" not in repr(settings.masked())
+    paused = replace(settings, spec=replace(settings.spec, availability="pause"))
+    encrypted = EncryptedValue(owner="volume", box=msgspec.json.encode(settings))
+    state = ClusterVolumeState(id="data", settings=paused.masked(), settings_secrets=encrypted)
+    assert state.opened(lambda value: value.box).settings == paused

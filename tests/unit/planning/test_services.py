@@ -15,6 +15,7 @@ from engine.aggregates.swarm.node import STOPPED
 from engine.aggregates.swarm.service import RemoveService
 from engine.aggregates.swarm.task import Observation, Phase, ReportTask
 from engine.aggregates.values.swarm.cluster import SECOND_NS, Availability
+from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.errors import Rejected
 from engine.planning.network.requests import CreateNetworkBody
 from engine.planning.swarm.assignment.assignments import Assignments
@@ -22,6 +23,8 @@ from engine.planning.swarm.model import succeeds
 from engine.planning.swarm.networks import create_swarm_network, end_swarm_network
 from engine.planning.swarm.orchestration.orchestrator import plan_service
 from engine.planning.swarm.orchestration.restarts import is_in_crash_loop
+from engine.planning.swarm.orchestration.withdrawals import withdrawn_tasks
+from engine.planning.swarm.specs import checked_spec, with_defaults
 from tests.support.models.cluster_model import ModelSwarm, node_key, spec_of
 
 GLOBAL = {"Global": {}}
@@ -278,6 +281,8 @@ def test_a_node_gets_and_reports_only_its_own_tasks(model: ModelSwarm) -> None:
         ),
         ({"ContainerSpec": {"Image": "a", "Configs": [{}]}}, "either File or Runtime should be set"),
         ({"ContainerSpec": {"Image": "a", "Configs": [{"File": {}, "Runtime": {}}]}}, "both File and Runtime"),
+        ({"EndpointSpec": {"Ports": [{"PublishedPort": 1}]}}, "desc = EndpointSpec: a target port must be provided$"),
+        ({"EndpointSpec": {"Ports": [{"TargetPort": 1, "PublishMode": "x"}]}}, 'invalid publish mode: "x"'),
         ({"Runtime": "attachment"}, "not implemented"),
         ({"Runtime": "plugin"}, "mismatched Runtime"),
     ],
@@ -382,3 +387,57 @@ def test_after_any_story_what_is_asked_for_runs_and_can_be_removed(story: list) 
     model.execute(*(RemoveService(service_id=service.id, at=model.now) for service in model.views.services))
     model.wait()
     assert (len(model.views.services), len(model.views.tasks), len(model.views.tasks.addresses("net"))) == (0, 0, 0)
+
+
+def test_a_plugin_service_has_no_ports() -> None:
+    body = {"Name": "p", "TaskTemplate": {"Runtime": "plugin", "PluginSpec": {"remote": "acme/p"}}}
+    assert checked_spec(msgspec.convert(body, ServiceSpec)).mode.is_global
+    with pytest.raises(Rejected, match="plugins can have neither networks nor ports"):
+        checked_spec(msgspec.convert({**body, "EndpointSpec": {"Ports": [{"TargetPort": 1}]}}, ServiceSpec))
+
+
+def test_inserted_defaults_have_every_object_that_the_cli_reads() -> None:
+    task = msgspec.to_builtins(with_defaults(spec_of()))["TaskTemplate"]
+    assert {"DNSConfig", "StopGracePeriod"} <= {
+        name for name, value in task["ContainerSpec"].items() if value is not None
+    }
+    assert task["Resources"].keys() >= {"Limits", "Reservations"}
+
+
+def test_a_job_runs_as_many_tasks_at_once_as_it_may(model: ModelSwarm) -> None:
+    model.deploy(image="slow", Mode=JOB)
+    assert len(model.views.tasks) == 2
+
+
+def test_a_global_service_has_one_task_on_each_node_and_no_more(model: ModelSwarm) -> None:
+    model.deploy(Mode=GLOBAL)
+    assert sorted(task.node_id for task in model.views.tasks) == [node_key(number) for number in range(3)]
+
+
+@pytest.mark.parametrize(("condition", "is_replaced"), [("none", False), ("on-failure", True)])
+def test_the_restart_condition_decides_about_a_failed_task(
+    model: ModelSwarm, condition: str, is_replaced: bool
+) -> None:
+    model.deploy(1, image="bad", RestartPolicy={"Condition": condition})
+    reasons = [task.origin.reason for task in model.views.tasks if task.origin.replaces]
+    assert reasons == ["the restart policy replaces a task that has ended"] * is_replaced
+
+
+def test_a_healthy_task_is_in_no_crash_loop(model: ModelSwarm) -> None:
+    model.deploy()
+    assert not is_in_crash_loop(model.live()[0], model.now)
+
+
+def test_an_ingress_network_cannot_be_attachable(model: ModelSwarm) -> None:
+    body = CreateNetworkBody(name="mesh", driver="overlay", ingress=True, attachable=True)
+    with pytest.raises(Rejected, match="ingress network cannot be attachable"):
+        create_swarm_network(model.views, body, "mesh", model.now)
+
+
+def test_a_task_is_withdrawn_only_when_every_node_with_a_rule_for_it_has_confirmed(model: ModelSwarm) -> None:
+    model.add_network("net", "10.1.0.0/24")
+    model.deploy(replicas=2, Networks=[{"Target": "net"}])
+    task, other = model.live()
+    model.put(f"task:{task.id}", msgspec.structs.replace(task, desired=Phase.SHUTDOWN))
+    assert withdrawn_tasks(model.views, {task.node_id: {task.id}}) == []
+    assert withdrawn_tasks(model.views, {task.node_id: {task.id}, other.node_id: {task.id}}) == [task.id]

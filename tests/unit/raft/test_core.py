@@ -208,3 +208,23 @@ def test_an_acknowledgement_beyond_the_leaders_log_commits_nothing() -> None:
     raft.step(AppendReply(sender=TWO, to=ONE, term=1, index=9))
     turn(raft)
     assert raft.log.committed == 1
+
+
+def test_the_last_compacted_entry_has_the_term_of_the_snapshot() -> None:
+    log = Log(5, 2, runs=[(3, 1), (6, 3)], last=7)
+    assert [log.term(index) for index in range(4, 9)] == [None, 2, 3, 3, None]
+
+
+def test_a_heartbeat_for_a_compacted_entry_starts_no_recovery() -> None:
+    follower = member(TWO, log=Log(5, 1))
+    for commit in (4, 5):
+        follower.step(Heartbeat(sender=ONE, to=TWO, term=1, commit=commit, commit_term=1))
+        assert [reply.lost_entries for reply in turn(follower)] == [False]
+
+
+def test_a_leader_does_not_step_down_for_a_member_that_had_no_time_to_respond() -> None:
+    raft = member(configuration=Configuration((ONE,)), pre_vote=False)
+    raft.campaign()
+    turn(raft)
+    raft.members.use(BOTH)
+    assert raft.members.heard_majority()

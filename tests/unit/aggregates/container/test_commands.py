@@ -714,3 +714,13 @@ def test_a_forced_removal_waits_for_a_process_that_has_no_pid() -> None:
     removing = live(create(), START, started(pid=0), remove(force=True))
     assert removing.alive
     assert not live(create(), START, started(pid=0), remove(force=True), exited()).alive
+
+
+def test_a_restart_of_a_stopped_container_is_its_next_run() -> None:
+    assert live(*LIVES[S.EXITED], RESTART, started(2)).status is S.RUNNING
+
+
+@pytest.mark.parametrize(("ran_for_s", "delay_ms"), [(1, 200), (10, 100)])
+def test_without_a_measured_duration_the_times_of_a_run_decide_its_backoff(ran_for_s: int, delay_ms: int) -> None:
+    second_run = (*LIVES[S.RESTARTING], START, started(2))
+    assert live(*second_run, exited(2, at=NOW + ran_for_s * SECOND)).restart_delay_ms == delay_ms

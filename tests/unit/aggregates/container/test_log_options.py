@@ -54,6 +54,13 @@ def test_log_options_of_docker_are_taken(driver: str, options: dict[str, str]) -
         ("splunk", {"splunk-token": "a\r\nb"}, "splunk: splunk-token must be one word of ASCII"),
         ("awslogs", {}, "must specify a value for log opt 'awslogs-group'"),
         ("awslogs", {"awslogs-group": "a", "awslogs-format": "xml"}, "unsupported log format 'xml'"),
+        (
+            "awslogs",
+            {"awslogs-group": "a", "awslogs-max-buffered-events": "0"},
+            "must specify a positive integer for log opt 'awslogs-max-buffered-events': 0",
+        ),
+        ("fluentd", {"fluentd-buffer-limit": "much"}, "invalid size: 'much'"),
+        ("fluentd", {"fluentd-max-retries": "x"}, 'strconv.ParseUint: parsing "x": invalid syntax'),
         ("gcplogs", {"gcp-zone": "a"}, '"gcp-zone" is not a valid option for the gcplogs driver'),
         ("json-file", {"colour": "red"}, "unknown log opt 'colour' for json-file log driver"),
         ("local", {"colour": "red"}, "unknown log opt 'colour' for log driver local"),
@@ -166,3 +173,9 @@ def test_the_design_page_names_every_driver_and_option() -> None:
     for name, driver in DRIVERS.items():
         assert rows[name] == {option.removeprefix(f"{name}-") for option in driver.options}, name
     assert rows["every driver"] == COMMON | BUILT_IN
+
+
+@pytest.mark.parametrize("name", ["awslogs-create-group", "awslogs-create-stream"])
+def test_a_switch_of_awslogs_must_be_a_boolean(name: str) -> None:
+    with pytest.raises(Rejected, match="perhaps"):
+        check_log_options(LogConfig(type="awslogs", config={"awslogs-group": "a", name: "perhaps"}))

@@ -7,9 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from engine.aggregates.container.mount_rules import from_mount, mount_points, parse_bind
+from engine.aggregates.container.mount_rules import following_data_root, from_mount, mount_points, parse_bind
+from engine.aggregates.container.state import ContainerState, with_mount_secrets
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Mount
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.volume.secrets import split_mounts
 from engine.errors import Reason, Rejected
 
 NEW = "f" * 64
@@ -316,3 +319,20 @@ def test_options_of_a_tmpfs_are_refused_with_dockers_message(options: str, messa
     with pytest.raises(Rejected) as caught:
         points(tmpfs={"/t": options})
     assert (caught.value.reason, caught.value.message) == (Reason.INVALID, message)
+
+
+@pytest.mark.parametrize(("mode", "propagation"), [("", "rslave"), (":rslave", "rslave"), (":rshared", "rshared")])
+def test_a_bind_with_the_data_root_follows_the_mounts_of_the_host(mode: str, propagation: str) -> None:
+    binds = (f"/var:/host{mode}",)
+    point = following_data_root(points(binds=binds)["/host"], HostConfig(binds=binds), "/var/lib/ishmael")
+    assert point.propagation == propagation
+
+
+def test_the_password_of_a_mount_is_masked_in_the_state_and_comes_back_for_the_start() -> None:
+    driver = {"Name": "local", "Options": {"type": "cifs", "o": "password=hunter2"}}
+    mount = msgspec.convert({"Type": "volume", "Target": "/a", "VolumeOptions": {"DriverConfig": driver}}, Mount)
+    masked, secrets = split_mounts([mount])
+    assert b"hunter2" not in msgspec.json.encode(masked)
+    encrypted = EncryptedValue(owner="container:c", box=msgspec.json.encode(secrets))
+    state = ContainerState(container_id="c", host=HostConfig(mounts=masked), mount_secrets=encrypted)
+    assert with_mount_secrets(state, lambda value: value.box).host == HostConfig(mounts=(mount,))

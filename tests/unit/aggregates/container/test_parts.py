@@ -128,3 +128,10 @@ def test_which_exits_a_policy_answers_with_a_start(
     policy: str, maximum: int, code: int, count: int, stopped: bool, again: bool
 ) -> None:
     assert wants_restart(RestartPolicy(name=policy, maximum_retry_count=maximum), code, count, stopped) is again
+
+
+def test_every_setting_of_a_health_check_is_the_users_or_else_the_images() -> None:
+    image = HealthConfig(test=("CMD", "a"), interval=1, timeout=2, start_period=3, start_interval=4, retries=5)
+    user = HealthConfig(test=("CMD", "b"), interval=6, timeout=7, start_period=8, start_interval=9, retries=10)
+    assert merge_health(HealthConfig(), image) == image
+    assert merge_health(user, image) == user

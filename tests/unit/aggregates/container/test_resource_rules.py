@@ -8,7 +8,7 @@ import pytest
 
 from engine.aggregates.container.resource_rules import ALL_LIMITS, ResourceFacts, admitted, not_updatable
 from engine.aggregates.values.container.config import Resources, ThrottleDevice, Ulimit, WeightDevice
-from engine.aggregates.values.container.cpusets import ranges
+from engine.aggregates.values.container.cpusets import numbers, ranges
 
 MIB = 1 << 20
 DEVICE = (ThrottleDevice(path="/dev/a", rate=1),)
@@ -92,3 +92,7 @@ def test_an_update_can_not_change_everything() -> None:
 @pytest.mark.parametrize(("numbers", "text"), [((0, 1, 2), "0-2"), ((3, 1), "1,3"), ((4,), "4"), ((), "")])
 def test_available_numbers_are_printed_as_ranges(numbers: tuple[int, ...], text: str) -> None:
     assert ranges(numbers) == text
+
+
+def test_a_list_of_processors_has_only_those_that_it_names() -> None:
+    assert numbers("1,4-6") == {1, 4, 5, 6}

@@ -19,6 +19,7 @@ from engine.aggregates.values.container.config import (
     Ulimit,
     WeightDevice,
 )
+from engine.aggregates.values.container.security import masked_paths, readonly_paths
 from engine.errors import Reason, Rejected
 
 FACTS = RuleFacts(cpus=frozenset({0, 1}))
@@ -57,6 +58,7 @@ def test_a_configuration_is_refused_with_dockers_message(config: dict, message: 
 @pytest.mark.parametrize(
     ("host", "message"),
     [
+        ({"annotations": {"": "a"}}, "invalid Annotations: the empty string is not permitted as an annotation key"),
         ({"memory": 6 * MIB - 1}, "Minimum memory limit allowed is 6MB"),
         (
             {"memory": 8 * MIB, "memory_swap": 7 * MIB},
@@ -251,3 +253,15 @@ def test_a_huge_stop_timeout_has_no_deadline() -> None:
     """The same applies to a requested stop and to a stop at the engine's end."""
     assert stop_deadline(1, 10) == 10_000_000_001
     assert [stop_deadline(1, timeout_s) for timeout_s in (-1, 2**40, 2**70)] == [0, 0, 0]
+
+
+def test_the_default_isolation_may_be_named() -> None:
+    check(ContainerConfig(cmd=("sh",)), HostConfig(isolation="default"), FACTS)
+
+
+@pytest.mark.parametrize("host", [HostConfig(privileged=True), HostConfig(security_opt=("systempaths=unconfined",))])
+def test_system_paths_are_protected_unless_the_user_says_otherwise(host: HostConfig) -> None:
+    """SEC-03."""
+    assert "/proc/kcore" in masked_paths(HostConfig())
+    assert "/proc/sys" in readonly_paths(HostConfig())
+    assert masked_paths(host) == readonly_paths(host) == ()

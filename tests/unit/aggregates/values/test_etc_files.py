@@ -142,3 +142,10 @@ def test_wrong_extra_hosts_are_refused(entry: str) -> None:
 
 def test_hostname_is_one_line() -> None:
     assert etc_files.hostname("web") == "web\n"
+
+
+def test_the_users_ndots_stays_beside_the_embedded_resolver() -> None:
+    conf = etc_files.override(etc_files.ResolvConf(path="/etc/resolv.conf"), options=("ndots:3",))
+    text = etc_files.for_embedded_resolver(conf).text
+    assert directives(text) == ["nameserver 127.0.0.11", "options ndots:3"]
+    assert "# Option ndots from: override\n" in text

@@ -194,3 +194,9 @@ def test_a_users_mac_address_is_normalised_or_refused() -> None:
     for wrong in ("02:42", "02:42-ac:11:00:02", "zz:42:ac:11:00:02", "01:00:5e:00:00:01"):
         with pytest.raises(Rejected, match="invalid MAC address"):
             subnet.parse_mac_address(wrong)
+
+
+def test_a_subnet_may_be_one_address_and_no_less() -> None:
+    assert subnet.choose_subnet((), size=32) == "172.17.0.0/32"
+    with pytest.raises(Rejected, match="invalid address pool"):
+        subnet.choose_subnet((), size=33)

@@ -1,0 +1,78 @@
+"""What a node gets for a task, and the container that it makes of it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from engine.aggregates.swarm.service import CreateService
+from engine.aggregates.swarm.task import TaskState
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.swarm.cluster import NodeDescription
+from engine.aggregates.values.swarm.service import ContainerSpec, Revision
+from engine.planning.container.create import Request
+from engine.planning.network.requests import CreateNetworkBody
+from engine.planning.swarm.assignment.assignments import Assignments
+from engine.planning.swarm.assignment.containers import container_request
+from engine.planning.swarm.assignment.items import PEERS, spec_key
+from engine.planning.swarm.networks import create_swarm_network
+from engine.planning.swarm.templates import TaskTemplates
+from tests.support.models.cluster_model import ModelSwarm, spec_of
+
+
+def request_of(container: dict[str, Any], **fields: Any) -> Request:
+    model = ModelSwarm(1)
+    spec = spec_of(ContainerSpec={"Image": "v1", **container}, **fields)
+    model.submit(spec)
+    model.wait()
+    return container_request(model.live()[0], spec, {}, {})
+
+
+def expanded(**container: Any) -> ContainerSpec:
+    spec = spec_of(ContainerSpec={"Image": "v1", **container}, Labels={"tier": "front"})
+    return TaskTemplates(spec, TaskState(id="t1", slot="2"), NodeDescription()).container()
+
+
+@pytest.mark.parametrize(
+    ("seccomp", "options"),
+    [
+        ({"Mode": "default"}, ()),
+        ({"Mode": "unconfined"}, ("seccomp=unconfined",)),
+        ({"Mode": "custom", "Profile": "e30="}, ("seccomp={}",)),
+    ],
+)
+def test_a_task_is_unconfined_only_on_request(seccomp: dict[str, str], options: tuple[str, ...]) -> None:
+    assert tuple(request_of({"Privileges": {"Seccomp": seccomp}}).host.security_opt or ()) == options
+
+
+def test_a_task_finds_its_generic_resources_in_its_environment() -> None:
+    gpus = {"Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "GPU", "Value": 2}}]}}
+    assert request_of({}, Resources=gpus).config.env == ("DOCKER_RESOURCE_GPU=a,b",)
+
+
+def test_templates_name_the_task_and_a_missing_label_is_empty() -> None:
+    env = ["A={{.Task.ID}}.{{.Task.Slot}}", 'B={{index .Service.Labels "tier"}}/{{index .Service.Labels "none"}}']
+    assert expanded(Env=env).env == ("A=t1.2", "B=front/")
+
+
+def test_the_options_of_a_volume_are_templates() -> None:
+    options = {"DriverConfig": {"Name": "local", "Options": {"device": ":/data/{{.Task.Slot}}"}}}
+    (mount,) = expanded(Mounts=[{"Type": "volume", "Source": "data", "Target": "/a", "VolumeOptions": options}]).mounts
+    assert mount.volume_options.driver_config.options == {"device": ":/data/2"}
+
+
+def test_a_node_gets_the_credentials_for_its_image_and_the_mtu_of_the_mesh() -> None:
+    model = ModelSwarm(1)
+    body = CreateNetworkBody(
+        name="mesh", driver="overlay", ingress=True, options={"com.docker.network.driver.mtu": "1400"}
+    )
+    model.execute(*create_swarm_network(model.views, body, "mesh", model.now))
+    spec = spec_of(EndpointSpec={"Ports": [{"TargetPort": 80}]})
+    revision = Revision(spec=spec, auth=EncryptedValue(owner="service:web", box=b"token"))
+    model.execute(CreateService(service_id="web", at=model.now, revision=revision))
+    model.wait()
+    (task,) = model.live()
+    items = Assignments(model.views, lambda value: value.box).items_for(task.node_id, {})
+    assert items[spec_key(task)].credentials == b"token"
+    assert items[PEERS].mesh_mtu == 1350
