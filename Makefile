@@ -65,6 +65,20 @@ fuzz: setup
 	  nice $(BIN)/python -m tests.fuzz $$target -max_total_time=$(FUZZ_SECONDS) || exit; \
 	done
 
+# Branch coverage of all processes, by package (tests/README.md). To run a part: make coverage TESTS=tests/linux/sandbox.
+.PHONY: coverage
+coverage: setup tools
+	$(BIN)/python -m tests.coverage -n $(JOBS) --dist loadfile $(TESTS)
+
+# Changes the rules, the planners, the log and Raft's core in 200 random places, and fails unless the fast tests catch
+# 90 % of the changes (tests/README.md). Another sample: make mutants SEED=1. After new tests: make mutants SURVIVORS=1.
+MUTANTS ?= 200
+SEED ?= 0
+.PHONY: mutants
+mutants: setup
+	$(BIN)/pip install -qq --disable-pip-version-check --no-deps --require-hashes -r requirements-mutants.lock
+	nice $(BIN)/python -m tests.mutants --count $(MUTANTS) --seed $(SEED) --jobs $(JOBS) $(if $(SURVIVORS),--survivors) $(TESTS)
+
 # cAdvisor and Nomad on a real engine. Needs micromamba, which installs them from conda-forge.
 .PHONY: test-programs
 test-programs: setup tools

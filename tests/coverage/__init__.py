@@ -1,0 +1,1 @@
+"""`make coverage`: branch coverage of all of the engine's processes (tests/README.md)."""
